@@ -18,7 +18,16 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.durations import microseconds
 from magnetar.pipelines._model.event_time import SECOND_US, WindowSize
 from magnetar.pipelines._model.sql.window_options import check_streams, session_of, window_size
-from magnetar.pipelines._model.steps import LATE, EachStep, Errors, Function, SqlStep, StreamInput, TableInput
+from magnetar.pipelines._model.steps import (
+    LATE,
+    EachStep,
+    Errors,
+    Function,
+    SqlStep,
+    StreamInput,
+    TableInput,
+    Unmatched,
+)
 from magnetar.pipelines.sinks import Sink, can_delete, checked_key, key_columns
 from magnetar.wire.names import TopicName
 
@@ -270,6 +279,7 @@ class Pipeline:
         timezone: str | None = None,
         session: str | timedelta | None = None,
         per: str | Sequence[str] | None = None,
+        unmatched: Unmatched | None = None,
     ) -> None:
         """Adds a step that publishes the results of a query.
 
@@ -297,6 +307,8 @@ class Pipeline:
             timezone: The time zone, such as "Europe/Berlin", at whose midnight windows of days, weeks or months begin.
             session: The longest pause between two rows of a session window. The query runs once for each session.
             per: The column or columns, such as "user_id", that group the rows. Each group has its own sessions.
+            unmatched: What a keyed copy of a stream does with a row that has no result, for example because of WHERE.
+                "delete" deletes its key, and "keep" leaves the key's earlier result. The default keeps and reports it.
 
         Raises:
             InvalidArgument: The query or another argument is not valid, or the step conflicts with another step.
@@ -311,7 +323,7 @@ class Pipeline:
             checked_name("step", name), query, target, None, (), (), within_us=around, errors=_errors(errors)
         )
         step = _with_windows(self._with_inputs(step), window_size(every, over, timezone), session, per)
-        self._add(self._with_key(self._with_views(step), key, ttl))
+        self._add(self._with_unmatched(self._with_key(self._with_views(step), key, ttl), unmatched))
         self._inputs |= {one.name.lower(): one for one in step.inputs}
 
     def _with_inputs(self, step: SqlStep) -> SqlStep:
@@ -372,6 +384,21 @@ class Pipeline:
         if (ttl_us := None if ttl is None else microseconds("ttl", ttl)) == 0:
             raise InvalidArgument("ttl= must be longer than zero: leave it out to keep all keys")
         return replace(step, is_running=True, is_changing=is_changing, keys=key_columns(keys), ttl_us=ttl_us)
+
+    def _with_unmatched(self, step: SqlStep, unmatched: Unmatched | None) -> SqlStep:
+        if unmatched is None:
+            return step
+        if unmatched not in ("delete", "keep"):
+            raise InvalidArgument(f'unmatched= must be "delete" or "keep" (unmatched=`{unmatched}`)')
+        if step.is_running or step.every_us:
+            raise InvalidArgument("unmatched= applies only to a query that handles each row of a stream by itself")
+        sink = self.sinks.get(step.target)
+        if unmatched == "delete" and not (step.key if sink is None else can_delete(sink)):
+            raise InvalidArgument(
+                f'unmatched="delete" needs a key: pass key= to the table, or to the query if it writes to a topic '
+                f"(target=`{step.target}`)"
+            )
+        return replace(step, unmatched=unmatched)
 
     def _check_key(self, target: str | None, key: str | Sequence[str] | None) -> None:
         """Raises InvalidArgument if the key of a step would have no effect."""
@@ -481,6 +508,12 @@ class Pipeline:
                 "earlier steps: change the order of the steps, or use two pipelines "
                 f"(step=`{step.name}` topic=`{topic}`)"
             )
+        for other in (one for one in self.steps if one.target == step.target and {*one.topics} & {*step.topics}):
+            if any(isinstance(one, SqlStep) and one.unmatched == "delete" for one in (step, other)):
+                raise InvalidArgument(
+                    'unmatched="delete" would delete the results of another step with the same input and target: '
+                    f"combine the steps in one query (steps=`{other.name}, {step.name}`)"
+                )
         self.steps.append(step)
 
 

@@ -15,6 +15,7 @@ from magnetar.pipelines._model.event_time import WindowSize
 
 Function: TypeAlias = Callable[..., Any]
 Errors: TypeAlias = Literal["stop", "dead-letter"]
+Unmatched: TypeAlias = Literal["delete", "keep"]
 
 LATE = "10 seconds"
 
@@ -106,6 +107,7 @@ class SqlStep:
         is_changing: Whether the results of a running query are replaced and deleted by key.
         keys: The key columns of a running query's results, if the step or its sink names them.
         ttl_us: How long a running query keeps the state of a key that gets no more rows, or None for no limit.
+        unmatched: What happens to the key of a row that has no result, or None if the program has not chosen.
     """
 
     name: str
@@ -123,6 +125,7 @@ class SqlStep:
     keys: tuple[str, ...] = ()
     ttl_us: int | None = None
     session: Session | None = None
+    unmatched: Unmatched | None = None
 
     @property
     def every_us(self) -> int | None:

@@ -18,7 +18,8 @@ import pyarrow.compute as pc
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, OWN, TIME
-from magnetar.pipelines._model.functions import StepFailed, StepResult
+from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
+from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.plan import row_by_row
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.sql.python_functions import function_failure
@@ -58,6 +59,7 @@ class RowQuery:
         self._columns: Mapping[str, str] = {}
         self._connection = connection
         self._results = results
+        self._reports_unmatched = step.unmatched is None and bool(results.key_columns(step))
 
     def use(self, columns: Mapping[str, str]) -> None:
         """Sets the columns of the topics. Must be called before the other methods, and whenever the columns change."""
@@ -91,8 +93,14 @@ class RowQuery:
             StepFailed: The query failed. The message names the row.
         """
         parts = list(numbers.parts(table, rows)) if len(table) else []
-        outputs = list(self._outputs(name, parts, table, rows, dead)) if parts else []
-        if not deletions and not self._results.compares_keys(self.step):
+        failed: dict[int, str] = {}  # `dead` also has the rows for which only other steps have failed.
+        outputs = list(self._outputs(name, parts, table, rows, failed)) if parts else []
+        dead.update(failed | dead)
+        if deletes := self.step.unmatched == "delete":
+            deletions = sorted([*deletions, *_unmatched(table, outputs, failed)])
+        elif self._reports_unmatched and (unmatched := _unmatched(table, outputs, failed)):
+            self._report_unmatched(rows[min(unmatched)])
+        if not deletes and not deletions and not self._results.compares_keys(self.step):
             return [result for output in outputs for result in output.results]
         produced = (one for output in outputs for one in zip(*output, strict=True))
         found: list[StepResult] = []
@@ -102,7 +110,24 @@ class RowQuery:
             else:
                 self._results.note_keys(self.step, rows.key(index), [values])
                 found.append(result)
+            if deletes and rows.payloads[index] not in DELETIONS:
+                self._check_deletable(rows, index)
         return found
+
+    def _report_unmatched(self, row: InputRow) -> None:
+        self._reports_unmatched = False
+        self._results.report(
+            'a row has no result, so the target keeps any earlier result with its key: pass unmatched="delete" or '
+            f'unmatched="keep" to sql() (step=`{self.step.name}` {row.described})'
+        )
+
+    def _check_deletable(self, rows: RowGroup, index: int) -> None:
+        """Raises StepFailed unless message keys identify the results. A row without a result has no other key."""
+        if rows.key(index) is None or not self._results.compares_keys(self.step):
+            raise StepFailed(
+                'unmatched="delete" needs messages that have the keys of their results: remove it, and declare the '
+                f"topic with table() and key= instead (step=`{self.step.name}` {rows[index].described})"
+            )
 
     def _outputs(
         self, name: str, parts: Sequence[pa.Table], table: pa.Table, rows: RowGroup, dead: dict[int, str]
@@ -150,6 +175,12 @@ class RowQuery:
         values = rows_of(found.select([at for at, column in enumerate(found.column_names) if column != INDEX]), types)
         self.forms.restore(self.forms.with_integers(values, types), name, table, rows, indexes)
         return indexes.to_pylist(), values, times
+
+
+def _unmatched(table: pa.Table, outputs: Sequence[_Output], dead: Mapping[int, str]) -> set[int]:
+    """Returns the indexes of the rows that have neither failed nor produced a result."""
+    matched = set[int]().union(*(output.indexes for output in outputs))
+    return set() if len(matched) == len(table) else {*table[INDEX].to_pylist()} - matched - dead.keys()
 
 
 def check_columns(
