@@ -72,6 +72,20 @@ async def test_subjects_have_any_name_and_lists_have_pages(ask):
         assert await ask(f"POST /subjects/{name}/versions", schema=STRING) == 42208
 
 
+async def test_a_pinned_reader_gets_no_schema_with_a_field_that_it_would_skip(ask):
+    def order(*names):
+        fields = [{"name": name, "type": "long", "aliases": [name.upper()]} for name in names]
+        lines = {"type": "array", "items": ["Order", {"type": "record", "name": "Line", "fields": fields}]}
+        return json.dumps({"type": "record", "name": "Order", "fields": [{"name": "lines", "type": lines}]})
+
+    for id, names in enumerate(["az", "ab", "a", "aB", "abc"], 1):
+        assert (await ask(f"POST /pinned/1/subjects/s{id}/versions", schema=order(*names)))["id"] == id
+    for path in (*(f"schemas/ids/{id}" for id in (1, 2, 3, 4, 9)), "subjects/s1/versions/1"):
+        assert await ask(f"GET /pinned/1-2/{path}") == await ask(f"GET /{path}")
+    assert await ask("GET /pinned/1-2/schemas/ids/5") == await ask("GET /pinned/2/schemas/ids/1") == 409
+    assert await ask("GET /pinned/x/schemas/ids/1") == await ask("GET /pinned/9/schemas/ids/1") == 40403
+
+
 async def test_references_and_deletion(ask):
     part = {"schemaType": "JSON", "schema": "{}"}
     assert (await ask("POST /compatibility/subjects/part/versions/latest", **part))["is_compatible"]

@@ -77,6 +77,10 @@ class HttpRequest:
         return _integer(self.parameters["id"], RegistryCode.NO_SCHEMA)
 
     @property
+    def pinned_ids(self) -> list[int]:
+        return [_integer(one, RegistryCode.NO_SCHEMA) for one in self.parameters["pinned"].split("-")]
+
+    @property
     def page(self) -> slice:
         """The items that `offset` and `limit` select. A negative limit means the maximum."""
         offset = max(_integer(self.query.get("offset") or "0", RegistryCode.NO_PATH), 0)

@@ -38,6 +38,12 @@ from magnetar.schema_registry.registry import Registered, SchemaRegistry
 LIST_CHARACTERS_MAX = 32 << 20
 """Maximum total size of the schemas in one response."""
 
+PINNED = "/pinned/{pinned}"
+"""The base path for a reader that cannot notice new fields by itself, such as a table of Flink.
+
+It lists the ids of the schemas that the reader knows, such as `3-8`. The last one is the reader's own.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class Call:
@@ -124,6 +130,13 @@ async def _get_schema(call: Call) -> Any:
     schema = await call.registry.schema(call.context, schema_id)
     await call.registry.check_references(schema)
     return schema_json(schema_id, schema, await _text(call, schema_id, schema))
+
+
+@_route("GET", PINNED + "/schemas/ids/{id}")
+async def _get_schema_without_new_fields(call: Call) -> Any:
+    if call.request.schema_id not in (known := call.request.pinned_ids):
+        await call.registry.check_fields(call.context, known[-1], call.request.schema_id)
+    return await _get_schema(call)
 
 
 @_route("GET", "/schemas/ids/{id}/schema")
@@ -229,7 +242,7 @@ async def _latest_with_metadata(call: Call) -> Any:
     raise SchemaProblem(RegistryCode.NO_SCHEMA, "no version of the subject has this metadata")
 
 
-@_route("POST", "/subjects/{subject}/versions")
+@_route("POST", "/subjects/{subject}/versions", PINNED + "/subjects/{subject}/versions")
 async def _register(call: Call) -> Any:
     registry, context, request = call.registry, call.context, call.request
     fields = request.fields()
@@ -249,7 +262,7 @@ async def _register(call: Call) -> Any:
     return {"id": found.schema_id, "version": found.version, "guid": guid_of(found.schema_id, found.schema)}
 
 
-@_route("GET", "/subjects/{subject}/versions/{version}")
+@_route("GET", "/subjects/{subject}/versions/{version}", PINNED + "/subjects/{subject}/versions/{version}")
 async def _get_version(call: Call) -> Any:
     request = call.request
     found = await call.registry.version(

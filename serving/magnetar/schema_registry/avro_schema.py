@@ -92,6 +92,31 @@ def avro_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
     return list(dict.fromkeys(found))[:PROBLEMS_MAX]
 
 
+def unread_fields(reader: SchemaText, writer: SchemaText) -> list[str]:
+    """Returns the paths of the first few fields of the writer that the reader would skip, at any depth."""
+    found, compared, pending = list[str](), set[tuple[int, int]](), [(_parsed(reader), _parsed(writer), "")]
+    while pending and len(found) < SHOWN_MAX:
+        wanted, written, path = pending.pop()
+        if wanted is None or (pair := (id(wanted), id(written))) in compared:
+            continue
+        compared.add(pair)
+        if written.type == "union":
+            pending += [(wanted, branch, path) for branch in written.schemas]
+        elif wanted.type == "union":
+            pending.append((_branch_for(wanted.schemas, written), written, path))
+        elif wanted.type == written.type == "array":
+            pending.append((wanted.items, written.items, path))
+        elif wanted.type == written.type == "map":
+            pending.append((wanted.values, written.values, path))
+        elif wanted.type == written.type == "record":
+            unread = {one.name: one.type for one in written.fields}
+            for one in wanted.fields:
+                if name := next((name for name in (one.name, *_aliases(one)) if name in unread), None):
+                    pending.append((one.type, unread.pop(name), f"{path}{name}."))
+            found += [path + name for name in unread]
+    return found[:SHOWN_MAX]
+
+
 def _parsed(schema: SchemaText) -> Any:
     # Imported here to save memory in brokers that have no schemas.
     from avro.errors import AvroException, AvroWarning

@@ -16,6 +16,7 @@ from magnetar.metadata.model.schema_records import (
     SubjectVersion,
 )
 from magnetar.runtime.shielding import shield
+from magnetar.schema_registry.avro_schema import unread_fields
 from magnetar.schema_registry.cache import SizedCache
 from magnetar.schema_registry.compatibility import canonical, compared_versions, problems, stored
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
@@ -118,6 +119,10 @@ class SchemaChecker:
             if found := await self._in_thread(problems, compatibility, new, old):
                 return [*found, f"compared with version {version} ({compatibility.value.lower()})"]
         return []
+
+    async def unread_fields(self, reader_id: int, writer_id: int) -> list[str]:
+        """Returns some of the fields of one Avro schema that a reader with another would skip."""
+        return await self._in_thread(unread_fields, await self.text(reader_id), await self.text(writer_id))
 
     async def text(self, schema_id: int) -> SchemaText:
         """Returns a stored schema with all schemas that it references. Protobuf is given as base64 descriptors."""

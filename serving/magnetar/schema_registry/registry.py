@@ -290,6 +290,18 @@ class SchemaRegistry:
             raise SchemaProblem(RegistryCode.NO_SCHEMA, f"there is no schema with this GUID (guid=`{guid}`)")
         return schema_id, record
 
+    async def check_fields(self, context: Context, reader_id: int, writer_id: int) -> None:
+        """Refuses a writer's Avro schema if it has a field that the reader's schema lacks."""
+        for one in (reader_id, writer_id):
+            if (await self.schema(context, one)).type is not SchemaType.AVRO:
+                raise SchemaProblem(RegistryCode.INCOMPATIBLE, f"the schema is not an Avro schema (id=`{one}`)")
+        if fields := await self._checker.unread_fields(reader_id, writer_id):
+            raise SchemaProblem(
+                RegistryCode.INCOMPATIBLE,
+                "a message has a field that the table does not declare: run `magnetar schemas ddl` again "
+                f"(fields=`{', '.join(fields)}` id=`{writer_id}`)",
+            )
+
     async def check_references(self, schema: SchemaRecord) -> None:
         """Refuses an Avro schema if a version that it references has since been replaced by another schema.
 

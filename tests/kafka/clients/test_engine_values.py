@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import fetching
 import pytest
 
+from magnetar.client import Schema
 from magnetar.pipelines import PostgresMirror
 from magnetar.pipelines._tools.engine_topic import describe_topic
 from magnetar.pipelines._tools.flink_table import flink_table
-from testing.engine_topics import check_rows, local_rows, publish_avro, publish_plain, publish_typed, send
+from testing.engine_topics import check_rows, local_rows, publish_avro, publish_plain, publish_typed, record, send
 from testing.engines import FLINK_SQL, RUN_S, SPARK, submitting
 from testing.open_transaction import publish_aborted
 from testing.postgres_server import postgres_server
@@ -74,6 +76,18 @@ async def test_spark_reads_the_values_of_a_local_query(broker, bootstrap, native
         check_rows([row for row in newest if not row.get("_deleted")], wanted)
 
 
+async def flink_outcomes(tmp_path, names):
+    """Returns the rows or the error for each of these files with the definition of a table."""
+    jars = (
+        f"{fetching.jars(*FLINK_SQL)}/*:{fetching.jars('org.apache.flink:flink-sql-avro-confluent-registry:2.2.0')}/*"
+    )
+    opened = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "util")]
+    files = [tmp_path / name for name in names]
+    command = ("java", "-Xmx900m", *opened, "-cp", jars, PROGRAMS / "FlinkRows.java", *files)
+    (tmp_path / "output").write_text(printed := await run(*command, timeout_s=RUN_S, **QUICK_START))
+    return [*map(json.loads, printed.splitlines())]
+
+
 async def test_flink_reads_the_values_of_a_local_query_or_fails(
     broker, bootstrap, schema_registry, native, topics, tmp_path
 ):
@@ -97,14 +111,7 @@ async def test_flink_reads_the_values_of_a_local_query_or_fails(
     (tmp_path / "counted").write_text(f"CREATE VIEW counted AS {windows} GROUP BY window_start, window_end")
     windows = "SELECT SUM(id) AS n FROM TUMBLE(TABLE inferred, DESCRIPTOR(`at`), INTERVAL '1' DAY)"
     (tmp_path / "summed").write_text(f"CREATE VIEW summed AS {windows} GROUP BY window_start, window_end")
-    jars = (
-        f"{fetching.jars(*FLINK_SQL)}/*:{fetching.jars('org.apache.flink:flink-sql-avro-confluent-registry:2.2.0')}/*"
-    )
-    opened = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "util")]
-    files = [tmp_path / topic for topic in (*topics, "counted", "summed", "declared", *UNFIT)]
-    command = ("java", "-Xmx900m", *opened, "-cp", jars, PROGRAMS / "FlinkRows.java", *files)
-    (tmp_path / "output").write_text(printed := await run(*command, timeout_s=RUN_S, **QUICK_START))
-    outcomes = [*map(json.loads, printed.splitlines())]
+    outcomes = await flink_outcomes(tmp_path, [*topics, "counted", "summed", "declared", *UNFIT])
     *found, counted, summed, failure = outcomes[: -len(UNFIT)]
     for topic, rows in zip(topics, found, strict=True):
         check_rows(rows, await local_rows(broker.address, topic, by_key=topic == MIRRORED))
@@ -113,3 +120,37 @@ async def test_flink_reads_the_values_of_a_local_query_or_fails(
     assert [float(row["n"]) for row in summed] == [3]
     for (_, text), outcome in zip(UNFIT.values(), outcomes[-len(UNFIT) :], strict=True):
         assert f"value does not fit its column: {text}" in outcome
+
+
+async def test_flink_fails_on_a_field_that_its_table_does_not_declare(bootstrap, schema_registry, native, tmp_path):
+    async def define(topic, **options):
+        described = await describe_topic(native, topic)
+        (tmp_path / topic).write_text(flink_table(described, None, bootstrap, schema_registry, **options))
+
+    first = {"id": 1, "é (x)": {"n": 1}}
+    later = {
+        "same": [{"id": 2}, {"é (x)": None}, {"é (x)": {}}],
+        "top": [{"added": 1}],
+        "inner": [{"é (x)": {"added": 1}}],
+    }
+    for topic, rows in later.items():
+        await send(native, topic, [first])
+        await define(topic, checks_fields=True)
+        await send(native, topic, rows)
+    await send(native, "wider", [{"id": 1}], Schema.avro(json.dumps(record("Row", id="long"))))
+    await define("wider")
+    wider = record("Row", {"name": "added", "type": "long", "default": 0}, id="long")
+    await send(native, "wider", [{"id": 2}], Schema.avro(json.dumps(wider)))
+    with postgres_server(options="-c wal_level=logical") as postgres:
+        mirror = PostgresMirror(native, "shop", postgres.dsn, ["a", "b"])
+        for name in "ab":
+            postgres.execute(f"CREATE TABLE {name} (id int PRIMARY KEY, n int); INSERT INTO {name} VALUES (1, 5)")
+        await mirror.run(wait=False)
+        await define("shop.public.b")
+        postgres.execute("ALTER TABLE a RENAME n TO added; ALTER TABLE b RENAME n TO added")
+        await mirror.run(wait=False)
+        await define("shop.public.a")
+    [renamed], same, *failures = await flink_outcomes(tmp_path, ["shop.public.a", *later, "wider", "shop.public.b"])
+    assert (renamed["added"], len(same)) == ("5", 4)
+    for failure in failures:
+        assert re.search("the table does not declare.*added", str(failure)), failure

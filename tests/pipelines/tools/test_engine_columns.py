@@ -99,6 +99,19 @@ def test_an_avro_field_that_flink_would_misread_is_refused(type):
         flink_table(EngineTopic("t", columns_of("t", [], columns_in(*schemas[1])), [], schemas), None, "")
 
 
+@pytest.mark.parametrize(
+    ("schema", "check"),
+    [
+        (Schema.avro(json.dumps(record("Row", id="long"))), "'http://localhost/pinned/4'"),
+        (Schema.json('{"properties": {"id": {"type": "integer"}}}'), "'lax $.keys()'"),
+    ],
+)
+def test_a_table_for_a_schema_checks_for_unknown_fields_by_default(schema, check):
+    topic = EngineTopic("t", columns_of("t", [], columns_in(schema, {})), [], {4: (schema, {})})
+    assert check in flink_table(topic, None, "", "http://localhost/")
+    assert check not in flink_table(topic, None, "", "http://localhost/", checks_fields=False)
+
+
 @pytest.fixture(scope="module")
 def address():
     with standalone() as found:

@@ -41,6 +41,11 @@ class SchemaTypeOption(enum.StrEnum):
     protobuf = "protobuf"
 
 
+class UnknownFieldsOption(enum.StrEnum):
+    fail = "fail"
+    ignore = "ignore"
+
+
 class CompatibilityOption(enum.StrEnum):
     none = "none"
     backward = "backward"
@@ -285,6 +290,10 @@ def ddl(
         list[str] | None, typer.Option(metavar="NAME=TYPE", help="Declare the type of a column, such as id=BIGINT.")
     ] = None,
     table: Annotated[bool, typer.Option("--table", help="Read only the newest row of each key.")] = False,
+    unknown_fields: Annotated[
+        UnknownFieldsOption | None,
+        typer.Option(help="What a job does with a field that its table lacks. With a schema, the default is fail."),
+    ] = None,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
@@ -298,7 +307,12 @@ def ddl(
         raise CommandFailed(f"this command needs DuckDB: run {install_command('pipelines')}") from None
 
     async def body(client: Client) -> str:
-        return flink_table(await describe_topic(client, topic, declared), time, kafka, registry, by_key=table)
+        described = await describe_topic(client, topic, declared)
+        checks = None if unknown_fields is None else unknown_fields is UnknownFieldsOption.fail
+        statements = flink_table(described, time, kafka, registry, by_key=table, checks_fields=checks)
+        if checks is None and not described.schemas:
+            note("the table ignores fields that later messages add: choose --unknown-fields fail or ignore")
+        return statements
 
     found = run_with_client(server, timeout, body)
     if output is Output.json:

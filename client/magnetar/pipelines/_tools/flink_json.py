@@ -3,7 +3,7 @@
 Flink's format `json` cuts off fractions in integer columns, rounds decimals, reads only one spelling of a time, and
 fails on the id of a schema. It is therefore used only for inferred columns, and reads their numbers and booleans as
 text, which a view converts. Otherwise, the table has the raw payload and computes each column from it. In both cases, a
-value that does not fit fails the job.
+value that does not fit fails the job. Only the raw payload shows the fields that the table does not declare.
 
 Pure: this module does no I/O.
 """
@@ -11,7 +11,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -20,6 +20,7 @@ import pyarrow as pa
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.field_paths import with_types
 from magnetar.pipelines._model.json_values import json_text, object_of
+from magnetar.pipelines._model.schema_columns import columns_in
 from magnetar.pipelines._model.topic_schema import Shape
 from magnetar.pipelines._model.value_types import (
     BIGINT,
@@ -41,6 +42,8 @@ _DAY = r"\d{4}-\d\d-\d\d"
 _IN_UTC = rf"{_DAY}T\d\d:\d\d(:\d\d(\.\d{{1,9}})?)?Z"
 _TIME = rf"{_DAY}([T ]\d\d:\d\d:\d\d(\.\d{{1,9}})?(Z|[+-]\d\d(:?\d\d)?)?)?"
 _UNFIT = "value does not fit its column: "
+_UNKNOWN = "a message has a field that the table does not declare: run magnetar schemas ddl again: "
+_CHECKED = quoted("_fields_checked")
 _READ_AS_TEXT = (FINE_DECIMAL, DOUBLE, BOOLEAN)
 
 
@@ -57,7 +60,7 @@ class FlinkColumns(NamedTuple):
     converted: dict[str, str]
 
 
-def json_columns(topic: EngineTopic, time: str | None) -> FlinkColumns:
+def json_columns(topic: EngineTopic, time: str | None, *, checks_fields: bool) -> FlinkColumns:
     """Returns the columns for a topic. Raises InvalidArgument."""
     columns, rows = topic.columns, list(_objects(topic))
     fields = list(columns.nested_fields(declared=False))
@@ -66,7 +69,7 @@ def json_columns(topic: EngineTopic, time: str | None) -> FlinkColumns:
     )
     times = [str(row[time]) for row in rows if time is not None and row.get(time) is not None]
     is_inferred = not (topic.schemas or columns.fixed or any(one.type == LONG_INTEGER for one in fields))
-    if is_inferred and all(re.fullmatch(_IN_UTC, one) for one in times):
+    if is_inferred and not checks_fields and all(re.fullmatch(_IN_UTC, one) for one in times):
         return _inferred_columns({name: arrow_type(type) for name, type in types.items()}, time)
     for one in (one for one in times if not re.fullmatch(_TIME, one)):
         raise InvalidArgument(f"times must be ISO 8601 text such as 2025-05-01T12:00:00Z (value=`{one[:60]}`)")
@@ -79,7 +82,31 @@ def json_columns(topic: EngineTopic, time: str | None) -> FlinkColumns:
         document, path = _document(topic, name), _path("lax $", name)
         value = event_time(in_utc(_text(document, path))) if name == time else _value(document, path, arrow_type(type))
         found.append(f"{quoted(name)} AS {value}")
-    return FlinkColumns([*found, f"{quoted(PAYLOAD)} BYTES"], {"format": "raw"}, {})
+    found.append(f"{quoted(PAYLOAD)} BYTES")
+    if not checks_fields:
+        return FlinkColumns(found, {"format": "raw"}, {})
+    row = pa.struct({name: arrow_type(type) for name, type in types.items()})
+    versions = [pa.struct(columns_in(*one).types.items()) for one in topic.schemas.values()]
+    found.append(f"{_CHECKED} AS {' AND '.join(_field_checks(_document(topic, None), 'lax $', row, versions))}")
+    # Flink computes only the columns that a query reads. A filter would not do, because temporal joins refuse it.
+    guarded = {name: f"CASE WHEN {_CHECKED} THEN {quoted(name)} END" for name in types if name != time}
+    return FlinkColumns(found, {"format": "raw"}, guarded)
+
+
+def _field_checks(document: str, path: str, type: ValueType, versions: Sequence[ValueType]) -> Iterator[str]:
+    """Yields conditions that fail if an object has an unknown field. Objects in lists and maps are kept as text.
+
+    Args:
+        versions: The object's types in the topic's schemas, because earlier messages have the fields that were dropped.
+    """
+    known = [field for one in (type, *versions) if pa.types.is_struct(one) for field in one]
+    names = "|".join(dict.fromkeys(re.escape(json_text(one.name)) for one in known))
+    keys = f"JSON_QUERY({document}, {literal(f'{path}.keys()')})"
+    rest = f"REGEXP_REPLACE({keys}, {literal(f'(?:{names})(?:,|(?=]$))')}, '')"
+    yield _fails_for(f"NULLIF({rest}, '[]')", _UNKNOWN)
+    for field in (one for one in type if pa.types.is_struct(one.type)):
+        inner = [one.type for one in known if one.name == field.name]
+        yield from _field_checks(document, _path(path, field.name), field.type, inner)
 
 
 def _inferred_columns(types: dict[str, ValueType], time: str | None) -> FlinkColumns:
@@ -122,9 +149,9 @@ def _all_fit(array: str, type: ValueType) -> str:
     return _fails_for(f"""REPLACE(SUBSTRING({unfit}, 2), '"', '')""")
 
 
-def _fails_for(unfit: str) -> str:
+def _fails_for(unfit: str, message: str = _UNFIT) -> str:
     """Returns a condition that is true for NULL, and fails for any text with an error that quotes it."""
-    return f"CAST(COALESCE('{_UNFIT}' || {unfit}, 'true') AS BOOLEAN)"
+    return f"CAST(COALESCE('{message}' || {unfit}, 'true') AS BOOLEAN)"
 
 
 def in_utc(text: str) -> str:
@@ -156,12 +183,12 @@ def _lacks_default(value: Any, shape: Shape) -> bool:
     )
 
 
-def _document(topic: EngineTopic, column: str) -> str:
+def _document(topic: EngineTopic, column: str | None) -> str:
     """Returns the expression for the JSON text of a message, with the default of a column."""
     # The four bytes of a schema id may be fewer characters. DECODE with Latin-1 does not compile in a watermark.
     text = rf"""REGEXP_REPLACE(CAST({quoted(PAYLOAD)} AS STRING), '(?s)^\x00.{{1,4}}(?=\s*\{{\s*["}}])', '')"""
     text = f"REGEXP_REPLACE({text}, '^(null)?$', '{{}}')"  # Flink computes the event time of a deletion too.
-    shape = topic.columns.shape.fields.get(column)
+    shape = None if column is None else topic.columns.shape.fields.get(column)
     if shape is None or shape.default in ((), (None,)):
         return text
     # Flink's functions cannot tell a missing field from null, but its parser keeps the last of two equal keys.
