@@ -98,7 +98,7 @@ def _changed(database: psycopg.Connection[Any], type: int, modifier: int, texts:
     if kind == "e" or name in _EXACT:
         return None
     if name.rpartition(".")[2] in _POSTGIS:
-        return next((text for text in texts if not _has_only_doubles(text)), None)
+        return _changed_geometry(database, name, texts)
     if name in _UNCHANGED:
         return _changed_scalar(database, name, declared, texts)
     printed = database.execute(f"SELECT v, v::{declared}::text FROM unnest($1::text[]) v", (texts,)).fetchall()
@@ -157,6 +157,14 @@ def _is_near(old: Decimal, new: Decimal) -> bool:
     return distance <= old / 1000 or (places > max(new_places, 0) and distance < Decimal(1).scaleb(-new_places))
 
 
+def _changed_geometry(database: psycopg.Connection[Any], name: str, texts: list[str]) -> str | None:
+    if (schema := name.removesuffix("geography")) != name:  # PostGIS would store the latitude 100 as 80.
+        beyond = f"{schema}st_ymin(v::{schema}geometry) < -90 OR {schema}st_ymax(v::{schema}geometry) > 90"
+        if found := database.execute(f"SELECT v FROM unnest($1::text[]) v WHERE {beyond} LIMIT 1", (texts,)).fetchone():
+            return str(found[0])
+    return next((text for text in texts if not _has_only_doubles(text)), None)
+
+
 def _has_only_doubles(text: str) -> bool:
     """Returns whether a double can hold each number of a geometry. Hexadecimal text contains the doubles themselves."""
     return ("(" not in text and "[" not in text) or all(_is_double(Decimal(one)) for one in _NUMBER.findall(text))
@@ -173,6 +181,8 @@ def _variants(text: str, stored: str) -> Iterator[str]:
     if text == stored or re.sub(r"[^0-9.]", "", text) == re.sub(r"[^0-9.]", "", stored):
         return
     kept = {Decimal(one) for one in _NUMBER.findall(stored)}
+    if kept and kept <= {Decimal(one) for one in _NUMBER.findall(text)}:
+        return  # The type prints numbers as they are, and omits some, as a sparse vector omits the index of a zero.
     missing = [one for one in _NUMBER.finditer(text) if Decimal(one[0]) and Decimal(one[0]) not in kept]
     for found in sorted(missing, key=lambda one: -len(f"{Decimal(one[0]):f}"))[:PROBED_NUMBERS_MAX]:
         number = Decimal(found[0]).normalize(_UNROUNDED)
