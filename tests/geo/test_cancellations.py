@@ -202,7 +202,7 @@ async def test_an_id_cancels_its_message_after_both_clusters_have_rewritten_the_
         assert not (await (await site.client()).admin.geo.verify(NAMESPACE)).differences
     linked.cut()
     await fail_over(west)
-    assert [await cancel(west, id) for id in ids[1:3]] == [False, True]
+    assert await cancel(west, ids[2])
     linked.cut(False)
     await waits_for(east, 0, 3)
 

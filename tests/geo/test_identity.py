@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from magnetar.client import MessageId, OrderRefused
+from magnetar.client import InvalidArgument, MessageId, OrderRefused
 from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.metadata.model.levels import FEATURE_LEVELS, IDENTITY, NEWEST_LEVEL
 from testing.broker_world import eventually
@@ -17,6 +17,7 @@ from testing.geo_admin import call, enable, paired, refused
 from testing.geo_links import copied, drained, link_topic, messages, numbers, restart
 from testing.geo_subscriptions import (
     LATER,
+    Held,
     acknowledge,
     backlog,
     cancel,
@@ -82,7 +83,8 @@ async def test_a_stored_id_cancels_its_own_message_after_a_failover(linked: Regi
     ids += await schedule(east, *range(4, 8))
     await fail_over(west)
     ids += await schedule(west, *range(8, 12))
-    assert not await cancel(west, ids[5])
+    with pytest.raises(OrderRefused, match="may not have arrived"):
+        await cancel(west, ids[5])
     linked.cut(False)
     await has_backlog(west, range(12), "schedule", LATER)
     assert [await cancel(west, ids[number]) for number in (1, 5, 9, 5)] == [True, True, True, False]
@@ -250,3 +252,52 @@ async def test_a_waiting_copy_without_its_original_id_is_not_reported_as_absent(
     [copy] = await subscriptions.peek(LATER, "schedule")
     await subscriptions.skip(LATER, "schedule", id=copy.message.id)
     assert not await cancel(west, id)
+
+
+@pytest.mark.parametrize("topic", [TOPIC, f"{NAMESPACE}/new"])
+async def test_the_id_of_a_schedule_that_has_not_arrived_is_refused(linked: Regions, topic: str) -> None:
+    linked.cut()
+    async with (await linked.east.client()).producer(topic) as producer:
+        id = await producer.send(b"", deliver_after="1h")
+    await fail_over(linked.west)
+    async with (await linked.west.client()).producer(topic) as producer:
+        with pytest.raises(OrderRefused, match="may not have arrived"):
+            await producer.cancel(id)
+
+
+async def test_the_peer_tells_an_unsent_message_from_one_that_is_gone(
+    regions: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("magnetar.broker.geo.unsent_ids.PEER_S", 60)
+    east, west = regions.east, regions.west
+    await schedule(east, 0)
+    await enable(regions, mode=GeoMode.ACTIVE_ACTIVE.value)
+    await paired(regions, LATER)
+    await (await east.client()).admin.geo.wait(NAMESPACE)
+    held = Held(west, "Replicate")
+    [unsent] = await schedule(west, 1)
+    assert not await cancel(east, MessageId(999, 0))
+    with pytest.raises(OrderRefused, match="may not have arrived"):
+        await cancel(east, unsent)
+    await held.end()
+    await has_backlog(east, [0, 1], "schedule", LATER)
+    assert await cancel(east, unsent)
+
+
+async def test_a_position_from_the_peer_is_refused_in_a_topic_that_was_split(linked: Regions) -> None:
+    foreign = (await send(linked.east, range(1)))[0]
+    await switch(linked.east)
+    client = await linked.west.client()
+    await client.admin.topics.split(TOPIC)
+    await eventually(lambda: linked.west.broker.topics.known_layout(TOPIC).cuts)
+    for receiver in (
+        client.reader(TOPIC, start=foreign),
+        client.reader(TOPIC, start={foreign.shard: 0}),
+        client.stream_consumer(TOPIC, subscription="new", start=foreign),
+    ):
+        with pytest.raises(InvalidArgument, match="never had in this cluster"):
+            await receiver.__aenter__()
+    await client.admin.subscriptions.create(TOPIC, "existing")
+    async with client.stream_consumer(TOPIC, subscription="existing", start=foreign) as consumer:
+        with pytest.raises(InvalidArgument, match="shard that this topic does not have"):
+            await consumer.seek(foreign)

@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from magnetar.broker.admin import messages
 from magnetar.broker.compaction.older_values import OlderValues
 from magnetar.broker.geo import terms
+from magnetar.catalog import shard_history
 from magnetar.managed_log.cursors.transactions import TransactionTable
 from magnetar.shard.geo import cancellations, identity
 from magnetar.shard.scheduling.finished_messages import FinishedMessages
@@ -38,6 +40,17 @@ def copy_has_a_local_id() -> None:
     identity.identified = lambda pieces, *_: iter(pieces)
 
 
+def unknown_shard_counts_as_retired() -> None:
+    shard_history.never_had = lambda *_: []
+
+
+def unsent_message_counts_as_absent() -> None:
+    async def planted(*_: object) -> None:
+        pass
+
+    messages.check_arrived = planted
+
+
 def rewrite_removes_waiting_messages() -> None:
     FinishedMessages.survivors = lambda _, batch: bytes(batch.count)
 
@@ -63,6 +76,8 @@ PLANTS: dict[str, Callable[[], None]] = {
     "each cluster drops by itself": each_cluster_drops,
     "TTL restarts on arrival": ttl_restarts_on_arrival,
     "copy has a local id": copy_has_a_local_id,
+    "unknown shard counts as retired": unknown_shard_counts_as_retired,
+    "unsent message counts as absent": unsent_message_counts_as_absent,
     "rewrite removes waiting messages": rewrite_removes_waiting_messages,
     "cancellation is an ordinary acknowledgement": cancellation_is_an_acknowledgement,
     "unsent tombstone expires unnoticed": unsent_tombstone_expires_unnoticed,

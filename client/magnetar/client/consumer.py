@@ -397,7 +397,7 @@ class Consumer(Receiver[ValueT_co]):
                 await self._seek_all(topic_consumer, where)
             return
         fetchers = [fetcher for fetcher in self._core.subscription_fetchers if fetcher.shard_id == shard_id]
-        if not fetchers and not self._core.may_have_had(shard_id):
+        if not fetchers and not any([await topic.has_had(shard_id) for topic in list(self._core.by_topic)]):
             raise InvalidArgument(
                 f"the message id refers to a shard that this topic does not have (topic=`{self.topic}` "
                 f"shard=`{shard_id}`)"
@@ -685,6 +685,7 @@ class Reader(Receiver[ValueT_co]):
             topic_consumer_of(self).starts = {shard.shard_id: None for shard in layout.shards if not shard.open}
         offsets = first_offsets(self._start)
         if offsets is not None:
+            topic_consumer_of(self).unknown_starts = sorted(offsets.keys() - _parents(layout).keys())
             firsts = first_in_each(offsets, _parents(layout))
             topic_consumer_of(self).starts = {shard_id: _first(offset) for shard_id, offset in firsts.items()}
 

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
+from magnetar.catalog.shard_history import kept_reshards
 from magnetar.metadata.model.records import (
     LayoutShard,
     Reshard,
@@ -213,7 +214,7 @@ def resharded(
     )
     shards = tuple(replace(s, state=ShardState.SEALED) if s.shard_id in parent_ids else s for s in record.shards)
     done = Reshard(now_us, plan.kind, reason, mark, _resharded_shards(plan.parents), _resharded_shards(children))
-    cuts = (*record.cuts, done)[-RESHARDS_KEPT:]
+    cuts = kept_reshards((*record.cuts, done), RESHARDS_KEPT)
     scaling = _scaling_after(record, plan, now_us)
     return replace(record, layout_epoch=epoch, shards=shards + children, cuts=cuts, scaling=scaling)
 

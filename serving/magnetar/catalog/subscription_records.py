@@ -9,6 +9,7 @@ from magnetar.catalog.errors import already_exists, operation_refused, subscript
 from magnetar.catalog.geo_records import GeoRecords
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.catalog.shadow_records import ShadowRecords, seek_refusal
+from magnetar.catalog.shard_history import why_foreign
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, TopicCache
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
@@ -16,10 +17,10 @@ from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.linearizable import compare_with_present, read_present
 from magnetar.metadata.model.codec import decode_subscription, encode_subscription
 from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION, Keyspace
-from magnetar.metadata.model.records import StartPosition, SubscriptionRecord, SubscriptionType, TopicPurpose
+from magnetar.metadata.model.records import AtOffsets, StartPosition, SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Put, absent, exists, unchanged
 from magnetar.metadata.txns.subscriptions import seek_txn, sought
-from magnetar.node.rpc import RpcError
+from magnetar.node.rpc import RpcError, invalid_argument
 from magnetar.v1 import common_pb2
 from magnetar.wire.names import is_hidden
 
@@ -145,7 +146,8 @@ class SubscriptionRecords:
         `mark`, returns the existing record. An empty mark matches nothing. With `is_local`, the subscription is never
         replicated to another cluster.
 
-        Raises RpcError(ALREADY_EXISTS, TOPIC_NOT_FOUND or NOT_PRIMARY) and the errors of `check_free`.
+        Raises RpcError(ALREADY_EXISTS, INVALID_ARGUMENT, TOPIC_NOT_FOUND or NOT_PRIMARY) and the errors of
+        `check_free`.
         """
         await self.check_free(topic)
         key = self._keyspace.subscription(topic, name)
@@ -156,6 +158,9 @@ class SubscriptionRecords:
         )
         for _ in range(CAS_ATTEMPTS):
             stored = await self._topics.read_usable(topic)
+            problem = why_foreign(stored.record, dict(start.offsets)) if isinstance(start, AtOffsets) else ""
+            if problem and await self.get(topic, name) is None:  # An existing subscription ignores the start.
+                raise invalid_argument(problem)
             if stored.record.layout_epoch > FIRST_EPOCH:
                 record = replace(record, layout_epoch=stored.record.layout_epoch)
             created, (compares, operations) = await self.shadows.creation(stored, record)
@@ -290,7 +295,8 @@ class SubscriptionRecords:
     async def delete(self, topic: str, name: str) -> SubscriptionRecord:
         """Deletes and returns the record. The owners of the topic's shards then drop the subscription's cursors.
 
-        Raises RpcError(SUBSCRIPTION_NOT_FOUND or NOT_PRIMARY) and the errors of `check_free`.
+        Raises RpcError(SUBSCRIPTION_NOT_FOUND or NOT_PRIMARY) and the errors of
+        `check_free`.
         """
         await self.check_free(topic)
         key = self._keyspace.subscription(topic, name)

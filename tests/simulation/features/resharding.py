@@ -16,6 +16,8 @@ from simulation.workload import Actor
 from magnetar.client import (
     Client,
     ClusterUnavailable,
+    InvalidArgument,
+    MessageId,
     OrderRefused,
     Producer,
 )
@@ -57,3 +59,19 @@ class Resharding(TopicFeature):
                 await client.admin.topics.merge(TOPIC, [one.shard for one in shards[:2]])
             else:
                 await client.admin.topics.split(TOPIC, shards[0].shard)
+
+    async def check(self) -> None:
+        """A reader accepts the id of a current or retired shard only in the cluster that has issued it."""
+        for issuer in self.run.sites if self.run.has("geo") else ():
+            topic = await issuer.call(lambda client: client.admin.topics.describe(TOPIC))
+            oldest = MessageId(min(id for one in topic.shards for id in (one.shard, *one.parents)), 0)
+            for site in self.run.sites:
+                if (accepts := await site.call(partial(_accepts, oldest))) != (site is issuer):
+                    self.fail(f"identity: {site.name} {'accepts' if accepts else 'refuses'} {oldest} of {issuer.name}")
+
+
+async def _accepts(id: MessageId, client: Client) -> bool:
+    with suppress(InvalidArgument):
+        async with client.reader(TOPIC, start={id.shard: id.offset}):
+            return True
+    return False

@@ -15,7 +15,7 @@ from simulation.workload import Actor
 
 from magnetar.client import (
     Client,
-    InvalidArgument,
+    OrderRefused,
     Producer,
     SubscriptionNotFound,
     TopicNotFound,
@@ -65,7 +65,7 @@ class Schedules(TopicFeature):
             sent.outcome = Outcome.UNKNOWN
         if await producer.cancel(message_id):
             self.history.ended([sent], Outcome.CANCELLED)
-        elif self.shared.is_calm and self.history.repeats_until_s < self.run.now() < sent.earliest_s:
+        elif self.shared.is_calm and self.run.now() < sent.earliest_s:
             self.fail(f"identity: the id {message_id} does not cancel {sent}")
 
     async def exercise(self, site: Site, client: Client, producer: Producer) -> None:
@@ -76,7 +76,7 @@ class Schedules(TopicFeature):
             await self._schedule(site, producer, delay_s)
         await self._cancel(producer, *await self._schedule(site, producer, ahead_s))
         for sent, message_id in earlier:
-            with suppress(InvalidArgument if sent.site != site.name else ()):  # The message may not have arrived.
+            with suppress(OrderRefused if sent.site != site.name and self.run.has("failover") else ()):  # It is unsent.
                 await self._cancel(producer, sent, message_id)
 
     async def obstacle(self) -> str:

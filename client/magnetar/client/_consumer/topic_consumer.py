@@ -33,7 +33,7 @@ from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import Layout, ShardLocation
 from magnetar.client._transport.reconnect import LinkContext
-from magnetar.client.errors import ClusterUnavailable, MagnetarError, OrderRefused, TopicNotFound
+from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError, OrderRefused, TopicNotFound
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.positions import EARLIEST, LATEST, ReceivedShard, ShardPosition, position_before, start_position
 from magnetar.runtime.backoff import ExponentialBackoff
@@ -136,6 +136,8 @@ class TopicConsumer:
 
         Shards that are not listed use the consumer's `start` if they existed when the reader was opened.
         """
+        self.unknown_starts: list[int] = []
+        """The shards of a reader's start position that the layout lacks."""
         self._cluster, self._kind, self._start, self._create, self._prefetch, self.only = settings
         self._layout = Layout(topic, 0, ())
         self._first = self._open = frozenset[int]()
@@ -154,6 +156,8 @@ class TopicConsumer:
         """Connects to every open shard. Raises MagnetarError, or whatever `check` raises for the layout."""
         layout = await self._first_layout()
         check(layout)
+        if self.unknown_starts:
+            await self._cluster.layouts.check_retired(self.topic, self.unknown_starts)
         if self.letters is not None:
             await self.letters.open()
         host = socket.gethostname()[:HOST_CHARACTERS_MAX]
@@ -352,6 +356,15 @@ class TopicConsumer:
         """Returns whether the topic has this shard or may have had it. Split or merged shards are eventually
         deleted."""
         return self._layout.shard(shard_id) is not None or self._layout.epoch > FIRST_EPOCH
+
+    async def has_had(self, shard_id: int) -> bool:
+        """Like `may_have_had`, but asks a broker, which recognises the shards of another cluster."""
+        if self._layout.shard(shard_id) is None and self.may_have_had(shard_id):
+            try:
+                await self._cluster.layouts.check_retired(self.topic, [shard_id])
+            except InvalidArgument:
+                return False
+        return self.may_have_had(shard_id)
 
     def _fetcher(self, location: ShardLocation, shards: int) -> ShardFetcher:
         messages = FETCHER_MESSAGES if self._prefetch is None else max(1, self._prefetch // shards)

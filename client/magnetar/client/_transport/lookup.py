@@ -187,6 +187,10 @@ class Layouts:
         request.create = True
         return await self._get(request, timeout_s)
 
+    async def check_retired(self, topic: str, shard_ids: list[int]) -> None:
+        """Raises InvalidArgument if a shard that the layout lacks was not retired, but belongs to another cluster."""
+        await self._get(broker_pb2.ResolveRequest(topic=topic, accepts_stale=True, position_shards=shard_ids), None)
+
     async def _get(self, request: broker_pb2.ResolveRequest, timeout_s: float | None) -> Layout:
         response = await self._brokers.call(
             BROKER_SERVICE + "Resolve",

@@ -10,17 +10,19 @@ from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 
 from magnetar.broker.geo.service import GeoReplication
+from magnetar.broker.geo.unsent_ids import check_arrived
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
 from magnetar.catalog.geo_topics import with_gap
 from magnetar.catalog.replicated_subscriptions import shadow_of
+from magnetar.catalog.shard_history import shard_ids
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.declarations import Changes, rpc
-from magnetar.node.rpc import Context, invalid_argument, unavailable
+from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.scheduling.scheduled_batch import due_time_in
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
@@ -28,6 +30,7 @@ from magnetar.shard.scheduling.senders import was_sent_by
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.unacknowledged import DeliveryState, Located, divide_by_backlog, end_of, located
 from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1 import common_pb2
 from magnetar.wire.names import LINK, SCHEDULE_SUFFIX, retains_messages
 from magnetar.wire.selection import to_mask
 
@@ -113,9 +116,9 @@ class MessageAdmin:
             context.check(Rule.ADMIN, Resource(topic))
             if not request.HasField("offset") or request.ranges:
                 raise invalid_argument("replication can skip only one batch at a time: name one of its messages by id")
-        await self._record(topic, name)
-        if name == SCHEDULE_SUBSCRIPTION and request.HasField("offset"):
+        if name == SCHEDULE_SUBSCRIPTION and request.HasField("offset") and topic.endswith(SCHEDULE_SUFFIX):
             request = await self._with_local_id(topic, request)
+        await self._record(topic, name)
         if await self._was_never_scheduled(topic, request):
             return pb.SkipMessagesResponse()
         parts = await self._parts(topic, name, request)
@@ -132,12 +135,27 @@ class MessageAdmin:
 
     async def _with_local_id(self, topic: str, request: pb.SkipMessagesRequest) -> pb.SkipMessagesRequest:
         """Returns the request to cancel a scheduled message, with the id that the message has in this cluster."""
-        layout, geo, local = await self._topics.get(topic), self._geo(), copy(request)
-        if layout.purpose is TopicPurpose.SCHEDULE and geo.keeps_identity():
-            local.shard_id, local.offset = await geo.subscriptions.locate_scheduled(
-                layout, (request.shard_id, request.offset), is_original=request.is_original_id
-            )
-        return local
+        if not self._geo().keeps_identity():
+            return request
+        if (local := await self._find_scheduled(topic, request)) is None:
+            await check_arrived(self._topics, self._geo(), topic, request.shard_id, request.offset)
+            local = await self._find_scheduled(topic, request)  # The message may have arrived in the meantime.
+        return local or request
+
+    async def _find_scheduled(self, topic: str, request: pb.SkipMessagesRequest) -> pb.SkipMessagesRequest | None:
+        """Like `_with_local_id`, but returns None if this cluster knows neither the id's shard nor a copy."""
+        try:
+            layout, local = await self._topics.get(topic), copy(request)
+        except RpcError as refused:
+            if refused.reason != common_pb2.ERROR_REASON_TOPIC_NOT_FOUND:
+                raise
+            return None
+        if layout.purpose is not TopicPurpose.SCHEDULE:
+            return request
+        local.shard_id, local.offset = await self._geo().subscriptions.locate_scheduled(
+            layout, (request.shard_id, request.offset), is_original=request.is_original_id
+        )
+        return local if local != request or local.shard_id in shard_ids(layout) else None
 
     async def _skip_here(self, shard: ServedShard, name: str, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
         if name == LINK and part.ranges and not part.dry_run and self._geo().keeps_identity():

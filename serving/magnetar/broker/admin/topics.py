@@ -12,7 +12,7 @@ from magnetar.broker.server.limits import PAGE_MAX, page_size
 from magnetar.broker.stats.describe import describe_reshard, describe_shard, records_suffice
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import operation_refused, topic_name
-from magnetar.catalog.layout import SHARDS_MAX, even_ranges
+from magnetar.catalog.layout import RESHARDS_KEPT, SHARDS_MAX, even_ranges
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.partitions import Partitions, partition_shards
 from magnetar.catalog.topics import TopicCatalog
@@ -181,7 +181,7 @@ class TopicAdmin:
             epoch=record.layout_epoch,
             shards=[shard for shard in shards if shard is not None],
             subscriptions=[subscription.name for subscription in subscriptions],
-            cuts=map(describe_reshard, record.cuts),
+            cuts=map(describe_reshard, record.cuts[-RESHARDS_KEPT:]),
             partitions=partition_shards(record) if record.partitions else (),
             exclusive=record.exclusivity.is_exclusive,
         )

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import operation_refused
 from magnetar.managed_log.errors import OffsetTrimmed
+from magnetar.node.rpc import invalid_argument
 from magnetar.shard.geo.origin_reads import OriginReads
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.work import ShardWork
@@ -32,7 +33,7 @@ async def find_copy(shard: ServedShard, id: OriginalId) -> ActOnShardResponse:
     found = ActOnShardResponse(copy_offset=await _copy_offset(shard, original, cursor.next_unacked))
     if not id.local_shard_id and not found.HasField("copy_offset"):
         found.has_unidentified_copy = await _copy_offset(shard, (0, id.offset), cursor.next_unacked) is not None
-    if (id.local_shard_id or found.has_unidentified_copy) and not found.HasField("copy_offset"):
+    if not found.HasField("copy_offset"):
         found.has_finished_copy = await _copy_offset(shard, original, lambda offset: offset) is not None
     if id.local_shard_id == shard.shard_id:
         found.is_local_waiting = id.offset < shard.log.end_offset and not cursor.is_acked(id.offset)
@@ -63,7 +64,9 @@ async def _copy_offset(shard: ServedShard, original: MessageId, next_wanted: Cal
 
 
 def chosen(topic: str, named: MessageId, found: list[tuple[int, ActOnShardResponse]], *, is_local: bool) -> MessageId:
-    """Returns the local id of the message that an id names. Raises RpcError if it can name two messages.
+    """Returns the local id of the message that an id names.
+
+    Raises RpcError if it can name two messages, or only a copy that is no longer waiting.
 
     Args:
         found: The results of `find_copy`, each with its shard.
@@ -76,7 +79,12 @@ def chosen(topic: str, named: MessageId, found: list[tuple[int, ActOnShardRespon
     candidates = {*copies, *([named] if is_local or not copies else [])}
     if len(candidates) > 1 or (may_hit_other and named not in copies):
         raise _not_cancelled("both clusters may have issued this id", topic, named)
-    is_known = is_local or bool(copies) or any(one.has_finished_copy for _, one in found)
+    is_known = is_local or bool(copies)
+    if not is_known and any(one.has_finished_copy for _, one in found):
+        raise invalid_argument(
+            "the message was already published or cancelled: list the waiting ones with `magnetar subscriptions peek` "
+            f"(topic=`{topic}` id=`{named[0]}:{named[1]}`)"
+        )
     if not is_known and any(one.has_unidentified_copy for _, one in found):
         # The copy may come from another shard with the same offset, so cancelling it could hit another message.
         raise _not_cancelled("the message may be waiting as a copy without its original id", topic, named)

@@ -31,6 +31,7 @@ from magnetar.broker.tier.service import TierService
 from magnetar.catalog.errors import already_exists, operation_refused
 from magnetar.catalog.geo_topics import topic_origin
 from magnetar.catalog.policy import policy_of
+from magnetar.catalog.shard_history import PLAIN_IDS_END, shard_ids
 from magnetar.catalog.topic_cache import StoredTopic
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.offloading import beginning_with
@@ -42,7 +43,6 @@ from magnetar.metadata.model.levels import IDENTITY
 from magnetar.metadata.model.records import Archive, ShardRecord, TopicLink, TopicRecord
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable, Put, unchanged
 from magnetar.schema_registry.store import SchemaStore
-from magnetar.shard.geo.identity import PLAIN_IDS_END, shard_ids
 from magnetar.tier.descriptions import encode_description
 from magnetar.tier.discovery import DescribedTopic, described, find_folder, retained_shards, subject_suffix
 from magnetar.tier.location import open_store

@@ -11,6 +11,7 @@ from magnetar.catalog.companion_topics import Role
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
 from magnetar.catalog.geo_topics import check_claim
 from magnetar.catalog.policy import rules_of
+from magnetar.catalog.shard_history import why_foreign
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Anchor, SubscriptionType, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Resource, Rule
@@ -106,6 +107,10 @@ class Resolver:
             record = await self._topics.get_or_create(topic, role, may_change=may_change, caller=context.caller)
         else:
             record = await self._topics.get(topic)
+        if request.position_shards and why_foreign(record, request.position_shards):
+            record = (await self._topics.read(topic)).record  # The cached record may lack the newest shards.
+            if problem := why_foreign(record, request.position_shards):
+                raise invalid_argument(problem)
         is_stale = self._ownership.session is None and request.accepts_stale
         if creates and not is_stale and role is not None and role.purpose is TopicPurpose.DEAD_LETTERS:
             await self._keep_dead_letters(topic, context)

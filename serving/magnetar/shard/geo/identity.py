@@ -18,6 +18,9 @@ import hashlib
 from collections.abc import Container, Iterator, Sequence
 
 from magnetar.catalog.producer_names import named_producer_id
+from magnetar.catalog.shard_history import PLAIN_IDS_END as PLAIN_IDS_END
+from magnetar.catalog.shard_history import RANGE_IDS
+from magnetar.catalog.shard_history import shard_ids as shard_ids
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.shard.geo.incoming import Piece
 from magnetar.shard.geo.pieces import Outgoing
@@ -25,8 +28,6 @@ from magnetar.wire import replicated
 from magnetar.wire.batch import BatchBody, MalformedBatch
 from magnetar.wire.names import PERIODIC_PREFIX
 
-PLAIN_IDS_END = 10**13
-RANGE_IDS = 10**8
 RANGES = 900_000
 """The ranges hold all ids with 14 digits. Such numbers are exact in JavaScript too."""
 
@@ -36,12 +37,6 @@ _SECONDS_OF_TODAY = range(10**9, 10**10)
 def first_shard_id(instance: str) -> int:
     """Returns the start of the range of the cluster with this instance id."""
     return PLAIN_IDS_END + int.from_bytes(hashlib.sha256(instance.encode()).digest()[:8]) % RANGES * RANGE_IDS
-
-
-def shard_ids(topic: TopicRecord) -> set[int]:
-    """Returns the ids of the topic's shards, and of the deleted shards that its record still names."""
-    former = {parent.shard_id for cut in topic.cuts for parent in cut.parents}
-    return former.union(*((shard.shard_id, *shard.parents) for shard in topic.shards))
 
 
 def has_plain_ids(topic: TopicRecord) -> bool:

@@ -16,10 +16,10 @@ from contextlib import suppress
 from magnetar.broker.geo.control.calls import shown
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.catalog.layout import open_shards
+from magnetar.catalog.shard_history import PLAIN_IDS_END
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.node.rpc import RpcError
 from magnetar.runtime.bounded import bounded_map
-from magnetar.shard.geo.identity import PLAIN_IDS_END
 from magnetar.v1 import admin_pb2
 
 REPLACE_S = 10.0
