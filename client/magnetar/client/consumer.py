@@ -353,7 +353,9 @@ class Consumer(Receiver[ValueT_co]):
             and is_outdated(version, fetcher.cursor_version)
         ):
             return nothing_to_do()
-        if fetcher.generation and any(
+        # A bare position may also be from before a seek that happened before this consumer was opened.
+        is_bare = isinstance(fetcher, StreamFetcher) and not cursor_version_of(id) and id.offset < fetcher.received_end
+        if (fetcher.generation or is_bare) and any(
             message.batch.source is fetcher and message.batch.offsets[message.index] <= id.offset
             for message in (*unreceived, *self._core.created_messages())
         ):

@@ -189,8 +189,9 @@ class StreamPosition(SubscriptionProgress):
         next: Everything below this offset has already arrived or is not for this consumer.
         received: The application has received everything below this offset.
         floor: The ack floor. Everything below this offset is durably acknowledged.
-        given: The highest value of `received` since the last seek. Only offsets below it can be acknowledged by message
-            ID.
+        given: The end of what the application has received since the last seek. Only offsets below it can be
+            acknowledged by message ID.
+        _given_before: The value of `given` when messages last began to arrive a second time without a seek.
         given_max: The highest value that `received` has ever had, including before seeks.
         standby: Whether another consumer was active when the shard was opened, and nothing has been delivered since.
         first_unacknowledged: If it is below `given`, the first offset that the application has received but has not
@@ -199,13 +200,17 @@ class StreamPosition(SubscriptionProgress):
             A transaction then cannot tell which of them it has processed.
     """
 
-    __slots__ = ("first_unacknowledged", "floor", "given", "given_max", "has_repeated", "next", "received", "standby")
+    __slots__ = (
+        "_given_before", "first_unacknowledged", "floor", "given", "given_max", "has_repeated", "next", "received",
+        "standby",
+    )  # fmt: skip
 
     individual = False
 
     def __init__(self) -> None:
         super().__init__()
         self.next = self.received = self.floor = self.given = self.given_max = self.first_unacknowledged = 0
+        self._given_before = 0
         self.has_repeated = False
         self.standby = False
 
@@ -308,7 +313,7 @@ class StreamPosition(SubscriptionProgress):
         return self._void_all()
 
     def _void_all(self) -> Void:
-        self.given = self.first_unacknowledged = 0
+        self.given = self._given_before = self.first_unacknowledged = 0
         self.has_repeated = False
         return super()._void_all()
 
@@ -346,6 +351,8 @@ class StreamPosition(SubscriptionProgress):
     def took(self, batch: MessageBatch, stop: int) -> None:
         """Records that the application received the batch's messages before index `stop`."""
         if batch.generation == self.generation:
+            if self.received < self.given:
+                self._given_before = self.given
             if self.given <= self.first_unacknowledged:
                 self.first_unacknowledged = max(self.first_unacknowledged, self.received, batch.offsets[0])
             self.received = batch.offsets[stop - 1] + 1
@@ -355,7 +362,13 @@ class StreamPosition(SubscriptionProgress):
     def untook(self, batch: MessageBatch) -> None:
         """Records that the application has not received these messages after all."""
         if batch.generation == self.generation:
+            self.withhold(batch)
             self.received = min(self.received, batch.offsets[0])
+
+    def withhold(self, batch: MessageBatch) -> None:
+        """Keeps message IDs from acknowledging these messages, which were prefetched but not handed out."""
+        if batch.generation == self.generation and batch.offsets[0] < self.received:
+            self.given = min(self.given, max(self._given_before, batch.offsets[0]))
 
     def ack(self, batch: MessageBatch, index: int) -> bool:
         """Adds everything up to this message to the open ack group. Returns False if the message is void."""

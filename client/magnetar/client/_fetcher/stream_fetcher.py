@@ -81,6 +81,9 @@ class StreamFetcher(SubscriptionFetcher):
     def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
         raise InvalidArgument("a stream consumer has no nack: call seek(message.id) to receive the message again")
 
+    def release(self, batch: MessageBatch) -> None:
+        self._progress.withhold(batch)
+
     def acknowledge_end(self, offset: int) -> Completion:
         self._progress.raise_floor(offset)
         return self._queued()
