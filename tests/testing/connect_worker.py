@@ -40,6 +40,9 @@ class ConnectWorker:
         request = urllib.request.Request(f"{self._url}/{name}/config", body, headers, method="PUT")
         until(lambda: _is_done(request))
 
+    def delete(self, name: str) -> None:
+        until(lambda: _is_done(urllib.request.Request(f"{self._url}/{name}", method="DELETE")))
+
 
 def _is_done(request: urllib.request.Request) -> bool:
     """Not before the worker has joined its group."""

@@ -1,26 +1,32 @@
 """Debezium, in Kafka Connect: changes of a PostgreSQL table as records, and as another table again.
 
-Needs Debian's `postgresql`.
+Needs Debian's `postgresql` and `make postgresql`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import os
+import re
+import subprocess
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
+import psycopg
 import pytest
 from aiokafka import AIOKafkaConsumer
 from docs.manual import ROOT, blocks_of
 
 from magnetar.client import LATEST, MagnetarError
-from magnetar.pipelines import Pipeline
+from magnetar.pipelines import Pipeline, Postgres
 from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines._tools.admin import delete_pipeline
 from testing.connect_worker import ConnectWorker, connect_worker, until
 from testing.killed_standalone import KilledStandalone
 from testing.ports import free_port
-from testing.postgres_server import PostgresServer, postgres_server
+from testing.postgres_server import NEWEST, PROGRAMS, PostgresServer, postgres_server
 
 CONNECTOR = "io.debezium:debezium-connector-postgres:3.7.1.Final"
 SOURCE = "io.debezium.connector.postgresql.PostgresConnector"
@@ -104,6 +110,17 @@ def block_of_the_manual(word: str) -> str:
     return block
 
 
+def prepare(database: PostgresServer, topic: str) -> dict[str, object]:
+    """Runs the manual's commands for the database. Returns the settings of its connector."""
+    database.execute("CREATE ROLE shop LOGIN REPLICATION IN ROLE pg_read_all_data")
+    commands = block_of_the_manual("debezium.sql").replace("-q shop", '-q "$DSN"')
+    subprocess.run(["sh", "-c", commands], check=True, cwd=ROOT, env=os.environ | {"DSN": database.dsn})
+    block = block_of_the_manual("ExtractField").replace('"shop', f'"{topic}')
+    shown = json.loads(block[block.index("{") : block.rindex("}") + 1]) | source(topic)
+    return shown | {"database.user": "shop", "database.port": database.port, "heartbeat.interval.ms": 1000}
+
+
+ONCE = {"exactly.once.source.support": "enabled"}
 ITEMS = """CREATE TYPE size AS (width int, height int); CREATE TYPE mood AS ENUM ('ok');
 CREATE TABLE visits AS SELECT 1 AS n;
 CREATE TABLE items (
@@ -123,8 +140,6 @@ FULL_ROW = """INSERT INTO items VALUES (
 
 async def test_a_pipeline_sees_and_copies_the_rows_that_a_table_has_now(bootstrap, native, topic, tmp_path):
     """The connector and the copying pipeline are those of the manual."""
-    block = block_of_the_manual("ExtractField")
-    shown = json.loads(block[block.index("{") : block.rindex("}") + 1])
     port = free_port()
     items = f"{topic}.public.items"
 
@@ -143,15 +158,14 @@ async def test_a_pipeline_sees_and_copies_the_rows_that_a_table_has_now(bootstra
         assert len(copied.splitlines()) == 3
 
     await native.admin.topics.create(items, partitions=1)
-    once = {"exactly.once.source.support": "enabled"}
     with postgres_server(port, "-c wal_level=logical") as database, ExitStack() as stack:
         database.execute(ITEMS, FULL_ROW.format(1), "INSERT INTO items VALUES (2, 'b')")
-        database.execute("CREATE ROLE shop", "\n".join(block_of_the_manual("EVENT TRIGGER").splitlines()[1:-1]))
+        settings = prepare(database, topic)
         program = block_of_the_manual("copy-items").replace("shop.public.items", items)
         program = program.replace("SELECT *", "SELECT * REPLACE (decode(unhex(size)) AS size)")
         exec(program.replace("dbname=reports", database.dsn), names := {})
-        worker = stack.enter_context(connect_worker(bootstrap, topic, tmp_path / "worker", CONNECTOR, CONVERTER, once))
-        await asyncio.to_thread(worker.put, "items", SOURCE, shown | source(topic) | {"database.port": port})
+        worker = stack.enter_context(connect_worker(bootstrap, topic, tmp_path / "worker", CONNECTOR, CONVERTER, ONCE))
+        await asyncio.to_thread(worker.put, "items", SOURCE, settings)
         await change("CREATE TABLE copies (LIKE items INCLUDING ALL)", '{"id":2}', b"")
         database.execute("UPDATE visits SET n = 2")  # This would fail if the table were published.
         database.execute("UPDATE items SET name = 'c' WHERE id = 1", "DELETE FROM items WHERE id = 2")
@@ -166,6 +180,124 @@ async def test_a_pipeline_sees_and_copies_the_rows_that_a_table_has_now(bootstra
             await check_copy()
         database.execute("ALTER TABLE items DROP CONSTRAINT items_pkey", "INSERT INTO items VALUES (5)")
         await change("UPDATE items SET name = 'keyless'", None, b"keyless")
+        worker.kill()
+
+
+class Copies:
+    """A pipeline for each table of a database, which copies it to another database."""
+
+    def __init__(self, native, prefix: str, source: PostgresServer, target: PostgresServer) -> None:
+        self.native, self.prefix, self.source, self.target = native, prefix, source, target
+
+    def topic(self, table: str) -> str:
+        return f"{self.prefix}.public.{re.sub('[^a-zA-Z]', '_', table)}"
+
+    async def add(self, table: str) -> None:
+        await self.native.admin.topics.create(self.topic(table), partitions=1)
+        self.target.execute(f'CREATE TABLE "{table}" (id int PRIMARY KEY, n int)')
+        create = f'CREATE TABLE "{table}" (id int PRIMARY KEY, n int)'
+        if table.startswith("parts"):
+            create += f" PARTITION BY LIST (id); CREATE TABLE {table}_1 PARTITION OF {table} FOR VALUES IN (1)"
+        self.source.execute(create, f'INSERT INTO "{table}" VALUES (1, 1)')
+
+    async def run(self, table: str) -> str:
+        """Returns the rows of the copy."""
+        pipeline = Pipeline(self.topic(table).replace(".", "-"))
+        pipeline.stream(self.topic(table), name="t", columns={"id": "BIGINT", "n": "BIGINT"})
+        pipeline.sql("SELECT id, n FROM t", to=Postgres(self.target.dsn, table, key="id"), name="copy")
+        await PipelineRun(self.native, pipeline, wait=False).run()
+        return self.target.execute(f'TABLE "{table}" ORDER BY id')
+
+    async def run_until(self, table: str, holds: Callable[[str], bool]) -> None:
+        async with asyncio.timeout(300):
+            while True:
+                if holds(await self.run(table)):
+                    return
+                await asyncio.sleep(0.5)
+
+    async def follows(self, table: str) -> None:
+        await self.run_until(table, lambda rows: rows == self.source.execute(f'TABLE "{table}" ORDER BY id'))
+
+    async def stops(self, table: str, words: str) -> None:
+        """Waits until the pipeline stops, and checks that it has not changed the copy."""
+        before = self.target.execute(f'TABLE "{table}" ORDER BY id')
+        with pytest.raises(MagnetarError, match=words):
+            await self.run_until(table, lambda rows: rows != before)
+        assert self.target.execute(f'TABLE "{table}" ORDER BY id') == before
+
+
+ODD = "Odd, näme"
+FOLLOWED = {
+    "parts_attached": "CREATE TABLE more (LIKE parts_attached); INSERT INTO more VALUES (2, 2); "
+    "ALTER TABLE parts_attached ATTACH PARTITION more DEFAULT",
+    ODD: f'ALTER TABLE "{ODD}" ALTER n TYPE int USING 7',
+    "a(b": 'ALTER TABLE "a(b" ALTER n TYPE int USING 7',
+    "items": "ALTER TABLE items ALTER id TYPE bigint; UPDATE items SET n = 2",
+}
+STOPPED = {
+    "parts_emptied": ("TRUNCATE parts_emptied_1; INSERT INTO parts_emptied VALUES (1, 2)", "was truncated"),
+    "parts_dropped": ("DROP TABLE parts_dropped_1", "detached or dropped"),
+    "swapped": ("ALTER TABLE swapped RENAME TO old; CREATE TABLE swapped (LIKE old INCLUDING ALL)", "renamed"),
+    "gone": ("ALTER PUBLICATION dbz_publication DROP TABLE gone; UPDATE gone SET n = 3", "no longer sends"),
+}
+
+
+@pytest.mark.parametrize("programs", [PROGRAMS, NEWEST], ids=["debian", "newest"])
+async def test_copies_follow_or_stop(bootstrap, native, tmp_path, programs):
+    prefix, logical = f"shop{free_port()}", "-c wal_level=logical"
+    with (
+        postgres_server(free_port(), logical, programs) as database,
+        postgres_server() as target,
+        connect_worker(bootstrap, prefix, tmp_path / "worker", CONNECTOR, CONVERTER, ONCE) as worker,
+    ):
+        copies, tables = Copies(native, prefix, database, target), [*FOLLOWED, *STOPPED, "raced"]
+        for table in tables:
+            await copies.add(table)
+        settings = prepare(database, prefix) | {"table.include.list": "public[.][^0-9]+"}
+        database.execute(*(f"""SELECT debezium.snapshot('"{table}"')""" for table in tables))
+        await asyncio.to_thread(worker.put, "first", SOURCE, settings)
+        for table in tables:
+            await copies.follows(table)
+        database.execute(*FOLLOWED.values(), *(statement for statement, _ in STOPPED.values()))
+        for table in FOLLOWED:
+            await copies.follows(table)
+        for table, (_, words) in STOPPED.items():
+            await copies.stops(table, words)
+
+        # A snapshot waits for a migration, and so reads the new keys before Debezium has seen the notice.
+        with psycopg.connect(database.dsn) as migration:
+            migration.execute("ALTER TABLE raced ALTER id TYPE int USING id + 1")
+            database.execute("SELECT debezium.snapshot('raced')")
+            waiting = "SELECT 1 FROM pg_locks WHERE NOT granted AND relation = 'raced'::regclass"
+            await asyncio.to_thread(until, lambda: bool(database.execute(waiting)))
+        await copies.stops("raced", "new key values")
+
+        await delete_pipeline(native, copies.topic("gone").replace(".", "-"))
+        await native.admin.topics.delete(copies.topic("gone"))
+        database.execute("SELECT debezium.snapshot('gone')")
+        await copies.follows("gone")
+
+        # The disk is copied with its slot. The restart stops nothing, whereas the return to that copy does.
+        data, disk = database.folder / "data", database.folder / "disk"
+        database.stop()
+        await asyncio.to_thread(subprocess.run, ["cp", "-a", data, disk], check=True)
+        database.start(logical)
+        database.execute("SELECT pg_switch_wal()", "UPDATE items SET n = 3")
+        await copies.follows("items")
+        database.stop()
+        data.rename(database.folder / "lost")
+        disk.rename(data)
+        database.start(logical)
+        await copies.stops("items", "restored or replaced")
+
+        await copies.add("later")
+        database.execute("SELECT debezium.snapshot('later')")
+        await copies.follows("later")
+        await asyncio.to_thread(worker.delete, "first")
+        await asyncio.to_thread(until, lambda: not database.execute("TABLE pg_stat_replication"))
+        database.execute("SELECT pg_drop_replication_slot('debezium')", "UPDATE later SET id = 2")
+        await asyncio.to_thread(worker.put, "second", SOURCE, settings)
+        await copies.stops("later", "started over")
         worker.kill()
 
 

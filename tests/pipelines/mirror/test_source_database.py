@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from docs.manual import ROOT, blocks_of
 
 from magnetar.client import MagnetarError
 from magnetar.pipelines._mirror import topics
@@ -255,30 +254,3 @@ async def test_a_snapshot_outlasts_the_transaction_timeout(shop, monkeypatch):
     mirror = shop.mirror(dsn=f"options='-csearch_path={shop.name} -ctransaction_timeout=500ms'")
     assert await mirror.run(wait=False) == 2
     assert not [line for line in shop.reports if "unavailable" in line]
-
-
-@ON_NEWEST
-def test_the_trigger_for_debezium_does_not_harm_the_owner_of_the_database(postgres):
-    def run(role, statements):
-        return postgres.run("psql", f"{postgres.dsn} dbname=shop user={role}", "-AtqXc", statements)
-
-    [recipe] = [one.text for one in blocks_of(ROOT / "docs/pipelines/debezium.md") if "EVENT TRIGGER" in one.text]
-    postgres.execute("CREATE ROLE shop LOGIN", "CREATE ROLE ann LOGIN", "CREATE DATABASE shop OWNER ann")
-    run("ann", "CREATE TABLE items (id int PRIMARY KEY, n int) PARTITION BY RANGE (id)")
-    run("ann", "CREATE TABLE part PARTITION OF items DEFAULT; INSERT INTO items VALUES (1)")
-    run("postgres", "\n".join(recipe.splitlines()[1:-1]))
-    postgres.run("pg_dump", f"{postgres.dsn} dbname=shop user=ann")
-    assert run("ann", "CREATE TYPE e AS ENUM (); ALTER TYPE e ADD VALUE 'a'; TABLE debezium.signals") == ""
-    for migration in (
-        "ALTER TABLE items DROP CONSTRAINT items_pkey",
-        "ALTER TABLE items ADD PRIMARY KEY (id)",
-        "CREATE UNIQUE INDEX i ON part (id); ALTER TABLE part REPLICA IDENTITY USING INDEX i; DROP INDEX i",
-        "ALTER TABLE items ADD twice int GENERATED ALWAYS AS (2 * n) STORED",
-        "ALTER TABLE items DROP CONSTRAINT items_pkey; ALTER TABLE items ADD PRIMARY KEY (id)",
-    ):
-        run("ann", f"{migration}; UPDATE items SET n = 1")
-    assert run("ann", "TABLE debezium.signals").count('["public.items"]') == 5
-    with pytest.raises(AssertionError, match="must be owner"):  # Its replacement would run as a superuser.
-        run("ann", "DROP FUNCTION debezium.snapshot")
-    run("postgres", "DROP TABLE debezium.signals")
-    assert "may miss" in run("ann", "ALTER TABLE items ADD more int")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from itertools import count
 
 import duckdb
@@ -31,8 +32,8 @@ async def copy(address, tmp_path, monkeypatch):
 
     async def run(*messages, query="SELECT id, n FROM t", kind="stream", key="id", **columns):
         async with client.producer(name) as producer:
-            for message_key, payload in messages:
-                await producer.send(payload, key=message_key, properties=HEADERS)
+            for message_key, payload, *headers in messages:
+                await producer.send(payload, key=message_key, properties=headers[0] if headers else HEADERS)
         pipeline = Pipeline(name)
         getattr(pipeline, kind)(name, name="t", columns=columns)
         pipeline.sql(query, to=DuckDB(tmp_path / "copy.duckdb", "c", key=key))
@@ -77,3 +78,52 @@ async def test_a_value_of_a_new_type_does_not_become_a_dead_letter(copy):
     with pytest.raises(StepFailed, match=r"does not fit.*\bn\b"):
         await copy(('{"id":1}', b'{"id":1,"n":"6"}'))
     assert await copy(query="SELECT id, n::BIGINT AS n FROM t", n="VARCHAR") == [(1, 6)]
+
+
+def source(commit, time, snapshot="false"):
+    sequence = json.dumps([commit and str(commit), "1"])
+    return {"__debezium.source": json.dumps({"sequence": sequence, "txId": time, "ts_us": time, "snapshot": snapshot})}
+
+
+def row(id, *position):
+    return f'{{"id":{id}}}', b'{"id":%d,"n":5}' % id, HEADERS | source(*position)
+
+
+def notice(text, *position):
+    return f'"magnetar t {text}"', b"", {"__debezium.notice": f"magnetar t {text}"} | source(*position)
+
+
+HISTORY = [row(1, None, 1, "last"), notice("heartbeat b a", None, 2), notice("heartbeat c b", 20, 3)]
+
+
+@pytest.mark.parametrize(
+    ("message", "words"),
+    [
+        (notice("stop x a partition was truncated", 30, 4), "a partition was truncated, so"),
+        (notice("heartbeat x b", 30, 4), "restored or replaced, or messages"),
+        (row(2, None, 4, "first"), "started over"),
+        (row(2, 10, 4), "started over"),
+    ],
+)
+async def test_each_run_stops_before_a_history_that_does_not_continue_its_own(copy, tmp_path, message, words):
+    for messages in ([*HISTORY, message, row(3, 40, 5)], []):
+        with pytest.raises(StepFailed, match=words):
+            await copy(*messages)
+    with duckdb.connect(tmp_path / "copy.duckdb") as database:
+        assert database.sql("FROM c").fetchall() == [(1, 5)]
+
+
+async def test_a_copy_continues_past_new_headers_repeated_messages_and_requested_snapshots(copy):
+    first, second = HISTORY[1:]
+    messages = [('{"id":1}', ROW), first, row(2, None, 2, "last"), second, first, second, row(3, 20, 3, "last")]
+    assert sorted(await copy(*messages, notice("heartbeat d c", 30, 4))) == [(1, 5), (2, 5), (3, 5)]
+
+
+async def test_a_step_that_is_no_copy_passes_all_notices(copy):
+    assert await copy(*HISTORY, notice("stop x gone", 30, 4), row(2, 1, 5), key=None) == [(1, 5), (2, 5)]
+
+
+async def test_a_generated_column_that_only_snapshots_have_does_not_become_null(copy):
+    with pytest.raises(StepFailed, match="generated column n"):
+        await copy(notice("heartbeat b a 6e", 10, 1), row(1, 20, 2), query="SELECT * FROM t")
+    assert await copy(query="SELECT * EXCLUDE (n) FROM t") == [(1, None)]

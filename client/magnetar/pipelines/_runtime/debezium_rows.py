@@ -2,6 +2,7 @@
 
 Debezium's messages have no schema, and it sends no deletions for a truncation or for a former key. However, each row
 has all columns of its table, and the manual's connector publishes a truncation as a deletion without a key.
+`debezium_history.py` reads the positions and notices with which that connector reports everything else.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from magnetar.client import Message
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._model.json_values import DELETIONS, object_of
 from magnetar.pipelines._model.steps import EachStep, SqlStep
+from magnetar.pipelines._runtime.debezium_history import NOTICE, Position, follow, unsent_columns
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import DEBEZIUM_COLUMNS, PipelineState
@@ -36,8 +38,12 @@ class DebeziumRows:
 
     def unchanged(self, messages: Sequence[Message], old: int) -> int:
         """Returns how many messages of a batch precede the next one that needs `accept`. The first `old` never do."""
-        if _HEADER not in messages[0].properties:
+        if _HEADER not in messages[0].properties and not is_notice(messages[0]):
             return len(messages)
+        end = next((at for at in range(old, len(messages)) if is_notice(messages[at])), len(messages))
+        return end and self._unchanged_rows(messages[:end], old)
+
+    def _unchanged_rows(self, messages: Sequence[Message], old: int) -> int:
         topic, new = messages[0].topic, messages[old:]
         steps = [one for one in self._pipeline.steps if topic in one.topics]
         self._columns.from_debezium.update(one.target for one in steps)
@@ -47,15 +53,43 @@ class DebeziumRows:
         if (known := self._known(topic)) is None:
             return old
 
-        def differs(message: Message) -> bool:
-            return _is_truncation(message) or _columns_of(message, known[1]) != known
+        position = self._position(new[0])
 
-        if new[-1].payload not in DELETIONS and not differs(new[-1]) and not any(map(_is_truncation, new)):
+        def differs(message: Message) -> bool:
+            after = follow(position, message.properties)
+            begins_history = isinstance(after, str) or (position is None and after is not None)
+            return begins_history or _is_truncation(message) or _columns_of(message, known[1]) != known
+
+        ends_differ = new[-1].payload in DELETIONS or differs(new[0]) or differs(new[-1])
+        if not ends_differ and not any(map(_is_truncation, new)):
             return len(messages)  # This saves parsing every row.
         return next((at for at, one in enumerate(new, old) if differs(one)), len(messages))
 
+    def accept_heartbeat(self, message: Message) -> bool:
+        """Records a notice that cannot stop any step, whatever the earlier rows are. Returns False for all else."""
+        if not is_notice(message):
+            return False
+        after, unsent = follow(self._position(message), message.properties), unsent_columns(message.properties)
+        if isinstance(after, str) or any(_selected(step, unsent) for step in self._possible_copies(message.topic)):
+            return False
+        self._record(message, after)
+        return True
+
     def accept(self, message: Message) -> StepFailed | None:
-        """Returns an error, or records the columns of a message. All earlier messages must have been processed."""
+        """Returns an error, or records what a message changes. All earlier messages must have been processed."""
+        after = follow(self._position(message), message.properties)
+        for step in self._possible_copies(message.topic):
+            if isinstance(after, str):
+                return self._stale(step, message.topic, after)
+            if unsent := _selected(step, unsent_columns(message.properties)):
+                return StepFailed(
+                    f"PostgreSQL does not send the generated column {unsent[0]}, so it would be NULL: select only the "
+                    f"other columns (step=`{step.name}` topic=`{message.topic}`)"
+                )
+        self._record(message, None if isinstance(after, str) else after)
+        return None if is_notice(message) else self._accept_columns(message)
+
+    def _accept_columns(self, message: Message) -> StepFailed | None:
         topic = message.topic
         former_key, former_fields = self._known(topic) or _columns_of(message, [])
         key, fields = _columns_of(message, former_fields)
@@ -91,6 +125,20 @@ class DebeziumRows:
         key, fields = json.loads(stored.value)
         return key, fields
 
+    def _position(self, message: Message) -> Position | None:
+        """Returns the recorded position of a message's shard, which is at least that of its last heartbeat."""
+        stored = self._state.rows(DEBEZIUM_COLUMNS).get(_shard_key(message))
+        return None if stored is None else Position(*json.loads(stored.value))
+
+    def _record(self, message: Message, position: Position | None) -> None:
+        if position != self._position(message):
+            row = None if position is None else StateRow(json.dumps(position).encode())
+            self._state.put(DEBEZIUM_COLUMNS, _shard_key(message), row)
+
+    def _possible_copies(self, topic: str) -> list[EachStep | SqlStep]:
+        """Returns the steps that apply the deletions of a topic, or may do so once they have results."""
+        return [one for one in self._pipeline.steps if topic in one.topics and self._may_copy(one, topic)]
+
     def _may_copy(self, step: EachStep | SqlStep, topic: str) -> bool:
         if topic in self._pipeline.tables:
             return True
@@ -104,10 +152,19 @@ class DebeziumRows:
 
     def _stale(self, step: EachStep | SqlStep, topic: str, cause: str) -> StepFailed:
         return StepFailed(
-            f"{cause}, so the step would keep rows that no longer exist: run `magnetar pipelines delete "
+            f"{cause}, so the step would differ from its source: run `magnetar pipelines delete "
             f"{self._pipeline.name}`, delete the topic, empty the target, and let Debezium take a new snapshot "
             f"(step=`{step.name}` topic=`{topic}`)"
         )
+
+
+def is_notice(message: Message) -> bool:
+    """Returns whether a message is a notice of `deploy/debezium.sql`. Steps never receive those."""
+    return NOTICE in message.properties
+
+
+def _shard_key(message: Message) -> str:
+    return f"{message.topic} {message.batch.shard}"
 
 
 def _is_from_table(message: Message) -> bool:
@@ -137,7 +194,21 @@ def _names(key: _KeyColumns) -> set[str]:
     return {name.strip('"').lower() for name in key}
 
 
+def _selected(step: EachStep | SqlStep, names: set[str]) -> list[str]:
+    """Returns the columns that the query of a step reads, by name or with a star."""
+    if not names or not isinstance(step, SqlStep):
+        return []
+    query = step.query.lower()
+    excluded = " ".join(re.findall(r"\bexclude\s*(\([^)]*\)|\S+)", query))
+    if re.search(r"(select|distinct|[,.])\s*\*|^\s*from\b", query):
+        return sorted(names.difference(_words(excluded, names)))
+    return _words(re.sub(r'\bas\s+("[^"]*"|\w+)', "", query), names)
+
+
 def _named(step: EachStep | SqlStep, names: set[str]) -> list[str]:
     """Returns the names that occur in the query of a step."""
-    query = step.query.lower() if isinstance(step, SqlStep) else ""
-    return sorted(name for name in names if re.search(rf"(?<!\w){re.escape(name)}(?!\w)", query))
+    return _words(step.query.lower() if isinstance(step, SqlStep) else "", names)
+
+
+def _words(text: str, names: set[str]) -> list[str]:
+    return sorted(name for name in names if re.search(rf"(?<!\w){re.escape(name)}(?!\w)", text))

@@ -12,6 +12,7 @@ from magnetar.client._schema.codecs import value_as_json
 from magnetar.client.schema import PREFIX_BYTES, schema_id_of
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines._runtime.debezium_history import NOTICE
 from magnetar.pipelines.pipeline import SAMPLE_ROWS
 
 
@@ -95,6 +96,8 @@ async def first_rows(client: Client, topic: str, count: int = SAMPLE_ROWS) -> li
     size = 0
     async with client.reader(topic, start=EARLIEST, stop=LATEST, schema=Schema.any()) as reader:
         async for message in reader:
+            if not message.payload and NOTICE in message.properties:
+                continue  # Debezium's heartbeats would fill the sample of a table that was idle.
             found.append(row_of(message))
             size += len(message.payload)
             if len(found) == count or size >= SAMPLE_BYTES:

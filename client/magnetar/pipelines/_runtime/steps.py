@@ -18,7 +18,7 @@ from magnetar.pipelines._model.event_time import SECOND_US, closed_at
 from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
 from magnetar.pipelines._model.steps import EachStep
 from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, TopicSchema
-from magnetar.pipelines._runtime.debezium_rows import DebeziumRows
+from magnetar.pipelines._runtime.debezium_rows import DebeziumRows, is_notice
 from magnetar.pipelines._runtime.mirrored_rows import MirroredRows
 from magnetar.pipelines._runtime.restores import offsets_reused
 from magnetar.pipelines._runtime.rows import ReceivedRows, of_one_batch, row_of
@@ -230,10 +230,12 @@ class StepsOfRun:
                 break
             if (count := self._debezium.unchanged(some, old)) < len(some):
                 # A change of the source table begins a group, so that the queries have seen all earlier rows.
-                if not count and (at > start or (failure := self._debezium.accept(some[0]))):
+                is_change = not count and not self._debezium.accept_heartbeat(some[0])
+                if is_change and (at > start or (failure := self._debezium.accept(some[0]))):
                     break
                 some, offsets = some[: count or 1], offsets[: count or 1]
-            if functions := self._functions[topic]:
+            has_rows = bool(count) or not is_notice(some[0])
+            if has_rows and (functions := self._functions[topic]):
                 done, failure = self._call_functions(functions, some, old, results)
                 some, offsets = some[:done], offsets[:done]
             if some:
@@ -241,7 +243,7 @@ class StepsOfRun:
                 self._published_us[topic, shard] = published_us
                 if old < len(some):
                     self._processed_us[topic, shard] = max(processed_us, published_us)
-                if topic in for_queries:
+                if has_rows and topic in for_queries:
                     for_queries[topic].add(some, old)
             at += len(some)
         for topic, rows in for_queries.items():

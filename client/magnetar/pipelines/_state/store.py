@@ -42,7 +42,7 @@ SOURCE_KEYS = "source-keys"
 """The space with the key columns that the last row of each mirrored topic had."""
 
 DEBEZIUM_COLUMNS = "debezium-columns"
-"""The space with the key columns and the fields that the last row of each topic from Debezium had."""
+"""The space with the last key columns and fields of each topic from Debezium, and each shard's source position."""
 
 CLOSED = "closed"
 """Key of the end of the last closed window. The same space holds the first needed row of each shard."""
