@@ -577,7 +577,7 @@ async def test_a_commit_at_an_older_coordinator_is_not_lowered(
 
 
 @pytest.mark.parametrize("is_inherited", [False, True])
-async def test_a_restore_removes_only_members_that_may_be_older(regions: Regions, is_inherited: bool) -> None:
+async def test_a_restore_removes_no_member_that_joined_later(regions: Regions, is_inherited: bool) -> None:
     """The commit does not follow an OffsetFetch on its connection, like that of a transactional producer."""
     east = await restored_behind_its_group(regions.east)
     async with east.member() as member:
@@ -588,7 +588,7 @@ async def test_a_restore_removes_only_members_that_may_be_older(regions: Regions
     assert await east.committed() == 2
     async with east.member() as producer:
         producer.member_id, producer.generation = member.member_id, member.generation
-        assert await producer.commit(2) == (ErrorCode.UNKNOWN_MEMBER_ID if is_inherited else ErrorCode.NONE)
+        assert await producer.commit(2) == ErrorCode.NONE
 
 
 async def test_an_offset_beyond_the_restored_end_acknowledges_no_new_message_at_the_peer(regions: Regions) -> None:

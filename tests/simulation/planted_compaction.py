@@ -154,8 +154,8 @@ def view_misses_an_expired_tombstone() -> None:
 def converted_batch_outlives_a_rewrite() -> None:
     records, kept = ConvertedBatches.records, {}
 
-    async def planted(self: ConvertedBatches, shard_id: int, batch: Any, time_us: int) -> bytes:
-        return kept.setdefault((shard_id, batch.first_offset), await records(self, shard_id, batch, time_us))
+    async def planted(self: ConvertedBatches, shard_id: int, batch: Any, time_us: int, epoch: int = -1) -> bytes:
+        return kept.setdefault((shard_id, batch.first_offset), await records(self, shard_id, batch, time_us, epoch))
 
     ConvertedBatches.records = planted
 

@@ -24,23 +24,27 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17magnetar/v1/kafka.proto\x12\x0bmagnetar.v1\"\xe8\x01\n\x13StoredConsumerGroup\x12\x12\n\ngeneration\x18\x01 \x01(\x05\x12\x15\n\rprotocol_type\x18\x02 \x01(\t\x12\x10\n\x08protocol\x18\x03 \x01(\t\x12\x0e\n\x06leader\x18\x04 \x01(\t\x12/\n\x07members\x18\x05 \x03(\x0b\x32\x1e.magnetar.v1.StoredGroupMember\x12\x0f\n\x07time_us\x18\x06 \x01(\x03\x12\x13\n\x0bincremental\x18\x07 \x01(\x08\x12-\n\x06topics\x18\x08 \x03(\x0b\x32\x1d.magnetar.v1.StoredGroupTopic\"\xc8\x01\n\x11StoredGroupMember\x12\x11\n\tmember_id\x18\x01 \x01(\t\x12\x18\n\x0binstance_id\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x11\n\tclient_id\x18\x03 \x01(\t\x12\x13\n\x0b\x63lient_host\x18\x04 \x01(\t\x12\x12\n\nsession_ms\x18\x05 \x01(\x05\x12\x14\n\x0crebalance_ms\x18\x06 \x01(\x05\x12\x10\n\x08metadata\x18\x07 \x01(\x0c\x12\x12\n\nassignment\x18\x08 \x01(\x0c\x42\x0e\n\x0c_instance_id\"\xce\x01\n\x11StoredGroupOffset\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x0e\n\x06offset\x18\x03 \x01(\x03\x12\x10\n\x08metadata\x18\x04 \x01(\t\x12\x0f\n\x07time_us\x18\x05 \x01(\x03\x12\x19\n\x0cleader_epoch\x18\x06 \x01(\x05H\x00\x88\x01\x01\x12\x15\n\rrestore_skips\x18\x07 \x01(\x04\x12\x12\n\nloss_epoch\x18\x08 \x01(\x04\x12\r\n\x04term\x18\xa0\x01 \x01(\x04\x42\x0f\n\r_leader_epoch\"F\n\x10StoredGroupTopic\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\npartitions\x18\x03 \x01(\x05\"\xb2\x03\n\x17StoredIncrementalMember\x12\x11\n\tmember_id\x18\x01 \x01(\t\x12\x18\n\x0binstance_id\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x14\n\x07rack_id\x18\x03 \x01(\tH\x01\x88\x01\x01\x12\x11\n\tclient_id\x18\x04 \x01(\t\x12\x13\n\x0b\x63lient_host\x18\x05 \x01(\t\x12\x14\n\x0crebalance_ms\x18\x06 \x01(\x05\x12\x10\n\x08\x61ssignor\x18\x07 \x01(\t\x12\x13\n\x0btopic_names\x18\x08 \x03(\t\x12\x15\n\rtopic_pattern\x18\t \x01(\t\x12\x11\n\ttopic_ids\x18\n \x03(\x0c\x12\r\n\x05\x65poch\x18\x0b \x01(\x05\x12\x16\n\x0eprevious_epoch\x18\x0c \x01(\x05\x12\x16\n\x0ereleased_epoch\x18\r \x01(\x05\x12\x34\n\x08\x61ssigned\x18\x0e \x03(\x0b\x32\".magnetar.v1.StoredTopicPartitions\x12\x34\n\x08revoking\x18\x0f \x03(\x0b\x32\".magnetar.v1.StoredTopicPartitionsB\x0e\n\x0c_instance_idB\n\n\x08_rack_id\"=\n\x15StoredTopicPartitions\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x12\n\npartitions\x18\x02 \x03(\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17magnetar/v1/kafka.proto\x12\x0bmagnetar.v1\"\xe8\x02\n\x13StoredConsumerGroup\x12\x12\n\ngeneration\x18\x01 \x01(\x05\x12\x15\n\rprotocol_type\x18\x02 \x01(\t\x12\x10\n\x08protocol\x18\x03 \x01(\t\x12\x0e\n\x06leader\x18\x04 \x01(\t\x12/\n\x07members\x18\x05 \x03(\x0b\x32\x1e.magnetar.v1.StoredGroupMember\x12\x0f\n\x07time_us\x18\x06 \x01(\x03\x12\x13\n\x0bincremental\x18\x07 \x01(\x08\x12-\n\x06topics\x18\x08 \x03(\x0b\x32\x1d.magnetar.v1.StoredGroupTopic\x12I\n\rleader_epochs\x18\t \x03(\x0b\x32\x32.magnetar.v1.StoredConsumerGroup.LeaderEpochsEntry\x1a\x33\n\x11LeaderEpochsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\xc8\x01\n\x11StoredGroupMember\x12\x11\n\tmember_id\x18\x01 \x01(\t\x12\x18\n\x0binstance_id\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x11\n\tclient_id\x18\x03 \x01(\t\x12\x13\n\x0b\x63lient_host\x18\x04 \x01(\t\x12\x12\n\nsession_ms\x18\x05 \x01(\x05\x12\x14\n\x0crebalance_ms\x18\x06 \x01(\x05\x12\x10\n\x08metadata\x18\x07 \x01(\x0c\x12\x12\n\nassignment\x18\x08 \x01(\x0c\x42\x0e\n\x0c_instance_id\"\xce\x01\n\x11StoredGroupOffset\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x0e\n\x06offset\x18\x03 \x01(\x03\x12\x10\n\x08metadata\x18\x04 \x01(\t\x12\x0f\n\x07time_us\x18\x05 \x01(\x03\x12\x19\n\x0cleader_epoch\x18\x06 \x01(\x05H\x00\x88\x01\x01\x12\x15\n\rrestore_skips\x18\x07 \x01(\x04\x12\x12\n\nloss_epoch\x18\x08 \x01(\x04\x12\r\n\x04term\x18\xa0\x01 \x01(\x04\x42\x0f\n\r_leader_epoch\"F\n\x10StoredGroupTopic\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\npartitions\x18\x03 \x01(\x05\"\xb2\x03\n\x17StoredIncrementalMember\x12\x11\n\tmember_id\x18\x01 \x01(\t\x12\x18\n\x0binstance_id\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x14\n\x07rack_id\x18\x03 \x01(\tH\x01\x88\x01\x01\x12\x11\n\tclient_id\x18\x04 \x01(\t\x12\x13\n\x0b\x63lient_host\x18\x05 \x01(\t\x12\x14\n\x0crebalance_ms\x18\x06 \x01(\x05\x12\x10\n\x08\x61ssignor\x18\x07 \x01(\t\x12\x13\n\x0btopic_names\x18\x08 \x03(\t\x12\x15\n\rtopic_pattern\x18\t \x01(\t\x12\x11\n\ttopic_ids\x18\n \x03(\x0c\x12\r\n\x05\x65poch\x18\x0b \x01(\x05\x12\x16\n\x0eprevious_epoch\x18\x0c \x01(\x05\x12\x16\n\x0ereleased_epoch\x18\r \x01(\x05\x12\x34\n\x08\x61ssigned\x18\x0e \x03(\x0b\x32\".magnetar.v1.StoredTopicPartitions\x12\x34\n\x08revoking\x18\x0f \x03(\x0b\x32\".magnetar.v1.StoredTopicPartitionsB\x0e\n\x0c_instance_idB\n\n\x08_rack_id\"=\n\x15StoredTopicPartitions\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x12\n\npartitions\x18\x02 \x03(\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'magnetar.v1.kafka_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_STOREDCONSUMERGROUP_LEADEREPOCHSENTRY']._loaded_options = None
+  _globals['_STOREDCONSUMERGROUP_LEADEREPOCHSENTRY']._serialized_options = b'8\001'
   _globals['_STOREDCONSUMERGROUP']._serialized_start=41
-  _globals['_STOREDCONSUMERGROUP']._serialized_end=273
-  _globals['_STOREDGROUPMEMBER']._serialized_start=276
-  _globals['_STOREDGROUPMEMBER']._serialized_end=476
-  _globals['_STOREDGROUPOFFSET']._serialized_start=479
-  _globals['_STOREDGROUPOFFSET']._serialized_end=685
-  _globals['_STOREDGROUPTOPIC']._serialized_start=687
-  _globals['_STOREDGROUPTOPIC']._serialized_end=757
-  _globals['_STOREDINCREMENTALMEMBER']._serialized_start=760
-  _globals['_STOREDINCREMENTALMEMBER']._serialized_end=1194
-  _globals['_STOREDTOPICPARTITIONS']._serialized_start=1196
-  _globals['_STOREDTOPICPARTITIONS']._serialized_end=1257
+  _globals['_STOREDCONSUMERGROUP']._serialized_end=401
+  _globals['_STOREDCONSUMERGROUP_LEADEREPOCHSENTRY']._serialized_start=350
+  _globals['_STOREDCONSUMERGROUP_LEADEREPOCHSENTRY']._serialized_end=401
+  _globals['_STOREDGROUPMEMBER']._serialized_start=404
+  _globals['_STOREDGROUPMEMBER']._serialized_end=604
+  _globals['_STOREDGROUPOFFSET']._serialized_start=607
+  _globals['_STOREDGROUPOFFSET']._serialized_end=813
+  _globals['_STOREDGROUPTOPIC']._serialized_start=815
+  _globals['_STOREDGROUPTOPIC']._serialized_end=885
+  _globals['_STOREDINCREMENTALMEMBER']._serialized_start=888
+  _globals['_STOREDINCREMENTALMEMBER']._serialized_end=1322
+  _globals['_STOREDTOPICPARTITIONS']._serialized_start=1324
+  _globals['_STOREDTOPICPARTITIONS']._serialized_end=1385
 # @@protoc_insertion_point(module_scope)

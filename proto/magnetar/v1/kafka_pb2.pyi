@@ -7,7 +7,14 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class StoredConsumerGroup(_message.Message):
-    __slots__ = ("generation", "protocol_type", "protocol", "leader", "members", "time_us", "incremental", "topics")
+    __slots__ = ("generation", "protocol_type", "protocol", "leader", "members", "time_us", "incremental", "topics", "leader_epochs")
+    class LeaderEpochsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_TYPE_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
@@ -16,6 +23,7 @@ class StoredConsumerGroup(_message.Message):
     TIME_US_FIELD_NUMBER: _ClassVar[int]
     INCREMENTAL_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCHS_FIELD_NUMBER: _ClassVar[int]
     generation: int
     protocol_type: str
     protocol: str
@@ -24,7 +32,8 @@ class StoredConsumerGroup(_message.Message):
     time_us: int
     incremental: bool
     topics: _containers.RepeatedCompositeFieldContainer[StoredGroupTopic]
-    def __init__(self, generation: _Optional[int] = ..., protocol_type: _Optional[str] = ..., protocol: _Optional[str] = ..., leader: _Optional[str] = ..., members: _Optional[_Iterable[_Union[StoredGroupMember, _Mapping]]] = ..., time_us: _Optional[int] = ..., incremental: bool = ..., topics: _Optional[_Iterable[_Union[StoredGroupTopic, _Mapping]]] = ...) -> None: ...
+    leader_epochs: _containers.ScalarMap[int, int]
+    def __init__(self, generation: _Optional[int] = ..., protocol_type: _Optional[str] = ..., protocol: _Optional[str] = ..., leader: _Optional[str] = ..., members: _Optional[_Iterable[_Union[StoredGroupMember, _Mapping]]] = ..., time_us: _Optional[int] = ..., incremental: bool = ..., topics: _Optional[_Iterable[_Union[StoredGroupTopic, _Mapping]]] = ..., leader_epochs: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class StoredGroupMember(_message.Message):
     __slots__ = ("member_id", "instance_id", "client_id", "client_host", "session_ms", "rebalance_ms", "metadata", "assignment")

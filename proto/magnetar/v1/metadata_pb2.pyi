@@ -980,11 +980,13 @@ class Cookie(_message.Message):
     def __init__(self, bookie_id: _Optional[str] = ..., instance_id: _Optional[str] = ..., cluster: _Optional[str] = ..., directory_id: _Optional[str] = ...) -> None: ...
 
 class LostTail(_message.Message):
-    __slots__ = ("shard_id", "epoch", "offset")
+    __slots__ = ("shard_id", "epoch", "offset", "leader_epoch")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     epoch: int
     offset: int
-    def __init__(self, shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., offset: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...

@@ -149,10 +149,21 @@ def parse_records_header(
     return RecordsHeader(attributes, count, first_ms, max_ms, *producer)
 
 
-def placed(records: bytes | memoryview, first_offset: int) -> tuple[bytes, memoryview]:
+def placed(records: bytes | memoryview, first_offset: int, epoch: int = _NO_LEADER_EPOCH) -> tuple[bytes, memoryview]:
     """Returns a stored record batch as consumers receive it, in two consecutive pieces. The second is a view."""
     (length,) = _LENGTH.unpack_from(records)
-    return _PLACE.pack(first_offset, length, _NO_LEADER_EPOCH), memoryview(records)[_MAGIC_AT:]
+    return _PLACE.pack(first_offset, length, epoch), memoryview(records)[_MAGIC_AT:]
+
+
+def in_epoch(batches: bytes, epoch: int) -> bytes:
+    """Returns consecutive record batches with this leader epoch."""
+    pieces: list[bytes | memoryview] = []
+    rest = memoryview(batches)
+    while rest:
+        first_offset, length, _ = _PLACE.unpack_from(rest)
+        pieces += placed(rest[: _LENGTH_FROM + length], first_offset, epoch)
+        rest = rest[_LENGTH_FROM + length :]
+    return b"".join(pieces)
 
 
 def seal_records(

@@ -172,6 +172,13 @@ class TopicCatalog:
         """
         return await self._cache.read_usable(topic)
 
+    async def read_current(self, topic: str) -> TopicRecord:
+        """Like `get`, but the result is never stale. Raises RpcError(UNAVAILABLE) if the record has just changed."""
+        stored = await self._cache.read_usable(topic)
+        if not await self._cache.is_current(stored):
+            raise unavailable(f"the topic is being changed: try again (topic=`{topic}`)")
+        return stored.record
+
     async def find(self, topic: str) -> StoredTopic | None:
         """Reads the record from the store, even if the topic is being deleted. Returns None if there is no record."""
         return await self._cache.read(topic)

@@ -22,9 +22,11 @@ from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.incremental.topic_index import TopicIndex
 from magnetar.kafka.groups.lag import GroupLag
+from magnetar.kafka.groups.reused_offsets import StaleMembers
 from magnetar.kafka.handlers.acls import AclRequests
 from magnetar.kafka.handlers.client_quotas import QuotaRequests
 from magnetar.kafka.handlers.delete_records import RecordDeletions
+from magnetar.kafka.handlers.epoch_ends import EpochEnds
 from magnetar.kafka.handlers.fetch import FetchRequests
 from magnetar.kafka.handlers.group_admin import GroupList
 from magnetar.kafka.handlers.groups import GroupHandler
@@ -143,6 +145,7 @@ class KafkaServer:
         readable = ReadablePartitions(broker)
         coordinator = self._coordinator = Coordinator(broker)
         failover = self._failover = GroupFailover(broker, coordinator)
+        stale = StaleMembers(broker)
         self._topic_index = TopicIndex(broker.topics, topic_ids, broker.settings.kafka_namespace)
         transactions = TransactionCoordinator(broker.transactions, partial(broker.ids.next_id, COUNTER_KAFKA_PRODUCER))
         broker.transactions.join_named = join
@@ -153,9 +156,10 @@ class KafkaServer:
             produce.handlers(),
             FetchRequests(broker, readable, topic_ids, ConvertedBatches(), self._memory.unread_responses).handlers(),
             OffsetRequests(readable).handlers(),
-            GroupHandler(coordinator, failover, broker.transactions.coordinator, cluster).handlers(),
-            IncrementalGroupHandler(broker, coordinator, failover, self._topic_index).handlers(),
-            OffsetHandler(broker, coordinator, failover).handlers(),
+            EpochEnds(readable).handlers(),
+            GroupHandler(coordinator, failover, stale, broker.transactions.coordinator, cluster).handlers(),
+            IncrementalGroupHandler(broker, coordinator, failover, stale, self._topic_index).handlers(),
+            OffsetHandler(broker, coordinator, failover, stale).handlers(),
             GroupList(coordinator, failover).handlers(),
             TransactionHandler(broker, transactions, coordinator).handlers(),
             TransactionList(broker, transactions, readable).handlers(),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from kafka.record import MemoryRecords
 
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -62,12 +63,43 @@ async def test_a_member_that_kept_running_has_to_rejoin_once(reader, client, rep
     assert await client.commit(2) == ErrorCode.NONE
 
 
+async def test_a_heartbeat_removes_a_member_which_then_cannot_commit_without_its_id(reader, client):
+    assert (await client.in_group(ApiKey.HEARTBEAT))["error_code"] == ErrorCode.UNKNOWN_MEMBER_ID
+    client.member_id, client.generation = "", -1
+    assert await client.commit(2) == ErrorCode.UNKNOWN_MEMBER_ID
+    assert await client.committed() == 1
+
+
+async def test_a_position_from_before_the_loss_is_reported_as_truncated(reader, client):
+    async def fetch(offset, **epochs):
+        asked = [{"partition": 0, "fetch_offset": offset, "partition_max_bytes": 1_000} | epochs]
+        topics = [{"topic": "orders", "partitions": asked}]
+        response = await reader.call(ApiKey.FETCH, min_bytes=0, max_wait_ms=0, max_bytes=1_000, topics=topics)
+        return response["responses"][0]["partitions"][0].get("error_code")
+
+    assert await fetch(2, current_leader_epoch=0) == ErrorCode.FENCED_LEADER_EPOCH
+    assert await fetch(2, current_leader_epoch=2) == ErrorCode.UNKNOWN_LEADER_EPOCH
+    assert await fetch(2, current_leader_epoch=1, last_fetched_epoch=0) == ErrorCode.FENCED_LEADER_EPOCH
+    assert not await fetch(1, current_leader_epoch=1, last_fetched_epoch=0)
+    topics = [{"topic": "orders", "partitions": [{"partition": 0, "leader_epoch": epoch} for epoch in (0, 1, 9)]}]
+    [found] = (await client.ask(ApiKey.OFFSET_FOR_LEADER_EPOCH, topics=topics))["topics"]
+    assert [(one["leader_epoch"], one["end_offset"]) for one in found["partitions"]] == [(0, 1), (1, 2), (1, 2)]
+
+
+async def test_the_new_epoch_does_not_depend_on_the_watch(reader, broker):
+    cached = broker.topics._cache._topics
+    stored = cached["public/default/orders"]
+    cached["public/default/orders"] = type(stored)(replace(stored.record, lost_tails=()), 0)
+    [partition] = await reader.fetch(0)
+    assert [batch.leader_epoch for batch in MemoryRecords(b"".join(partition["records"]))] == [0, 1]
+
+
 async def test_one_rebalance_covers_all_partitions_of_a_topic(broker, client):
     topic = await broker.topics.create("public/default/wide", 2)
     await client.join(session_timeout_ms=600_000)
     await client.sync()
     assert [await client.commit(0, "wide", number) for number in range(2)] == [ErrorCode.NONE] * 2
-    tails = tuple(LostTail(shard.shard_id, 1, 0) for shard in topic.shards)
+    tails = tuple(LostTail(shard.shard_id, 1, 0, leader_epoch=1) for shard in topic.shards)
     broker.topics.written(await broker.topics.change(topic.topic, lambda record: replace(record, lost_tails=tails)))
     assert await client.commit(0, "wide", 0) == ErrorCode.UNKNOWN_MEMBER_ID
     client.member_id = ""

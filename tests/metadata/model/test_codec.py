@@ -218,7 +218,7 @@ CODECS: dict[str, st.SearchStrategy[Any]] = {
         *(U32, st.dictionaries(TEXT, TEXT, max_size=3).map(lambda found: tuple(sorted(found.items())))),
         st.booleans(),
         exclusivity=EXCLUSIVITIES,
-        lost_tails=tuples(st.builds(records.LostTail, ID, U64, U64)),
+        lost_tails=tuples(st.builds(records.LostTail, ID, U64, U64, st.integers(0, (1 << 31) - 1))),
         geo=st.just(records.NEVER_LINKED)
         | st.builds(
             records.TopicLink,

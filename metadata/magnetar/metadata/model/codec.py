@@ -559,7 +559,8 @@ def encode_topic(record: TopicRecord) -> bytes:
         created_by=record.created_by,
         restoring=record.restoring,
         lost_tails=[
-            pb.LostTail(shard_id=one.shard_id, epoch=one.epoch, offset=one.offset) for one in record.lost_tails
+            pb.LostTail(shard_id=one.shard_id, epoch=one.epoch, offset=one.offset, leader_epoch=one.leader_epoch)
+            for one in record.lost_tails
         ],
         exclusive_epoch=record.exclusivity.epoch,
         exclusive=record.exclusivity.is_exclusive,
@@ -587,7 +588,7 @@ def decode_topic(data: bytes) -> TopicRecord:
         exact_retention=message.exact_retention,
         created_by=message.created_by,
         restoring=message.restoring,
-        lost_tails=tuple(LostTail(one.shard_id, one.epoch, one.offset) for one in message.lost_tails),
+        lost_tails=tuple(LostTail(one.shard_id, one.epoch, one.offset, one.leader_epoch) for one in message.lost_tails),
         exclusivity=Exclusivity(message.exclusive_epoch, message.exclusive),
         geo=_link_from_message(message.link) if message.HasField("link") else NEVER_LINKED,
     )

@@ -673,11 +673,15 @@ NEVER_LINKED = TopicLink()
 
 @dataclass(frozen=True, slots=True)
 class LostTail:
-    """The offset at which a shard's log ended when an operator accepted a loss, in this epoch of the shard."""
+    """The offset at which a shard's log ended when an operator accepted a loss, in this epoch of the shard.
+
+    `leader_epoch` is the epoch that Kafka clients see from then on (see `leader_epochs.py`).
+    """
 
     shard_id: int
     epoch: int
     offset: int
+    leader_epoch: int = 0
 
 
 @dataclass(frozen=True, slots=True)

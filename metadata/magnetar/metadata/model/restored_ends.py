@@ -53,7 +53,7 @@ def with_lost_tail(tails: tuple[LostTail, ...], lost: LostTail) -> tuple[LostTai
     """Adds a loss. At the limit, the shard's two oldest are merged, which can repeat messages but skips none."""
     own = [tail for tail in tails if tail.shard_id == lost.shard_id]
     if len(own) >= LOST_TAILS_MAX:
-        own[:2] = [LostTail(lost.shard_id, own[1].epoch, min(own[0].offset, own[1].offset))]
+        own[:2] = [LostTail(lost.shard_id, own[1].epoch, min(own[0].offset, own[1].offset), own[1].leader_epoch)]
     return *(tail for tail in tails if tail.shard_id != lost.shard_id), *own, lost
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners
@@ -19,6 +18,7 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.leader_epochs import with_loss
 from magnetar.metadata.model.levels import IDENTITY, LOSSES
 from magnetar.metadata.model.records import (
     NEVER_LINKED,
@@ -28,9 +28,7 @@ from magnetar.metadata.model.records import (
     LedgerState,
     LostTail,
     Segment,
-    TopicRecord,
 )
-from magnetar.metadata.model.restored_ends import with_lost_tail
 from magnetar.metadata.store import MetadataStore, unchanged
 from magnetar.metadata.txns.copies import StoredLedger
 from magnetar.node.authorization import Rule
@@ -192,16 +190,12 @@ class LossAdmin:
             await self._topics.mark_diverged(topic)
 
     async def _record_tail(self, topic: str, lost: LostTail) -> None:
-        """Stores where a partition ends, so that its Kafka groups resume there."""
-
-        def with_tail(record: TopicRecord) -> TopicRecord:
-            return replace(record, lost_tails=with_lost_tail(record.lost_tails, lost))
-
+        """Stores where a partition ends, so that its Kafka consumers resume there."""
         found = await self._topics.find(topic) if topic else None
         if found is None or found.record.is_hidden or not found.record.partitions:
             return
         if not await feature_blocker(self._store, self._keyspace, IDENTITY):
-            self._topics.written(await self._topics.change(topic, with_tail))
+            self._topics.written(await self._topics.change(topic, partial(with_loss, lost=lost)))
 
     async def _accept(self, record: LedgerRecord, topic: str) -> None:
         if record.state is not LedgerState.CLOSED:

@@ -46,13 +46,18 @@ def is_own_member(group: IncrementalGroup, member_id: str, namespace: str, may_c
 
 def topics_of(group: ConsumerGroup | IncrementalGroup) -> Iterator[str]:
     """Yields the topics of each member in turn, without their namespace."""
+    for member_id in group.members:
+        yield from topics_of_member(group, member_id)
+
+
+def topics_of_member(group: ConsumerGroup | IncrementalGroup, member_id: str) -> Iterator[str]:
+    if member_id not in group.members:
+        return
     if isinstance(group, IncrementalGroup):
-        for one in group.members.values():
-            yield from group.topic_names(one)
+        yield from group.topic_names(group.members[member_id])
     elif group.protocol_type == CONSUMER:
-        for member in group.members.values():
-            for _, metadata in member.protocols[:1]:  # All protocols of a member list the same topics.
-                yield from subscribed_topics(metadata)
+        for _, metadata in group.members[member_id].protocols[:1]:  # All protocols of a member list the same topics.
+            yield from subscribed_topics(metadata)
 
 
 def own_offsets(offsets: Mapping[int, GroupOffset], may_consume: MayConsume) -> dict[int, GroupOffset]:

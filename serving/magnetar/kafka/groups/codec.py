@@ -13,6 +13,8 @@ new topic.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from magnetar.kafka.groups.events import GroupOffset, GroupRecord, MemberRecord
 from magnetar.kafka.groups.pending_offsets import PendingKey
 from magnetar.v1 import kafka_pb2 as pb
@@ -110,6 +112,15 @@ def decode_group(data: bytes) -> tuple[GroupRecord, int]:
     )
     record = GroupRecord(message.generation, message.protocol_type, message.protocol, message.leader, members)
     return record, message.time_us
+
+
+def with_epochs(group: bytes, leader_epochs: Mapping[int, int]) -> bytes:
+    """Adds the members' leader epochs to the value of a group of either protocol. Protobuf merges the two parts."""
+    return group + pb.StoredConsumerGroup(leader_epochs=leader_epochs).SerializeToString(deterministic=True)
+
+
+def decode_epochs(group: bytes) -> dict[int, int]:
+    return dict(pb.StoredConsumerGroup.FromString(group).leader_epochs)
 
 
 def encode_served_time(time_us: int) -> bytes:

@@ -54,7 +54,7 @@ class GroupOffset(NamedTuple):
     """A group's committed offset in one shard.
 
     `topic` is the topic's full name, and `metadata` is the string that the client committed with the offset.
-    `leader_epoch` is stored only to be returned to the client. The broker does not use leader epochs. `term` is the
+    `leader_epoch` is stored only to be returned to the client. The client checks the offset with it. `term` is the
     term of geo-replication in which this cluster stored the offset as the primary, or 0. `restore_skips` is that of
     the topic at the time of the commit, and `loss_epoch` is the epoch of the shard's last lost tail at that time.
     """

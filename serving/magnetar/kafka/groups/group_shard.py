@@ -28,6 +28,7 @@ from typing import Any
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.kafka.groups.codec import (
     SERVED_TIME_KEY,
+    decode_epochs,
     decode_group,
     decode_offset,
     decode_served_time,
@@ -43,6 +44,7 @@ from magnetar.kafka.groups.codec import (
     parse_key,
     parse_pending_key,
     pending_key,
+    with_epochs,
 )
 from magnetar.kafka.groups.consumer_protocol import consumed_topics
 from magnetar.kafka.groups.deleted_shards import deleted_shards
@@ -101,9 +103,7 @@ class ServedGroup:
         used_us: The served time of the last rebalance or commit.
         callers: The requests that are waiting for a response.
         writing: The latest write of an incremental group.
-        rewound: By shard id, the history for which the members were last removed (see `reused_offsets.py`).
-        inherited: The members that were loaded from the log. All others have joined since the last restore.
-        committers: By shard id, the member whose commit this owner stored last, outside of transactions.
+        leader_epochs: By shard id, the epoch in which the members began to read (see `reused_offsets.py`).
     """
 
     core: ConsumerGroup | IncrementalGroup
@@ -112,9 +112,7 @@ class ServedGroup:
     callers: dict[int, asyncio.Future[Any]] = field(default_factory=dict)
     timer: asyncio.TimerHandle | None = None
     writing: asyncio.Future[None] | None = None
-    rewound: dict[int, tuple[int, int]] = field(default_factory=dict)
-    inherited: tuple[str, ...] = ()
-    committers: dict[int, str] = field(default_factory=dict)
+    leader_epochs: dict[int, int] = field(default_factory=dict)
 
 
 class GroupShard:
@@ -190,6 +188,7 @@ class GroupShard:
             elif shard_id is None:
                 if (header := decode_header(value)) is not None:
                     headers[group] = header
+                known.leader_epochs = decode_epochs(value)
                 record, used_us = decode_group(value)
                 known.core = self._new_core(self._loop.time(), record)
                 known.used_us = max(known.used_us, used_us)
@@ -200,7 +199,6 @@ class GroupShard:
         self._served_before_us = max(self._served_before_us, *(group.used_us for group in self.groups.values()), 0)
         self._note_use()
         async for group in in_slices(list(self.groups), LOADED_AT_ONCE):
-            self.groups[group].inherited = tuple(self.groups[group].core.members)
             self._follow(group)
         self._forget()
 
@@ -244,7 +242,7 @@ class GroupShard:
         self._last_caller += 1
         return self._last_caller
 
-    async def join(self, group: str, request: JoinRequest) -> JoinResult:
+    async def join(self, group: str, request: JoinRequest, leader_epochs: Mapping[int, int]) -> JoinResult:
         """Waits until the rebalance is complete. Raises RpcError if the shard moves in the meantime."""
         known = self._known(group)
         core = known.core
@@ -253,6 +251,7 @@ class GroupShard:
                 return JoinResult(request.caller, ErrorCode.INCONSISTENT_GROUP_PROTOCOL, request.member_id)
             self._store_changes(group, known, core)
             core = known.core = self._new_core(self._loop.time(), GroupRecord(core.generation, core.protocol_type))
+        known.leader_epochs = {**leader_epochs, **known.leader_epochs}
         core.join(request, self._loop.time())
         response: JoinResult = await self._wait_for_response(group, known, request.caller)
         return response
@@ -330,8 +329,9 @@ class GroupShard:
 
     def _store(self, group: str, known: ServedGroup, core: ConsumerGroup, effect: StoreGroup) -> None:
         known.used_us = self._now_us()
+        value = with_epochs(encode_group(effect.record, known.used_us), known.leader_epochs)
         try:
-            stored = self._state.put({group_key(group): encode_group(effect.record, known.used_us)})
+            stored = self._state.put({group_key(group): value})
         except RpcError as refused:
             self._loop.call_soon(self._not_stored, group, known, refused)
         else:
@@ -350,13 +350,16 @@ class GroupShard:
         if self.groups.get(group) is not known or isinstance(known.core, IncrementalGroup):
             return
         value = self._state.table.get(group_key(group))
+        known.leader_epochs = decode_epochs(value or b"")
         known.core.close()
         known.core = self._new_core(self._loop.time(), GroupRecord() if value is None else decode_group(value)[0])
         self._follow(group)
 
     # --- members of incremental groups ---
 
-    async def incremental_heartbeat(self, group: str, request: Heartbeat) -> HeartbeatResult:
+    async def incremental_heartbeat(
+        self, group: str, request: Heartbeat, leader_epochs: Mapping[int, int]
+    ) -> HeartbeatResult:
         """Handles the heartbeat, and waits until the member's state is durable. Raises HeartbeatRejected or RpcError.
 
         A member whose state has not changed gets its response even while the log is unavailable.
@@ -366,7 +369,7 @@ class GroupShard:
         if known is not None and isinstance(known.core, IncrementalGroup):
             result = self._continue_incremental(group, known, known.core, request)
         else:
-            known, result = self._begin_incremental(group, request)
+            known, result = self._begin_incremental(group, request, leader_epochs)
         if known.writing is not None and member_key(group, request.member_id) in self._state.changing:
             try:
                 async with asyncio.timeout(COMMIT_S):
@@ -376,7 +379,9 @@ class GroupShard:
                 raise HeartbeatRejected(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, problem) from None
         return result
 
-    def _begin_incremental(self, group: str, request: Heartbeat) -> tuple[ServedGroup, HeartbeatResult]:
+    def _begin_incremental(
+        self, group: str, request: Heartbeat, leader_epochs: Mapping[int, int]
+    ) -> tuple[ServedGroup, HeartbeatResult]:
         """Makes a new or empty group incremental. The group stays as it is if the join or its write is rejected."""
         before = self.groups.get(group)
         if request.epoch != JOIN_EPOCH:
@@ -390,7 +395,7 @@ class GroupShard:
             )
         core = self._new_incremental(GroupHeader(0 if before is None else before.core.generation))
         result = core.heartbeat(request, self._loop.time())
-        known = before or ServedGroup(core)
+        known = before or ServedGroup(core, leader_epochs=dict(leader_epochs))
         try:
             self._store_changes(group, known, core)
         except RpcError:
@@ -421,7 +426,8 @@ class GroupShard:
         """Writes all changes of the group atomically. If RpcError is raised, the next write includes them."""
         if not core.unstored:
             return
-        changes: dict[bytes, bytes | None] = {group_key(group): encode_header(core.header(), self._now_us())}
+        header = with_epochs(encode_header(core.header(), self._now_us()), known.leader_epochs)
+        changes: dict[bytes, bytes | None] = {group_key(group): header}
         for member_id in core.unstored:
             member = core.members.get(member_id)
             changes[member_key(group, member_id)] = None if member is None else encode_member(member)
@@ -453,10 +459,7 @@ class GroupShard:
         error = core.commit(member_id, instance_id, generation, self._loop.time())
         if error is not ErrorCode.NONE or not offsets:
             return error
-        error = await self._wait_durable(self._store_offsets(group, offsets))
-        if member_id and error is ErrorCode.NONE and group in self.groups:
-            self.groups[group].committers |= dict.fromkeys(offsets, member_id)
-        return error
+        return await self._wait_durable(self._store_offsets(group, offsets))
 
     def _store_offsets(self, group: str, offsets: Mapping[int, GroupOffset]) -> asyncio.Future[None]:
         offsets = {shard_id: offset._replace(time_us=self._now_us()) for shard_id, offset in offsets.items()}
@@ -563,7 +566,6 @@ class GroupShard:
     def _delete_offsets(self, group: str, known: ServedGroup, shard_ids: Iterable[int]) -> asyncio.Future[None]:
         stored = self._state.put({offset_key(group, shard_id): None for shard_id in shard_ids})
         for shard_id in shard_ids:
-            known.committers.pop(shard_id, None)
             self._offset_changed(group, shard_id, known.offsets.pop(shard_id))
         stored.add_done_callback(lambda _: self._offsets_deleted(group))
         return stored

@@ -2,30 +2,41 @@
 
 1. An offset is stored with the restores and losses that preceded it (`metadata/model/restored_ends.py`). When it is
    read, it is lowered to the ends that the later ones left.
-2. A member that kept running has its position in memory. At its next commit, the group's members are removed, so that
-   they rejoin and read the lowered offsets. This is skipped if the member's connection has read that offset already,
-   and for a restore if the member has joined since. A transactional producer commits on a connection of its own.
-   A read does not count for a member that made the stored commit or was loaded from the log, because programs also
-   read their offsets just to report them.
+2. A member that kept running has its position in memory. A group is therefore stored with the leader epochs in which
+   its members began to read. The first join, heartbeat or commit that finds a higher epoch removes all members, so that
+   they rejoin and read the lowered offsets.
+3. Before it rejoins, a removed member may commit without its member id, which an empty group accepts. Such a commit is
+   recognised by its connection, and refused.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from magnetar.kafka.groups.authorization import CHECKED_MAX, topics_of
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.group_shard import GroupShard
-from magnetar.kafka.protocol.apis import KafkaConnection
+from magnetar.kafka.partitions.epochs import has_epochs
+from magnetar.kafka.protocol.apis import KafkaConnection, KafkaRequest
+from magnetar.metadata.model.leader_epochs import raised_epochs
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.model.restored_ends import before_lost_tails, last_loss_epoch
+from magnetar.metadata.store import MetadataError
+from magnetar.node.rpc import RpcError
 from magnetar.runtime.bounded import bounded_map
+from magnetar.v1 import common_pb2
+from magnetar.wire.names import is_name
 
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
-_BEYOND_ANY_END = 1 << 64
+LOOKUP_S = 0.5
+"""How long a join or a heartbeat waits for the records of its topics. A later request checks the missing ones."""
 
 
 def stamped(topic: TopicRecord, shard_id: int, offset: GroupOffset) -> GroupOffset:
@@ -42,68 +53,92 @@ async def surviving(broker: Broker, topic: TopicRecord, shard_id: int, stored: G
     return await broker.group_reports.surviving_offset(topic.topic, shard_id, offset, skips_since)
 
 
-class ReusedOffsets:
-    """Applies both rules to the requests of clients. Its coroutines raise RpcError or MetadataError."""
+async def resumed(broker: Broker, topic: TopicRecord, offsets: Mapping[int, GroupOffset]) -> dict[int, GroupOffset]:
+    """Returns stored offsets as clients get them. Raises RpcError or MetadataError.
+
+    An epoch that the partition has not reached, such as one from another cluster, is left out. A client would ignore
+    all metadata until the partition reached it.
+    """
+
+    async def lowered(shard_id: int) -> tuple[int, GroupOffset]:
+        return shard_id, offsets[shard_id]._replace(offset=await surviving(broker, topic, shard_id, offsets[shard_id]))
+
+    older = [shard_id for shard_id, one in offsets.items() if one.history < stamped(topic, shard_id, one).history]
+    found, epochs = dict(offsets) | dict(await bounded_map(lowered, older)), raised_epochs(topic)
+    for shard_id, one in found.items():
+        if (one.leader_epoch or 0) > epochs.get(shard_id, 0) and has_epochs(broker):
+            found[shard_id] = one._replace(leader_epoch=None)
+    return found
+
+
+class StaleMembers:
+    """Applies rules 2 and 3 to the requests of clients."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._read: WeakKeyDictionary[KafkaConnection, dict[tuple[str, int], tuple[int, int]]] = WeakKeyDictionary()
-        """For each group and shard id, the history that applied when the connection read the offset."""
+        self._removed: WeakKeyDictionary[KafkaConnection, str] = WeakKeyDictionary()
+        """The group that did not know the member whose id the connection sent last."""
+        self._absent: WeakKeyDictionary[KafkaConnection, set[str]] = WeakKeyDictionary()
+        """The topics that were not found for the connection, and are not read again at each of its heartbeats."""
 
-    async def read(
-        self, connection: KafkaConnection, group: str, topic: TopicRecord, offsets: Mapping[int, GroupOffset]
-    ) -> dict[int, GroupOffset]:
-        """Returns the stored offsets as the client should get them."""
-
-        async def lowered(shard_id: int) -> tuple[int, GroupOffset]:
-            stored = offsets[shard_id]
-            offset = await surviving(self._broker, topic, shard_id, stored)
-            self._read.setdefault(connection, {})[group, shard_id] = stamped(topic, shard_id, stored).history
-            return shard_id, stored._replace(offset=offset)
-
-        older = [shard_id for shard_id, one in offsets.items() if one.history < stamped(topic, shard_id, one).history]
-        return dict(offsets) | dict(await bounded_map(lowered, older))
-
-    def doubtful(
-        self,
-        connection: KafkaConnection,
-        groups: GroupShard,
-        group: str,
-        member_id: str,
-        offsets: Mapping[int, GroupOffset],
-    ) -> dict[int, GroupOffset]:
-        """Returns those offsets of a commit that may continue a position from before a restore or a loss."""
-        known, read = groups.groups.get(group), self._read.get(connection, {})
-        if known is None:
+    async def check_member(self, request: KafkaRequest, groups: GroupShard, names: Iterable[str]) -> dict[int, int]:
+        """Checks a join or a heartbeat for these topics. Returns their epochs, with which a new group must begin."""
+        if not has_epochs(self._broker):
             return {}
-        return {
-            shard_id: new
-            for shard_id, new in offsets.items()
-            if known.offsets.get(shard_id, new).history < new.history
-            and new.history != known.rewound.get(shard_id)
-            and (
-                new.history != read.get((group, shard_id))
-                or member_id in (known.committers.get(shard_id), *known.inherited)
-            )
-            and (known.offsets[shard_id].loss_epoch < new.loss_epoch or member_id in known.inherited)
-        }
+        topics = await self._look_up(request, [name for name in islice(names, CHECKED_MAX) if is_name(name)])
+        groups.shard.check_served()
+        return self._check(request, groups, topics, is_reading=False)
 
-    async def rewind(self, groups: GroupShard, group: str, member_id: str, doubtful: Mapping[int, GroupOffset]) -> None:
-        """Removes the group's members if this one commits in a shard that reuses offsets."""
-        known = groups.groups[group]
-        stored = {shard_id: known.offsets[shard_id]._replace(offset=_BEYOND_ANY_END) for shard_id in doubtful}
-        topics: dict[str, TopicRecord] = {}
+    def check_commit(self, request: KafkaRequest, groups: GroupShard, topics: Iterable[TopicRecord]) -> bool:
+        """Checks a commit whose offsets were stamped with these records. Returns False if rule 3 refuses it."""
+        if not has_epochs(self._broker):
+            return True
+        group, member_id = request.body["group_id"], request.body.get("member_id")
+        epochs = self._check(request, groups, topics, is_reading=_is_member(groups, group, member_id))
+        return bool(member_id) or not epochs or self._removed.get(request.connection) != group
 
-        async def is_reused(shard_id: int) -> bool:
-            topic = await self._broker.topics.get(stored[shard_id].topic)
-            topics[topic.topic] = topic
-            return await surviving(self._broker, topic, shard_id, stored[shard_id]) < _BEYOND_ANY_END
+    def forget(self, connection: KafkaConnection) -> None:
+        """Notes that the client has given up its positions, because it joins or leaves."""
+        self._removed.pop(connection, None)
 
-        if any(await bounded_map(is_reused, stored)) and member_id in known.core.members:
-            known.inherited = ()
-            known.rewound |= {
-                shard_id: stamped(topics[one.topic], shard_id, one).history
-                for shard_id, one in known.offsets.items()
-                if one.topic in topics
-            }
+    def _check(
+        self, request: KafkaRequest, groups: GroupShard, topics: Iterable[TopicRecord], *, is_reading: bool
+    ) -> dict[int, int]:
+        group, member_id = request.body["group_id"], request.body.get("member_id")
+        known = groups.groups.get(group)
+        epochs: dict[int, int] = {}
+        truncated: set[str] = set()
+        for topic in topics:
+            for shard_id, epoch in raised_epochs(topic).items():
+                epochs[shard_id] = epoch
+                if known is not None and epoch > known.leader_epochs.get(shard_id, 0):
+                    known.leader_epochs[shard_id] = epoch
+                    truncated.add(topic.topic.rpartition("/")[2])
+        if known is not None and truncated and (is_reading or not truncated.isdisjoint(topics_of(known.core))):
             groups.leave(group, [(one, None) for one in known.core.members])
+        if member_id and not _is_member(groups, group, member_id):
+            self._removed[request.connection] = group
+        return epochs
+
+    async def _look_up(self, request: KafkaRequest, names: list[str]) -> list[TopicRecord]:
+        catalog, connection, group = self._broker.topics, request.connection, request.body["group_id"]
+        topics = [f"{self._broker.settings.kafka_namespace}/{name}" for name in names]
+        found = {topic: catalog.known_layout(topic) for topic in topics if connection.shows_group(group, topic)}
+        absent = self._absent[connection] = self._absent.get(connection, set()) & found.keys()
+
+        async def read(topic: str) -> None:
+            try:
+                found[topic] = await catalog.get(topic)
+            except RpcError as refused:
+                if refused.reason == common_pb2.ERROR_REASON_TOPIC_NOT_FOUND:
+                    absent.add(topic)
+
+        if missing := [topic for topic, record in found.items() if record is None and topic not in absent]:
+            with suppress(TimeoutError, MetadataError):
+                async with asyncio.timeout(LOOKUP_S):
+                    await bounded_map(read, missing)
+        return [record for record in found.values() if record is not None]
+
+
+def _is_member(groups: GroupShard, group: str, member_id: str | None) -> bool:
+    return group in groups.groups and member_id in groups.groups[group].core.members

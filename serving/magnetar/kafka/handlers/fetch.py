@@ -27,12 +27,14 @@ from weakref import WeakKeyDictionary
 from magnetar.kafka.network.quotas import ClientQuotas, throttle
 from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.kafka.partitions.conversion import ConvertedBatches
+from magnetar.kafka.partitions.epochs import problem_of_epoch
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.partitions.reader import PartitionRead
 from magnetar.kafka.partitions.topic_ids import TopicIds
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
+from magnetar.metadata.model.leader_epochs import NO_EPOCH
 from magnetar.metadata.store import MetadataError
 from magnetar.shard.limits.pacer import Reservations
 from magnetar.shard.shard import ServedShard
@@ -43,6 +45,8 @@ if TYPE_CHECKING:
 
 FULL_FETCH_EPOCHS = (-1, 0)
 """The session epochs of a request that lists all of its partitions, whatever its session id is."""
+FORGETS_EPOCH = "kafka-python"
+"""The client that drops the epoch of its position when a partition has no batch, and then detects no truncation."""
 WAIT_S_MAX = 60.0
 LARGE_WAIT_S = 1.0
 """The longest wait for a large request, which holds memory that other requests need while it waits."""
@@ -172,20 +176,24 @@ class FetchRequests:
         else:
             uses = request.client_id != client_ids.COMPARE
             shards = await self._partitions.open(request, name, numbers, uses=uses, due_s=due_s, topic_id=topic_id)
-        uncommitted = not request.body.get("isolation_level")
-        reads = [
-            PartitionRead(
-                one["partition"],
-                shards[one["partition"]],
-                one["fetch_offset"],
-                one["partition_max_bytes"],
-                uncommitted=uncommitted,
-                version=request.version,
-                client_id=request.client_id,
-            )
-            async for one in in_slices(asked, SLICE)
-        ]
+        reads = [self._begin(request, one, shards[one["partition"]]) async for one in in_slices(asked, SLICE)]
         return _TopicRead(name, topic_id, reads)
+
+    def _begin(self, request: KafkaRequest, asked: Message, shard: ServedShard | ErrorCode) -> PartitionRead:
+        epochs = self._partitions.epochs.of(shard)
+        read = PartitionRead(
+            asked["partition"],
+            problem_of_epoch(epochs, asked) or shard,
+            asked["fetch_offset"],
+            asked["partition_max_bytes"],
+            uncommitted=not request.body.get("isolation_level"),
+            version=request.version,
+            client_id=request.client_id,
+            epochs=epochs,
+        )
+        if request.connection.software == FORGETS_EPOCH:
+            read.repeat_epoch(asked.get("last_fetched_epoch", NO_EPOCH))
+        return read
 
     async def _name_of(self, topic_id: bytes, due_s: float) -> str | ErrorCode:
         """Returns the topic's name, or the error for its partitions."""

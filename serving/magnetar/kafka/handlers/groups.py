@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
@@ -10,12 +11,13 @@ import structlog
 
 from magnetar.broker.transactions.coordinator import Coordinator as IdCoordinator
 from magnetar.catalog.errors import rpc_error_of
-from magnetar.kafka.groups.authorization import is_foreign, topics_of
+from magnetar.kafka.groups.authorization import CHECKED_MAX, is_foreign, topics_of, topics_of_member
 from magnetar.kafka.groups.consumer_protocol import CONSUMER, subscribed_topics
 from magnetar.kafka.groups.coordinator import Coordinator, GroupElsewhere, GroupsLoading
 from magnetar.kafka.groups.events import JoinRequest
 from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.group_shard import GroupShard
+from magnetar.kafka.groups.reused_offsets import StaleMembers
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.rpc.address import split_address
@@ -46,10 +48,16 @@ class GroupHandler:
     """The handlers for FindCoordinator, JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
 
     def __init__(
-        self, coordinator: Coordinator, failover: GroupFailover, transactions: IdCoordinator, cluster: MetadataHandler
+        self,
+        coordinator: Coordinator,
+        failover: GroupFailover,
+        stale: StaleMembers,
+        transactions: IdCoordinator,
+        cluster: MetadataHandler,
     ) -> None:
         self._coordinator = coordinator
         self._failover = failover
+        self._stale = stale
         self._transactions = transactions
         self._cluster = cluster
         self._has_warned = False
@@ -100,14 +108,18 @@ class GroupHandler:
             return response
         try:
             groups = await self._coordinator.groups(group)
+            epochs: dict[int, int] = {}
             if body["protocol_type"] == CONSUMER and body["protocols"]:
-                topics = subscribed_topics(bytes(body["protocols"][0]["metadata"]))
+                topics = list(islice(subscribed_topics(bytes(body["protocols"][0]["metadata"])), CHECKED_MAX))
                 await self._failover.admit_member(groups, request, topics)
+                epochs = await self._stale.check_member(request, groups, topics)
             if is_hidden(request, group, groups, self._coordinator.namespace):
                 return response | {"error_code": ErrorCode.GROUP_AUTHORIZATION_FAILED}
-            joined = await groups.join(group, _join_request(request, groups.new_caller()))
+            joined = await groups.join(group, _join_request(request, groups.new_caller()), epochs)
         except Exception as problem:
             return response | {"error_code": code_of(problem)}
+        if joined.error is ErrorCode.NONE:
+            self._stale.forget(request.connection)
         members = [
             {"member_id": member_id, "group_instance_id": instance_id, "metadata": metadata}
             for member_id, instance_id, metadata in joined.members
@@ -163,6 +175,8 @@ class GroupHandler:
                 groups = await self._coordinator.groups(group)
                 if (known := groups.groups.get(group)) is not None:
                     await self._failover.admit_member(groups, request, topics_of(known.core))
+                topics = () if known is None else topics_of_member(known.core, body["member_id"])
+                await self._stale.check_member(request, groups, topics)
                 error = groups.heartbeat(group, body["member_id"], body.get("group_instance_id"), body["generation_id"])
             except GroupsLoading:
                 # Report success, because some clients stop on a heartbeat error that is not about their membership.
@@ -177,6 +191,7 @@ class GroupHandler:
     async def _leave(self, request: KafkaRequest) -> Response:
         """Handles LeaveGroup. In older versions, a request names a single member and expects a single error code."""
         body, group = request.body, request.body["group_id"]
+        self._stale.forget(request.connection)
         is_alone = "members" not in body
         members: list[Message] = [{"member_id": body["member_id"]}] if is_alone else body["members"]
         error, errors = problem_of_group(request, group), [ErrorCode.NONE] * len(members)

@@ -56,15 +56,6 @@ def _failed(numbers: list[int], code: ErrorCode) -> list[Message]:
     return [{"partition_index": number, "error_code": code} for number in numbers]
 
 
-def _each_partition(body: Message) -> Message:
-    """Fails each partition of a request whose response has the same structure as the request."""
-
-    def failed(topic: Message) -> Message:
-        return topic | {"partitions": [partition | _UNSUPPORTED for partition in topic["partitions"]]}
-
-    return {"topics": list(map(failed, body["topics"]))}
-
-
 _ADVERTISED: Mapping[int, Callable[[Message], Message]] = {
     ApiKey.ALTER_PARTITION_REASSIGNMENTS: _reassign,
     ApiKey.LIST_PARTITION_REASSIGNMENTS: lambda _: {"topics": []},
@@ -77,7 +68,6 @@ _ADVERTISED: Mapping[int, Callable[[Message], Message]] = {
     ApiKey.SHARE_GROUP_HEARTBEAT: lambda _: _NO_SHARE_GROUPS,
 }
 UNADVERTISED: Mapping[int, Callable[[Message], Message]] = {
-    ApiKey.OFFSET_FOR_LEADER_EPOCH: _each_partition,
     ApiKey.DESCRIBE_QUORUM: lambda _: _NO_CONTROLLERS | {"topics": [], "nodes": []},
     ApiKey.UPDATE_FEATURES: lambda _: _NO_CONTROLLERS | {"results": []},
     ApiKey.UNREGISTER_BROKER: lambda _: _NO_CONTROLLERS,

@@ -28,6 +28,7 @@ from magnetar.kafka.groups.incremental.records import (
     by_topic,
 )
 from magnetar.kafka.groups.incremental.topic_index import TopicIndex
+from magnetar.kafka.groups.reused_offsets import StaleMembers
 from magnetar.kafka.handlers.groups import code_of, is_hidden, problem_of_group
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -61,8 +62,11 @@ log = structlog.get_logger("magnetar.kafka")
 class IncrementalGroupHandler:
     """The handlers for ConsumerGroupHeartbeat and ConsumerGroupDescribe."""
 
-    def __init__(self, broker: Broker, coordinator: Coordinator, failover: GroupFailover, topics: TopicIndex) -> None:
+    def __init__(
+        self, broker: Broker, coordinator: Coordinator, failover: GroupFailover, stale: StaleMembers, topics: TopicIndex
+    ) -> None:
         self._failover = failover
+        self._stale = stale
         self._broker = broker
         self._coordinator = coordinator
         self._topics = topics
@@ -105,13 +109,17 @@ class IncrementalGroupHandler:
         if heartbeat.epoch == JOIN_EPOCH:
             self._check_feature_level()
         groups = await self._coordinator.groups(group)
+        epochs: dict[int, int] = {}
         if heartbeat.epoch >= JOIN_EPOCH:
             core = _incremental(groups, group)
             member = None if core is None else core.members.get(heartbeat.member_id)
             if member is not None or heartbeat.epoch == JOIN_EPOCH:
                 heartbeat = await self._with_topics(request, heartbeat, member)
-                names = (topic.name for topic in (heartbeat.topics or {}).values())
+                names = [topic.name for topic in (heartbeat.topics or {}).values()]
                 await self._failover.admit_member(groups, request, names)
+                epochs = await self._stale.check_member(request, groups, names)
+        if heartbeat.epoch <= JOIN_EPOCH:
+            self._stale.forget(request.connection)
         core, may_consume = _incremental(groups, group), partial(request.connection.shows_group, group)
         is_own = core is not None and is_own_member(core, heartbeat.member_id, self._namespace, may_consume)
         if not is_own and is_hidden(request, group, groups, self._namespace):
@@ -119,7 +127,7 @@ class IncrementalGroupHandler:
                 ErrorCode.GROUP_AUTHORIZATION_FAILED,
                 "the group's members consume only topics that this client may not consume: use another group id",
             )
-        return await groups.incremental_heartbeat(group, heartbeat)
+        return await groups.incremental_heartbeat(group, heartbeat, epochs)
 
     def _check_feature_level(self) -> None:
         """Rejects new members while a broker of an older version could become the group's coordinator."""

@@ -19,6 +19,7 @@ from magnetar.kafka.partitions.view import LogView
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.errors import LogError
+from magnetar.metadata.model.leader_epochs import NO_EPOCH
 from magnetar.metadata.model.records import Anchor
 from magnetar.node.rpc import RpcError
 from magnetar.runtime.bounded import bounded_map
@@ -100,7 +101,8 @@ class OffsetRequests:
                 found = await self._find(view, asked["timestamp"], budget, request.client_id)
         except (LogError, RpcError, SearchUnfinished, TimeoutError):
             return {"partition_index": number, "error_code": ErrorCode.NOT_LEADER_OR_FOLLOWER}
-        return {"partition_index": number, "offset": found.offset, "timestamp": found.timestamp}
+        epoch = NO_EPOCH if found.offset < 0 else self._partitions.epochs.of(shard).at(found.offset)
+        return {"partition_index": number, "offset": found.offset, "timestamp": found.timestamp, "leader_epoch": epoch}
 
     async def _find(self, view: LogView, timestamp: int, budget: _Budget, client_id: str) -> FoundOffset:
         """Returns the offset for a timestamp or a special value. Raises LogError, RpcError or SearchUnfinished."""

@@ -17,11 +17,13 @@ import structlog
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.partitions import Partitions, missing_shards, partition_shards
 from magnetar.kafka.handlers.inapplicable import UNADVERTISED
+from magnetar.kafka.partitions.epochs import has_epochs
 from magnetar.kafka.partitions.topic_ids import NO_ID, TopicIds
 from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.operations import NOT_REQUESTED, cluster_operations, topic_operations
 from magnetar.kafka.protocol.slices import in_slices
+from magnetar.metadata.model.leader_epochs import NO_EPOCH, raised_epochs
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.node.authorization import Rule
@@ -256,14 +258,18 @@ class MetadataHandler:
     async def _topic(self, request: KafkaRequest, record: TopicRecord, nodes: Mapping[str, KafkaNode]) -> Message:
         if missing_shards(record, record.partitions):
             return _absent(record.topic.rpartition("/")[2], ErrorCode.LEADER_NOT_AVAILABLE)
-        leaders = [self.leader(shard_id, nodes) for shard_id in partition_shards(record)]
+        epochs, lowest = (raised_epochs(record), 0) if has_epochs(self._broker) else ({}, NO_EPOCH)
+        partitions = [
+            _partition(number, self.leader(shard_id, nodes), epochs.get(shard_id, lowest))
+            for number, shard_id in enumerate(partition_shards(record))
+        ]
         operations = NOT_REQUESTED
         if request.body.get("include_topic_authorized_operations"):
             operations = topic_operations(request.connection, record.topic)
         return {
             "name": record.topic.rpartition("/")[2],
             "topic_id": await self.topic_ids.id_of(record),
-            "partitions": [_partition(number, leader) for number, leader in enumerate(leaders)],
+            "partitions": partitions,
             "topic_authorized_operations": operations,
         }
 
@@ -290,13 +296,14 @@ def _brokers(nodes: Mapping[str, KafkaNode], number: str) -> list[Message]:
     return [{number: node.number, "host": node.host, "port": node.port} for node in nodes.values()]
 
 
-def _partition(number: int, leader: int) -> Message:
+def _partition(number: int, leader: int, epoch: int) -> Message:
     """Describes a partition with its owner as the only replica. Clients need not know where messages are stored."""
     replicas = [leader] if leader != NO_LEADER else []
     return {
         "error_code": ErrorCode.NONE if replicas else ErrorCode.LEADER_NOT_AVAILABLE,
         "partition_index": number,
         "leader_id": leader,
+        "leader_epoch": epoch,
         "replica_nodes": replicas,
         "isr_nodes": replicas,
     }

@@ -19,7 +19,7 @@ from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.group_shard import GroupShard
 from magnetar.kafka.groups.leftovers import adopt_leftovers, may_have_leftovers
-from magnetar.kafka.groups.reused_offsets import ReusedOffsets, stamped
+from magnetar.kafka.groups.reused_offsets import StaleMembers, resumed, stamped
 from magnetar.kafka.handlers.groups import code_of, problem_of_group
 from magnetar.kafka.handlers.transactions import producer_of
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
@@ -28,6 +28,8 @@ from magnetar.kafka.protocol.slices import in_slices
 from magnetar.kafka.transactions.admissions import Admissions
 from magnetar.kafka.transactions.connections import ProvenConnections
 from magnetar.kafka.transactions.epochs import Rejected
+from magnetar.metadata.model.leader_epochs import NO_EPOCH
+from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
 
@@ -40,7 +42,6 @@ MEMBER_FROM = 3
 IMPLICIT_FROM = 5
 """The first TxnOffsetCommit version that adds the group to the transaction. Its clients never reuse an epoch."""
 NO_OFFSET = -1
-NO_EPOCH = -1
 ASK_AGAIN = {
     "partition_index": -1,
     "committed_offset": NO_OFFSET,
@@ -68,12 +69,12 @@ Store = Callable[[KafkaRequest, GroupShard, Mapping[int, GroupOffset]], Awaitabl
 class OffsetHandler:
     """The handlers for OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete."""
 
-    def __init__(self, broker: Broker, coordinator: Coordinator, failover: GroupFailover) -> None:
+    def __init__(self, broker: Broker, coordinator: Coordinator, failover: GroupFailover, stale: StaleMembers) -> None:
         self._failover = failover
         self._broker = broker
         self._coordinator = coordinator
         self._namespace = broker.settings.kafka_namespace
-        self._reused = ReusedOffsets(broker)
+        self._stale = stale
         self._admissions = Admissions(broker.transactions.join)
         self._proven = ProvenConnections(broker.transactions.metrics.unproven)
 
@@ -101,13 +102,15 @@ class OffsetHandler:
         if error is ErrorCode.NONE:
             try:
                 offsets: dict[int, GroupOffset] = {}
+                records: dict[str, TopicRecord] = {}
                 async for topic, errors in in_slices(topics):
-                    errors[:] = await self._take(request, topic, offsets)
+                    errors[:] = await self._take(request, topic, offsets, records)
                 groups = await self._coordinator.groups(group)
                 names = [offset.topic.rpartition("/")[2] for offset in offsets.values()]
                 async with self._failover.committing(groups, group, names) as term:
                     await self._adopt_leftovers(groups, group, names)
-                    await self._rewind(request, groups, offsets)
+                    if not self._stale.check_commit(request, groups, records.values()):
+                        raise Rejected(ErrorCode.UNKNOWN_MEMBER_ID)
                     if term:
                         offsets = {shard_id: offset._replace(term=term) for shard_id, offset in offsets.items()}
                     error = await store(request, groups, offsets)
@@ -131,13 +134,6 @@ class OffsetHandler:
             ]
         }
 
-    async def _rewind(self, request: KafkaRequest, groups: GroupShard, offsets: Mapping[int, GroupOffset]) -> None:
-        group, member_id = request.body["group_id"], request.body.get("member_id")
-        if member_id and (doubtful := self._reused.doubtful(request.connection, groups, group, member_id, offsets)):
-            async with loading(groups.shard.shard_id):
-                await self._reused.rewind(groups, group, member_id, doubtful)
-            groups.shard.check_served()
-
     async def _store_in_transaction(
         self, request: KafkaRequest, groups: GroupShard, offsets: Mapping[int, GroupOffset]
     ) -> ErrorCode:
@@ -160,14 +156,16 @@ class OffsetHandler:
         member = body.get("member_id", ""), body.get("group_instance_id"), body.get("generation_id_or_member_epoch", -1)
         return await groups.commit_in_transaction(admission.tag, group, *member, offsets)
 
-    async def _take(self, request: KafkaRequest, topic: Message, offsets: dict[int, GroupOffset]) -> list[ErrorCode]:
-        """Adds one topic's offsets to `offsets`, keyed by shard id. Returns an error code for each partition."""
+    async def _take(
+        self, request: KafkaRequest, topic: Message, offsets: dict[int, GroupOffset], records: dict[str, TopicRecord]
+    ) -> list[ErrorCode]:
+        """Adds one topic's offsets by shard id, and its record by name. Returns an error code for each partition."""
         partitions = topic["partitions"]
         try:
             full_name = topic_name(f"{self._namespace}/{topic['name']}")
             if not request.allows(full_name, request.body["group_id"]):
                 return [ErrorCode.TOPIC_AUTHORIZATION_FAILED] * len(partitions)
-            record = await self._broker.topics.with_partitions(full_name)
+            record = records[full_name] = await self._broker.topics.with_partitions(full_name)
             shards = partition_shards(record)
         except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
@@ -232,10 +230,7 @@ class OffsetHandler:
                 if asked is None:  # Offsets in deleted topics are omitted.
                     offsets = own_offsets(offsets, partial(request.connection.shows_group, group))
                     every = in_slices(_all_partitions(offsets))
-                    found = [
-                        _with_offsets(await self._fetched(request, group, topic, offsets, unstable))
-                        async for topic in every
-                    ]
+                    found = [_with_offsets(await self._fetched(topic, offsets, unstable)) async for topic in every]
                 else:
                     found = [
                         await self._asked(request, group, topic, offsets, unstable) async for topic in in_slices(asked)
@@ -269,16 +264,9 @@ class OffsetHandler:
     ) -> Message:
         if not request.allows(f"{self._namespace}/{topic['name']}", group):
             return _without_offsets(topic, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
-        return await self._fetched(request, group, topic, offsets, unstable)
+        return await self._fetched(topic, offsets, unstable)
 
-    async def _fetched(
-        self,
-        request: KafkaRequest,
-        group: str,
-        topic: Message,
-        offsets: Mapping[int, GroupOffset],
-        unstable: Collection[int],
-    ) -> Message:
+    async def _fetched(self, topic: Message, offsets: Mapping[int, GroupOffset], unstable: Collection[int]) -> Message:
         """Returns the offsets for one topic. Raises RpcError if the topic's shards cannot be determined.
 
         For the shards in `unstable`, the client is told to ask again, because a transaction may still commit an offset.
@@ -292,11 +280,10 @@ class OffsetHandler:
                 raise
             shards = ()
         else:
-            if record.restore_skips or record.lost_tails:
-                asked = {shards[index] for index in topic["partition_indexes"] if 0 <= index < len(shards)}
-                stored = {one: offsets[one] for one in asked if one in offsets}
+            asked = {shards[index] for index in topic["partition_indexes"] if 0 <= index < len(shards)}
+            if stored := {one: offsets[one] for one in asked if one in offsets}:
                 async with loading(shards[0]):
-                    offsets = await self._reused.read(request.connection, group, record, stored)
+                    offsets = await resumed(self._broker, record, stored)
         partitions = []
         for index in topic["partition_indexes"]:
             shard_id = shards[index] if 0 <= index < len(shards) else -1

@@ -11,10 +11,12 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Iterator
 
+from magnetar.metadata.model.leader_epochs import NO_EPOCH
 from magnetar.runtime.shielding import shield
 from magnetar.wire.batch import BatchBody, parse_header
 from magnetar.wire.entry import EntryBatch
 from magnetar.wire.kafka_encoding import SLICE, records_of_body
+from magnetar.wire.kafka_records import in_epoch
 from magnetar.wire.sparse import present_records
 
 KEPT_BYTES_MAX = 32 << 20
@@ -24,10 +26,10 @@ BATCH_BYTES = 230
 For a batch with one message, this often exceeds the size of the records.
 """
 
-_Key = tuple[int, int, int, bytes, int]
+_Key = tuple[int, int, int, bytes, int, int]
 """The shard, and a batch's first offset, count and present messages. Compaction changes at least one of these.
 
-The publish time follows, because new batches reuse the offsets of a lost tail.
+The publish time and the leader epoch follow, because new batches reuse the offsets of a lost tail.
 """
 
 
@@ -40,15 +42,15 @@ class ConvertedBatches:
         self._kept: OrderedDict[_Key, bytes] = OrderedDict()
         self._converting: dict[_Key, asyncio.Task[bytes]] = {}
 
-    async def records(self, shard_id: int, batch: EntryBatch, publish_time_us: int) -> bytes:
+    async def records(self, shard_id: int, batch: EntryBatch, publish_time_us: int, epoch: int = NO_EPOCH) -> bytes:
         """Returns a stored batch's messages as Kafka record batches with their offsets. Raises MalformedBatch."""
-        key = shard_id, batch.first_offset, batch.count, batch.present, publish_time_us
+        key = shard_id, batch.first_offset, batch.count, batch.present, publish_time_us, epoch
         records = self._kept.get(key)
         if records is not None:
             self._kept.move_to_end(key)
             return records
         if batch.count <= SLICE:
-            records = b"".join(_converted(batch, publish_time_us))
+            records = in_epoch(b"".join(_converted(batch, publish_time_us)), epoch)
             self._keep(key, records)
             return records
         # Groups that read the same new batch share one conversion, which continues if a client disconnects.
@@ -62,7 +64,7 @@ class ConvertedBatches:
     async def _in_slices(self, key: _Key, batch: EntryBatch, publish_time_us: int) -> bytes:
         slices = []
         for part in _converted(batch, publish_time_us):
-            slices.append(part)
+            slices.append(in_epoch(part, epoch=key[-1]))
             await asyncio.sleep(0)
         records = b"".join(slices)
         self._keep(key, records)

@@ -14,6 +14,7 @@ import structlog
 
 from magnetar.catalog.errors import rpc_error_of, topic_name
 from magnetar.catalog.partitions import partition_shards
+from magnetar.kafka.partitions.epochs import ServedEpochs
 from magnetar.kafka.partitions.topic_ids import has_id
 from magnetar.kafka.protocol.apis import KafkaRequest
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -57,6 +58,8 @@ class ReadablePartitions:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._namespace = broker.settings.kafka_namespace
+        self.epochs = ServedEpochs(broker)
+        """The leader epochs of the shards that `open` has returned."""
         self._warned: set[str] = set()
         self._known: dict[str, tuple[TopicRecord, tuple[int, ...]]] = {}
         """The shard ids of recently read topics, in partition order."""
@@ -112,6 +115,8 @@ class ReadablePartitions:
         if closed:
             opened = await asyncio.gather(*(self._opened(full_name, shards[number], due_s) for number in closed))
             found.update(zip(closed, opened, strict=True))
+        if not await self.epochs.learn(record, [one for one in found.values() if not isinstance(one, ErrorCode)]):
+            return dict.fromkeys(numbers, ErrorCode.NOT_LEADER_OR_FOLLOWER)
         return found
 
     def _shards(self, record: TopicRecord) -> tuple[int, ...]:

@@ -17,12 +17,13 @@ from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.errors import ArchiveDamaged, LogError, OffsetTrimmed, TierUnavailable
 from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.metadata.model.leader_epochs import NO_EPOCHS, LeaderEpochs
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.batch import MalformedBatch, kafka_records_of, only_subscription
 from magnetar.wire.entry import EntryBatch
-from magnetar.wire.kafka_records import placed
+from magnetar.wire.kafka_records import gap_marker, in_epoch, placed
 
 NO_OFFSET = -1
 BATCHES_AT_ONCE = 50
@@ -63,7 +64,10 @@ class PartitionRead:
         uncommitted: bool = False,
         version: int = MARKERS_FROM,
         client_id: str = "",
+        epochs: LeaderEpochs = NO_EPOCHS,
     ) -> None:
+        self._epochs = epochs
+        self._if_empty: tuple[bytes, ...] = ()
         self._version, self._client_id = version, client_id
         self.number = number
         self.next_offset = offset
@@ -182,10 +186,11 @@ class PartitionRead:
                 continue
             if self.messages >= self.messages_max:
                 return False
+            epoch = self._epochs.at(end_offset - 1)
             if (records := _stored_records(batch)) is not None:
-                pieces = placed(records, batch.first_offset)
+                pieces = placed(records, batch.first_offset, epoch)
             else:
-                pieces = (await converted.records(shard.shard_id, batch, entry.publish_time_us),)
+                pieces = (await converted.records(shard.shard_id, batch, entry.publish_time_us, epoch),)
             if not self._add(pieces, end_offset):
                 return False
             self.messages += batch.count
@@ -206,7 +211,7 @@ class PartitionRead:
             return
         gap = range(self._sent_to, end)
         if records := await gaps.filler(gap, self._gap_time_us, self._version, self._client_id, converted):
-            self.is_full = not self._add((records,), end)
+            self.is_full = not self._add((in_epoch(records, self._epochs.at(end - 1)),), end)
 
     def _add(self, pieces: tuple[bytes | memoryview, ...], end_offset: int) -> bool:
         size = sum(map(len, pieces))
@@ -228,6 +233,11 @@ class PartitionRead:
         else:
             self.error = error
 
+    def repeat_epoch(self, epoch: int) -> None:
+        """Makes a response without messages carry the client's own epoch, in a marker just below its position."""
+        if epoch >= 0 and self.next_offset > 0:
+            self._if_empty = (in_epoch(gap_marker(self.next_offset - 1, 0), epoch),)
+
     def discard(self) -> None:
         """Leaves the records out of the response. The client fetches them again."""
         self._pieces, self.size_bytes, self.messages = [], 0, 0
@@ -246,7 +256,7 @@ class PartitionRead:
             "high_watermark": self.shard.log.end_offset,
             "last_stable_offset": max(self.shard.log.kept_from, self.shard.log.stable_offset),
             "log_start_offset": self.shard.log.kept_from,
-            "records": self._pieces,
+            "records": self._pieces or list(self._if_empty),
         }
 
 

@@ -1,0 +1,73 @@
+"""Provides the leader epochs of partitions (`metadata/model/leader_epochs.py`), and checks those that clients send.
+
+Partitions have no epochs while the feature level allows older brokers, which would deliver batches without them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
+
+from magnetar.kafka.protocol.apis import Message
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.metadata.model.leader_epochs import NEVER_TRUNCATED, NO_EPOCH, NO_EPOCHS, LeaderEpochs, leader_epochs
+from magnetar.metadata.model.levels import IDENTITY
+from magnetar.metadata.model.records import EPOCHS_SKIPPED, TopicRecord
+from magnetar.metadata.store import MetadataError
+from magnetar.node.rpc import RpcError
+from magnetar.shard.shard import ServedShard
+
+if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
+
+CONFIRM_S = 1.0
+
+
+def has_epochs(broker: Broker) -> bool:
+    return IDENTITY in broker.features
+
+
+class ServedEpochs:
+    """The epochs of the shards that this broker serves."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._known: WeakKeyDictionary[ServedShard, tuple[TopicRecord, LeaderEpochs]] = WeakKeyDictionary()
+
+    async def learn(self, topic: TopicRecord, shards: list[ServedShard]) -> bool:
+        """Prepares `of` for these shards. Returns False if their epochs cannot be determined now.
+
+        The record is confirmed once for a shard that has had a loss. With a record from before that loss, the broker
+        would deliver new messages in the epoch of the lost ones.
+        """
+        if any(shard.log.record.lost_ends % EPOCHS_SKIPPED and shard not in self._known for shard in shards):
+            try:
+                async with asyncio.timeout(CONFIRM_S):
+                    topic = await self._broker.topics.read_current(topic.topic)
+            except (RpcError, MetadataError, TimeoutError):
+                return False
+        elif not (topic.restore_skips or topic.lost_tails):
+            return True
+        for shard in shards:
+            record, before = self._known.get(shard, (None, NO_EPOCHS))
+            if record is not topic:
+                self._known[shard] = topic, max(before, leader_epochs(topic, shard.log.record))
+        return True
+
+    def of(self, shard: ServedShard | ErrorCode) -> LeaderEpochs:
+        if isinstance(shard, ErrorCode) or not has_epochs(self._broker):
+            return NO_EPOCHS
+        known = self._known.get(shard)
+        return NEVER_TRUNCATED if known is None else known[1]
+
+
+def problem_of_epoch(epochs: LeaderEpochs, asked: Message) -> ErrorCode | None:
+    """Returns the error for a partition of a request that makes the client refresh its epoch and check its position."""
+    current = asked.get("current_leader_epoch", NO_EPOCH)
+    if current != epochs.current and current >= 0 and epochs.current >= 0:
+        return ErrorCode.FENCED_LEADER_EPOCH if current < epochs.current else ErrorCode.UNKNOWN_LEADER_EPOCH
+    if epochs.starts and (fetched := asked.get("last_fetched_epoch", NO_EPOCH)) >= 0:
+        offset = asked["fetch_offset"]
+        return ErrorCode.FENCED_LEADER_EPOCH if epochs.surviving(fetched, offset) < offset else None
+    return None
