@@ -100,6 +100,8 @@ class Player(AsyncExitStack):
         self._open: set[str] = set()
         self._timestamps = {-1}
         self.offsets: dict[int, list[int]] = defaultdict(list)
+        self._commits: list[tuple[int, str, int]] = []
+        """The partition, the open transaction or "", and the offset of each commit that was not aborted."""
 
     async def _client(self, node: dict[str, Any] | None = None) -> RawKafkaClient:
         address = f"{node['host']}:{node['port']}" if node else self._address
@@ -199,6 +201,8 @@ class Player(AsyncExitStack):
     async def end(self, name: str, commit: bool) -> None:
         if name in self._open:
             self._open.remove(name)
+            kept = [one for one in self._commits if commit or one[1] != name]
+            self._commits = [(number, "" if by == name else by, offset) for number, by, offset in kept]
             producer = self._producers[name]
             assert not await eventually(lambda: producer.end(commit=commit), lambda code: code not in RETRIABLE)
             await eventually(
@@ -207,6 +211,7 @@ class Player(AsyncExitStack):
             )
 
     async def commit_offset(self, partition: int, name: str, offset: int) -> int:
+        self._commits.append((partition % self._partitions, name, offset))
         partitions = [{"partition_index": partition % self._partitions, "committed_offset": offset}]
         request = {"group_id": self._topic, "topics": [{"name": self._topic, "partitions": partitions}]}
         request |= (await self._in_transaction(name))._sender() if name else {"member_id": ""}
@@ -215,6 +220,11 @@ class Player(AsyncExitStack):
         return (await self.ask(key, coordinator, **request))["error_code"]
 
     # --- reading ---
+
+    def final_offset(self, partition: int) -> int | None:
+        """Returns the committed offset, if there is one that no open transaction can replace."""
+        own = [None if by else offset for number, by, offset in self._commits if number == partition % self._partitions]
+        return own[-1] if own else None
 
     async def committed_offset(self, partition: int, require_stable: bool) -> tuple[int, int]:
         topics = [{"name": self._topic, "partition_indexes": [partition % self._partitions]}]

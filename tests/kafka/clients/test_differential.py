@@ -15,12 +15,13 @@ import pytest
 import servers
 from cluster.harness import Cluster
 
+from magnetar.kafka.protocol.errors import ErrorCode
 from testing.kafka_history import CODECS, Player, eventually, history
 from testing.record_batches import KafkaRecord
 
 FIRST, SEEDS = int(os.environ.get("FIRST") or 0), int(os.environ.get("SEEDS") or 10)
 STEPS = 250
-MAX_TIMESTAMP = -3
+LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3
 VALUES = (
     "", " ", "-3", "-2", "-1", "0", "1", " 9 ", "+17", "0.5", "1e-2", "0.5f", "1048576", "10485760", "2147483647",
     "9223372036854775807", "-9223372036854775808", "TRUE", "false", "*", "0:1,1:1", "compact , delete",
@@ -45,7 +46,14 @@ async def players(addresses, topic) -> AsyncIterator[tuple[Player, Player]]:
 
 
 async def is_listed_difference(kafka: Player, step, expected, found, base_ms: int) -> bool:
-    """Returns whether Kafka's search ended at something that it does not deliver, and ours at the right message."""
+    """Returns whether the manual lists the difference, and our result is the one that it describes."""
+    if step[0] == "committed_offset":
+        return expected[0] == ErrorCode.UNSTABLE_OFFSET_COMMIT and found == (0, kafka.final_offset(step[1]))
+    if step[0] == "search" and step[3] == LATEST:
+        return expected < found == await kafka.search(step[1], 0, EARLIEST)
+    if step[0] == "fetch" and len(expected[1]) > 1:
+        messages, (start, stable, end) = expected
+        return found == (messages, [start, max(start, stable), end])
     if step[0] != "search" or (step[3] < 0 and step[3] != MAX_TIMESTAMP):
         return False
     _, partition, isolation, timestamp = step
@@ -64,6 +72,7 @@ async def test_a_history_has_the_same_results(players, seed):
     for step in [*history(Random(seed), base_ms, STEPS), *ending]:
         print(step)
         expected, found = await asyncio.gather(*(getattr(player, step[0])(*step[1:]) for player in players))
+        print(f"  {expected!s:.100}")
         if found != expected and not await is_listed_difference(players[0], step, expected, found, base_ms):
             assert found == expected, step
     assert all(offsets == list(range(len(offsets))) for offsets in players[1].offsets.values())

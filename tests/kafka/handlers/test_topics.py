@@ -197,6 +197,16 @@ async def test_a_batch_with_a_timestamp_beyond_the_limits_is_rejected(broker, ad
     assert await reader.publish(record_batch(records[::2], codec=codec)) == (0 if rejected else 4)
 
 
+async def test_records_are_named_only_with_the_error_that_they_have_caused(broker, admin):
+    settings = {"message.timestamp.before.max.ms": "1000", "max.message.bytes": "300"}
+    await outcome(admin.create_topics([NewTopic("orders", 1, config=settings)]))
+    batch = record_batch([KafkaRecord(bytes(400), timestamp=1)])
+    data = [{"name": "orders", "partition_data": [{"index": 0, "records": batch}]}]
+    response = await KafkaReader(broker).call(ApiKey.PRODUCE, acks=-1, timeout_ms=30_000, topic_data=data)
+    [found] = response["responses"][0]["partition_responses"]
+    assert (found["error_code"], found.get("record_errors")) == (ErrorCode.MESSAGE_TOO_LARGE, None)
+
+
 async def test_a_changed_cleanup_policy_applies_to_an_open_producer_at_once(bootstrap):
     async with Player(bootstrap, "orders") as player:
         assert await player.create({"min.cleanable.dirty.ratio": "0.5f"}) == ErrorCode.NONE

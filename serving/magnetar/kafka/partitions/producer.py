@@ -61,6 +61,7 @@ class ProducedBatch:
         "follows_abort",
         "has_response",
         "header",
+        "invalid_records",
         "not_admitted",
         "problem",
         "records",
@@ -84,6 +85,7 @@ class ProducedBatch:
         self.retries = retries
         self.checksum = 0 if retries is None else checksum_of(records)
         self.problem: tuple[ErrorCode, str] | None = None
+        self.invalid_records: tuple[int, ...] = ()
         self.sender: TransactionalProducer | None = None
         self.not_admitted: tuple[ErrorCode, str] | None = None
         self.tag = b""
@@ -314,6 +316,8 @@ class PartitionProducer:
         append_time_ms: int | None,
     ) -> None:
         if batch.problem is not None:
+            if batch.invalid_records:
+                batch.response["record_errors"] = [{"batch_index": index} for index in batch.invalid_records]
             self.refuse(batch, *batch.problem)
         elif not has_capacity:
             self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, "the shard cannot store messages: try again later")

@@ -83,7 +83,7 @@ class BatchValidator:
             code = ErrorCode.INVALID_TIMESTAMP if isinstance(error, TimestampsRejected) else ErrorCode.INVALID_RECORD
             batch.problem = code, str(error)
             if isinstance(error, RecordsRejected):  # Clients tell the application which of its records were at fault.
-                batch.response["record_errors"] = [{"batch_index": index} for index in error.indices]
+                batch.invalid_records = tuple(error.indices)
         if batch.problem is not None or self._unyielded_bytes >= YIELD_BYTES:
             self._unyielded_bytes = 0
             await asyncio.sleep(0)
