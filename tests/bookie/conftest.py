@@ -150,6 +150,7 @@ class BookieMaker:
         data_dir: Path | None = None,
         authorizer: Authorizer | None = None,
         certificate: PortCertificate | None = None,
+        refuses_old_metadata: bool = False,
     ) -> Bookie:
         """`certificate`: instead of its plain port it has one for servers."""
         opened = store or self.store
@@ -179,6 +180,7 @@ class BookieMaker:
             die=self.deaths,
             crash=self.crashes,
             open_store=RocksEntryStore.open if rocksdb else open_memory,
+            refuses_old_metadata=refuses_old_metadata,
         )
         self._bookies.append(bookie)
         return bookie

@@ -47,6 +47,7 @@ from magnetar.bookie.storage.entry_store import (
 from magnetar.bookie.storage.rack import check_rack
 from magnetar.bookie.storage.rocksdb import MEMTABLE_SHARE, RocksEntryStore
 from magnetar.bookie.storage.wal_directory import WalUnusable
+from magnetar.bookie.storage.watermark import OldMetadata, Watermark
 from magnetar.ledger.priority import Priority
 from magnetar.metadata.model.codec import DamagedRecord, encode_bookie, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
@@ -220,7 +221,7 @@ class Bookie:
                 certificate,
             )
             bookie._stack = stack
-            await bookie._start(serve, authorizer)
+            await bookie._start(serve, authorizer, refuses_old_metadata)
         except BaseException as error:
             if isinstance(error, StoreFailed):
                 die(str(error))
@@ -332,8 +333,7 @@ class Bookie:
             await self.collector.is_own_cluster()
         except (MetadataError, DamagedRecord):
             return False
-        record = SetRecord(GAPS_KNOWN_BELOW, encode_counter(self.identity.incomplete_below))
-        if (await self._commits.control(record)).rejection:
+        if not await self._save(GAPS_KNOWN_BELOW, encode_counter(self.identity.incomplete_below)):
             return False
         self.identity = replace(self.identity, gaps_known=True)
         await self._report()
@@ -367,11 +367,13 @@ class Bookie:
             await self._report()
         await self.collector.recover_space(self._disk.usage)
 
-    async def _start(self, serve_grpc: bool, authorizer: Authorizer | None) -> None:
+    async def _start(self, serve_grpc: bool, authorizer: Authorizer | None, refuses_old_metadata: bool) -> None:
         self._measure()
         self._commits.start()
         self._stack.push("local callers", self._close_locals)
         self._stack.push("queue", self._commits.close)
+        if refuses_old_metadata:
+            await self._keep_watermark()
         self._stack.push("handlers", self.handlers.close)
         if serve_grpc:
             await self._serve(authorizer)
@@ -379,12 +381,36 @@ class Bookie:
         await self._drain.start()
         self._stack.push("drain", self._drain.close)
         await self._register()
-        for name, work in (("disk", self._watch_disk), ("collector", self._collect_periodically)):
-            task = asyncio.create_task(self._run_task(name, work), name=f"bookie {self.id} {name}")
-            self._stack.push(name, partial(_cancel, task))
+        self._spawn("disk", self._watch_disk)
+        self._spawn("collector", self._collect_periodically)
         log.info(
             "bookie started", bookie=self.id, address=self._address, incomplete_below=self.identity.incomplete_below
         )
+
+    def _spawn(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+        task = asyncio.create_task(self._run_task(name, work), name=f"bookie {self.id} {name}")
+        self._stack.push(name, partial(_cancel, task))
+
+    async def _keep_watermark(self) -> None:
+        watermark = Watermark(
+            self._store, self._metadata, self._keyspace, self.identity.cookie, self._save, self._is_full
+        )
+        try:
+            await watermark.check()
+        except OldMetadata as error:
+            raise BookieStartError(str(error)) from None
+        except DamagedRecord as damage:
+            raise BookieStartError(f"the watermark is damaged: {damage}; restore the metadata store") from None
+        self._commits.on_marks = watermark.increase_soon
+        self.collector.check_watermark = watermark.check
+        self._stack.push("last watermark", watermark.close)
+        self._spawn("watermark", partial(watermark.run, self._crash))
+
+    def _is_full(self) -> bool:
+        return self._conditions().full
+
+    async def _save(self, name: str, value: bytes) -> bool:
+        return not (await self._commits.control(SetRecord(name, value))).rejection
 
     async def _serve(self, authorizer: Authorizer | None) -> None:
         settings = self.settings

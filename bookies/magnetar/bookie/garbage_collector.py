@@ -25,7 +25,8 @@ compares against the current state. Both steps use a transaction that cannot be 
 
 If the metadata was deleted by mistake, every local ledger appears to be garbage, and the next broker to start creates a
 new cluster. The collector therefore deletes nothing unless the store has the instance id of the bookie's own cluster.
-The transaction in step 4 checks this as well.
+The transaction in step 4 checks this as well. Nor does it trust a store that has returned to a snapshot
+(`storage/watermark.py`). Such a store never catches up, so one check after the listings covers all of them.
 
 A restore from a metadata backup writes the key `restored`. The restored metadata lacks the ledgers that were created
 after the backup, and it lists the former bookies of ledgers that have moved. The collector therefore deletes no ledger
@@ -49,7 +50,7 @@ space.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 import structlog
@@ -111,6 +112,7 @@ class Collector:
         collecting: The ledgers for which the group commit rejects adds. Only this class modifies the set.
         unknown: The ledgers that are kept although the restored metadata has no record of them, as of the last pass.
         displaced: The ledgers from before a restore whose records assign them to other bookies, which may lack them.
+        check_watermark: Raises MetadataError if the metadata store may have returned to a snapshot.
     """
 
     def __init__(
@@ -126,6 +128,7 @@ class Collector:
     ) -> None:
         self.collecting: set[int] = set()
         self.keep_deleted_us = 0
+        self.check_watermark: Callable[[], Awaitable[None]] | None = None
         self._given_up_us: dict[int, int] = {}
         """For each ledger, when a pass first found that the metadata no longer assigns it to this bookie."""
         self.unknown = UnknownLedgers(entries)
@@ -167,6 +170,8 @@ class Collector:
             self._local_count = len(candidates)
             keep_below = await self._restored_below()
             unnamed = await self._unnamed(candidates)
+            if self.check_watermark is not None:
+                await self.check_watermark()
             await self.unknown.set({i for i, _ in unnamed if i < keep_below})
             moved_below = max(keep_below, await self._before_restore())
             displaced = {i for i, revision in unnamed if revision and i < moved_below}

@@ -106,6 +106,8 @@ class GroupCommit:
         die: Callable[[str], object] = die,
         crash: Callable[[str], object] = crash,
     ) -> None:
+        self.on_marks: Callable[[], None] = lambda: None
+        """Called when a group creates, fences or deletes a ledger."""
         self._store = store
         self._conditions = conditions
         self._metrics = metrics
@@ -254,6 +256,8 @@ class GroupCommit:
             self._states.popitem(last=False)
 
     async def _make_durable(self, writes: GroupWrites) -> None:
+        if writes.marks:
+            self.on_marks()
         self._committing = writes
         self._began_s = self._loop.time()
         started = time.perf_counter()

@@ -373,6 +373,7 @@ async def _start_bookies(
             registry=registry,
             serve=False,
             replaces_lost=settings.id == standalone.repair_bookie,
+            refuses_old_metadata=True,
         )
         parts.push(settings.id, bookie.stop)
         bookies[settings.id] = bookie

@@ -60,6 +60,11 @@ _INCOMPLETE_BELOW = "limbo_floor"
 GAPS_KNOWN_BELOW = "gaps_known_below"
 """The keys of the records that the store keeps about the bookie itself."""
 
+OLD_METADATA = (
+    "the metadata is older than this bookie's data, as after a return to a snapshot: stop all brokers and bookies, run "
+    "`magnetar cluster backup`, and restore that file into an empty store with `magnetar cluster restore`"
+)
+
 
 class BookieStartError(Exception):
     """The bookie cannot start. The message gives the cause and the remedy in one line."""
@@ -210,11 +215,7 @@ async def check_metadata_age(entries: EntryStore, metadata: MetadataStore, keysp
     except (StoreDamaged, DamagedRecord):
         return  # The garbage collector reports the damage, and deletes nothing.
     if any(one >= counter and one // IDS_SKIPPED == counter // IDS_SKIPPED for one, _ in marks):
-        raise BookieStartError(
-            "the metadata is older than this bookie's data, as after a return to a snapshot: stop all brokers and "
-            "bookies, run `magnetar cluster backup`, and restore that file into an empty store with `magnetar cluster "
-            f"restore` (next_ledger=`{counter}`)"
-        )
+        raise BookieStartError(f"{OLD_METADATA} (next_ledger=`{counter}`)")
 
 
 def _check_generation(marks: Sequence[tuple[int, LedgerMark]], counter: int, *, is_in_use: bool) -> None:

@@ -25,6 +25,9 @@ from magnetar.metadata.model.records import NO_ENTRY
 
 ENTRIES_PER_READ_MAX = 1024
 """The maximum number of entries per query, including absent entries."""
+WATERMARK = "watermark"
+"""The key of the only record about the bookie itself that changes often. Losing its last change does no harm."""
+
 ITEM_OVERHEAD_BYTES = 256
 """The overhead that memory limits add to the size of each item."""
 

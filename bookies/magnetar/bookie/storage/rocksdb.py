@@ -42,6 +42,7 @@ from fastcrc import crc32
 from magnetar.bookie.storage.commit_times import CommitTimes
 from magnetar.bookie.storage.entry_store import (
     ENTRIES_PER_READ_MAX,
+    WATERMARK,
     Damaged,
     EntryQuery,
     EntryRead,
@@ -274,7 +275,7 @@ class RocksEntryStore:
             self._commit(writes, number)
         else:
             await self._run(self._committer, self._commit, writes, number)
-        if self.incomplete or (self._wal.is_separate and writes.meta):
+        if self.incomplete or (self._wal.is_separate and writes.meta and writes.meta.keys() != {WATERMARK}):
             # The check for gaps in the log does not cover `meta`, and the group numbers jump after a loss.
             numbered = (self._entries, self._ledgers) if self.incomplete else ()
             await self._run(self._committer, _flush, self._records, *numbered)

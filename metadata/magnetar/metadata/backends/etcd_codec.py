@@ -85,7 +85,8 @@ class StoreIdentity:
         if header.revision < asked_at:
             raise BadResponse(
                 "the server's revision is lower than one that it reported earlier: if etcd was restored from a "
-                f"backup, restart all bookies and brokers: revision=`{header.revision}` seen=`{asked_at}`"
+                "snapshot, stop all bookies and brokers, and use `magnetar cluster restore`: "
+                f"revision=`{header.revision}` seen=`{asked_at}`"
             )
         self.revision = max(self.revision, header.revision)
 

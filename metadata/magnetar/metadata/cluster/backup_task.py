@@ -5,7 +5,8 @@ A restore has these steps:
 1. Read the whole file, and reject it if it is damaged or truncated. Reject a store that already has this cluster.
 2. Store the key `restored`. From then on, no bookie deletes a ledger that is missing from the metadata. No server can
    join until the restore finishes, because it would see only some of the records or create a new cluster.
-3. Store the records in groups. Each group's transaction checks that no other restore has started.
+3. Store the records in groups. Each group's transaction checks that no other restore has started. A new restore id
+   tells the bookies to accept the old watermarks in the records.
 4. If the cluster has an object store, update the shards from their archives (`backup_archives.py`) and pause tiering.
 5. Store the cluster's instance id last. Servers can now join.
 
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import gzip
 import os
+import uuid
 import zlib
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -277,8 +279,9 @@ async def _fill(
         parse_header(next(lines))
         for record in parse_records(keyspace, lines):
             key, value = restored(keyspace, record, bookies, contents.skips)
-            if key not in contents.early and key not in (keyspace.restored(), keyspace.tier()):
+            if key not in contents.early and key not in (keyspace.restored(), keyspace.restore_id(), keyspace.tier()):
                 await filling.add(Put(key, value))
+    await filling.add(Put(keyspace.restore_id(), uuid.uuid4().hex.encode()))
     for key, value in (contents.early | cookies).items():
         if key != instance:
             await filling.add(Put(key, value))

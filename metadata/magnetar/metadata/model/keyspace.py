@@ -13,6 +13,7 @@ ownership of a shard. The *runner* of a rebalance operation is the server that e
 key                                 record                      written by                          deleted
 instance                            instance id, text           first server of the cluster, CAS    never
 restored                            Restored                    a restore, before all others        by an operator
+restore-id                          random text                 each restore                        never
 level                               cluster's level, decimal    first server; any broker, CAS       never
 isolation                           empty; tenants are isolated first server of the cluster, CAS    never
 clock                               trusted time, decimal text  the broker of a single host         never
@@ -36,6 +37,7 @@ index/<bookie>/<ledger>             empty: may store entries    with each change
 brokers/<broker>                    BrokerRegistration, leased  the broker                          with its session
 bookies/<bookie>                    BookieRegistration, leased  the bookie                          with its session
 cookies/<bookie>                    Cookie                      the bookie, at its first start      decommissioned
+watermarks/<bookie>                 number, decimal text        the bookie, CAS                     never
 owned/<broker>/<session>/<shard>    the claim's random mark     with each change of the owner       with the ownership
 kafka/nodes/<broker>                number, decimal text        the broker, at its first start, CAS never
 drains/brokers/<broker>             empty: it is drained        any broker, for an operator         undrained
@@ -50,6 +52,8 @@ tier                                TierRecord                  any broker, CAS 
 geo/peers/<peer>                    GeoPeer                     any broker, for an operator, CAS    removed
 geo/markers/<peer instance>         GeoMarkers                  any broker, CAS                     never
 geo/namespaces/<t>/<n>              GeoNamespace                any broker, CAS                     never
+stamps/own/<peer instance>          GeoStamp                    any broker, CAS                     never
+stamps/peer/<peer instance>         GeoStamp                    any broker, CAS                     never
 operations/<operation>              Operation                   any broker; its runner, CAS         once many are newer
 moves/<operation>/<page>            its moves                   any broker; its runner, CAS         with the operation
 schemas/id/<schema>                 Schema                      any broker, with its hash           never
@@ -95,6 +99,7 @@ class KeyKind(Enum):
 
     INSTANCE = ("instance",)
     RESTORED = ("restored",)
+    RESTORE_ID = ("restore-id",)
     LEVEL = ("level",)
     CLOCK = ("clock",)
     TENANT_ISOLATION = ("isolation",)
@@ -118,6 +123,7 @@ class KeyKind(Enum):
     BROKER = ("brokers", NAME)
     BOOKIE = ("bookies", NAME)
     COOKIE = ("cookies", NAME)
+    WATERMARK = ("watermarks", NAME)
     OWNED = ("owned", NAME, NUMBER, NUMBER)
     KAFKA_NODE = ("kafka", "nodes", NAME)
     BROKER_DRAIN = ("drains", "brokers", NAME)
@@ -132,6 +138,8 @@ class KeyKind(Enum):
     GEO_PEER = ("geo", "peers", NAME)
     GEO_MARKERS = ("geo", "markers", NAME)
     GEO_NAMESPACE = ("geo", "namespaces", NAME, NAME)
+    OWN_STAMP = ("stamps", "own", NAME)
+    PEER_STAMP = ("stamps", "peer", NAME)
     OPERATION = ("operations", NAME)
     MOVES = ("moves", NAME, NUMBER)
     SCHEMA = ("schemas", "id", NUMBER)
@@ -265,6 +273,9 @@ class Keyspace:
 
     def tier(self) -> str:
         return self._key(KeyKind.TIER)
+
+    def restore_id(self) -> str:
+        return self._key(KeyKind.RESTORE_ID)
 
     def level(self) -> str:
         return self._key(KeyKind.LEVEL)
@@ -428,6 +439,12 @@ class Keyspace:
     def geo_peers_prefix(self) -> str:
         return self._prefix(KeyKind.GEO_PEER)
 
+    def own_stamp(self, peer_instance: str) -> str:
+        return self._key(KeyKind.OWN_STAMP, peer_instance)
+
+    def peer_stamp(self, peer_instance: str) -> str:
+        return self._key(KeyKind.PEER_STAMP, peer_instance)
+
     def geo_markers(self, peer_instance: str) -> str:
         return self._key(KeyKind.GEO_MARKERS, peer_instance)
 
@@ -556,6 +573,9 @@ class Keyspace:
 
     def parse_bookie(self, key: str) -> str:
         return self._names(KeyKind.BOOKIE, key)[0]
+
+    def watermark(self, bookie_id: str) -> str:
+        return self._key(KeyKind.WATERMARK, bookie_id)
 
     def cookie(self, bookie_id: str) -> str:
         return self._key(KeyKind.COOKIE, bookie_id)

@@ -91,6 +91,9 @@ PASSWORDS = "passwords"
 LEASES = "leases"
 """Cursors store the leases and the excused deliveries of queue messages, and subscriptions store their key order."""
 
+STAMPS = "stamps"
+"""Brokers store stamps and bookies store watermarks, which reveal a return to a snapshot."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -116,6 +119,7 @@ FEATURE_LEVELS = {
     LEASES: 8,
     IDENTITY: 8,
     OLDER_VALUES: 8,
+    STAMPS: 8,
     BALANCING: 8,
 }
 """The minimum feature level of each feature."""
