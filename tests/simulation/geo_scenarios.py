@@ -284,10 +284,12 @@ async def roll_back(drill: Drill) -> None:
     await drill.create()
     await drill.publish(3)
     await drill.copied()
-    copy = await sites.copy_data(site)
+    copy = await drill.rng.choice([sites.copy_data, sites.snapshot])(site)
     await drill.publish(2)
     await drill.copied()
     kept, was_primary = list(drill.published), site == sites.primary
+    for broker in sites.worlds[site].brokers():
+        sites.worlds[site].kill(broker)  # A broker that stops in an orderly way has time to renew its marker.
     await sites.restore_data(site, copy)
     await asyncio.sleep(REPORTED_S)
     await sites.add_peer(site)

@@ -108,12 +108,19 @@ class Sites:
     async def copy_data(self, site: str, buckets: Sequence[Bucket] = ()) -> DataCopy:
         """Stops a cluster, copies its metadata, the disk of its bookie and its object store, and starts it again."""
         world = await self._stopped(site)
-        metadata = world.metadata.store.snapshot()
-        metadata._history = history.History(metadata._history.revision, changes_max=history.HISTORY_CHANGES_MAX)
-        (disk,) = world.disks.values()
-        copy = metadata, disk.store.crash(), [(bucket, dict(bucket.objects)) for bucket in buckets]
+        copy = await self.snapshot(site, buckets)
         await world.start()
         return copy
+
+    async def snapshot(self, site: str, buckets: Sequence[Bucket] = ()) -> DataCopy:
+        """Copies what a cluster has made durable at this moment. The leases in the copy have expired."""
+        world = self.worlds[site]
+        metadata = world.metadata.store.snapshot()
+        metadata._current = {key: item for key, item in metadata._current.items() if not item.lease_id}
+        metadata._keys = sorted(metadata._current)
+        metadata._history = history.History(metadata._history.revision, changes_max=history.HISTORY_CHANGES_MAX)
+        (disk,) = world.disks.values()
+        return metadata, disk.store.crash(), [(bucket, dict(bucket.objects)) for bucket in buckets]
 
     async def restore_data(self, site: str, copy: DataCopy) -> None:
         """Starts a cluster from a copy. The checks of its ledgers and shards end, because these move backwards."""

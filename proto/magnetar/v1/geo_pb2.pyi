@@ -68,6 +68,18 @@ class GeoMarkersRecord(_message.Message):
     peer_residue: int
     def __init__(self, confirmed: _Optional[_Union[GeoMarker, _Mapping]] = ..., offered: _Optional[_Union[GeoMarker, _Mapping]] = ..., of_peer: _Optional[_Union[GeoMarker, _Mapping]] = ..., peer_residue: _Optional[int] = ...) -> None: ...
 
+class GeoStamp(_message.Message):
+    __slots__ = ("count", "run", "run_id", "first_count")
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    RUN_ID_FIELD_NUMBER: _ClassVar[int]
+    FIRST_COUNT_FIELD_NUMBER: _ClassVar[int]
+    count: int
+    run: int
+    run_id: bytes
+    first_count: int
+    def __init__(self, count: _Optional[int] = ..., run: _Optional[int] = ..., run_id: _Optional[bytes] = ..., first_count: _Optional[int] = ...) -> None: ...
+
 class GeoNamespaceRecord(_message.Message):
     __slots__ = ("namespace", "peer", "mode", "term", "is_primary", "phase", "is_paused", "bytes_per_s", "generation", "is_failover", "merges", "is_restored", "subjects_term", "conflict", "deadline_us", "switch_problem")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
@@ -105,14 +117,16 @@ class GeoNamespaceRecord(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., peer: _Optional[str] = ..., mode: _Optional[_Union[GeoMode, str]] = ..., term: _Optional[int] = ..., is_primary: bool = ..., phase: _Optional[_Union[GeoPhase, str]] = ..., is_paused: bool = ..., bytes_per_s: _Optional[int] = ..., generation: _Optional[int] = ..., is_failover: bool = ..., merges: bool = ..., is_restored: bool = ..., subjects_term: _Optional[int] = ..., conflict: _Optional[str] = ..., deadline_us: _Optional[int] = ..., switch_problem: _Optional[str] = ...) -> None: ...
 
 class GeoSender(_message.Message):
-    __slots__ = ("instance", "target_instance", "term")
+    __slots__ = ("instance", "target_instance", "term", "stamp")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     TARGET_INSTANCE_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
     instance: str
     target_instance: str
     term: int
-    def __init__(self, instance: _Optional[str] = ..., target_instance: _Optional[str] = ..., term: _Optional[int] = ...) -> None: ...
+    stamp: GeoStamp
+    def __init__(self, instance: _Optional[str] = ..., target_instance: _Optional[str] = ..., term: _Optional[int] = ..., stamp: _Optional[_Union[GeoStamp, _Mapping]] = ...) -> None: ...
 
 class ResolveCopyRequest(_message.Message):
     __slots__ = ("topic", "sender", "origin", "target_origin")
@@ -165,16 +179,18 @@ class ReplicateRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., shard_id: _Optional[int] = ..., batches: _Optional[_Iterable[bytes]] = ..., source_shard_id: _Optional[int] = ..., periodic_positions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReplicateResponse(_message.Message):
-    __slots__ = ("is_complete", "frontiers", "term", "known_end")
+    __slots__ = ("is_complete", "frontiers", "term", "known_end", "stamp")
     IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
     FRONTIERS_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     KNOWN_END_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
     is_complete: bool
     frontiers: _containers.RepeatedCompositeFieldContainer[_cursor_pb2.FrontierStep]
     term: int
     known_end: int
-    def __init__(self, is_complete: bool = ..., frontiers: _Optional[_Iterable[_Union[_cursor_pb2.FrontierStep, _Mapping]]] = ..., term: _Optional[int] = ..., known_end: _Optional[int] = ...) -> None: ...
+    stamp: GeoStamp
+    def __init__(self, is_complete: bool = ..., frontiers: _Optional[_Iterable[_Union[_cursor_pb2.FrontierStep, _Mapping]]] = ..., term: _Optional[int] = ..., known_end: _Optional[int] = ..., stamp: _Optional[_Union[GeoStamp, _Mapping]] = ...) -> None: ...
 
 class GreetPeerRequest(_message.Message):
     __slots__ = ("instance",)
@@ -205,22 +221,26 @@ class GreetPeerResponse(_message.Message):
     def __init__(self, instance: _Optional[str] = ..., obstacle: _Optional[str] = ..., max_message_bytes: _Optional[int] = ..., knows_caller: bool = ..., without_schemas: bool = ..., schema_residue: _Optional[int] = ..., next_schema_id: _Optional[int] = ..., kafka_namespace: _Optional[str] = ..., other_residues: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ExchangeMarkerRequest(_message.Message):
-    __slots__ = ("sender", "confirmed", "offered", "schema_residue")
+    __slots__ = ("sender", "confirmed", "offered", "schema_residue", "stamp")
     SENDER_FIELD_NUMBER: _ClassVar[int]
     CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     OFFERED_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_RESIDUE_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
     sender: GeoSender
     confirmed: GeoMarker
     offered: GeoMarker
     schema_residue: int
-    def __init__(self, sender: _Optional[_Union[GeoSender, _Mapping]] = ..., confirmed: _Optional[_Union[GeoMarker, _Mapping]] = ..., offered: _Optional[_Union[GeoMarker, _Mapping]] = ..., schema_residue: _Optional[int] = ...) -> None: ...
+    stamp: GeoStamp
+    def __init__(self, sender: _Optional[_Union[GeoSender, _Mapping]] = ..., confirmed: _Optional[_Union[GeoMarker, _Mapping]] = ..., offered: _Optional[_Union[GeoMarker, _Mapping]] = ..., schema_residue: _Optional[int] = ..., stamp: _Optional[_Union[GeoStamp, _Mapping]] = ...) -> None: ...
 
 class ExchangeMarkerResponse(_message.Message):
-    __slots__ = ("is_accepted",)
+    __slots__ = ("is_accepted", "stamp_count")
     IS_ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    STAMP_COUNT_FIELD_NUMBER: _ClassVar[int]
     is_accepted: bool
-    def __init__(self, is_accepted: bool = ...) -> None: ...
+    stamp_count: int
+    def __init__(self, is_accepted: bool = ..., stamp_count: _Optional[int] = ...) -> None: ...
 
 class GeoState(_message.Message):
     __slots__ = ("term", "generation", "is_enabled", "mode")
@@ -245,12 +265,14 @@ class ExchangeStateRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., state: _Optional[_Union[GeoState, _Mapping]] = ...) -> None: ...
 
 class ExchangeStateResponse(_message.Message):
-    __slots__ = ("state", "policy")
+    __slots__ = ("state", "policy", "stamp")
     STATE_FIELD_NUMBER: _ClassVar[int]
     POLICY_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
     state: GeoState
     policy: bytes
-    def __init__(self, state: _Optional[_Union[GeoState, _Mapping]] = ..., policy: _Optional[bytes] = ...) -> None: ...
+    stamp: GeoStamp
+    def __init__(self, state: _Optional[_Union[GeoState, _Mapping]] = ..., policy: _Optional[bytes] = ..., stamp: _Optional[_Union[GeoStamp, _Mapping]] = ...) -> None: ...
 
 class CompareSchemasRequest(_message.Message):
     __slots__ = ("digests",)
@@ -292,8 +314,10 @@ class CopySchemasRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., schemas: _Optional[_Iterable[_Union[SchemaCopy, _Mapping]]] = ...) -> None: ...
 
 class CopySchemasResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("stamp",)
+    STAMP_FIELD_NUMBER: _ClassVar[int]
+    stamp: GeoStamp
+    def __init__(self, stamp: _Optional[_Union[GeoStamp, _Mapping]] = ...) -> None: ...
 
 class SubjectCopy(_message.Message):
     __slots__ = ("subject", "versions", "settings")
@@ -323,16 +347,18 @@ class ListSubjectCopiesRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., after: _Optional[str] = ...) -> None: ...
 
 class ListSubjectCopiesResponse(_message.Message):
-    __slots__ = ("state", "follows", "subjects", "more")
+    __slots__ = ("state", "follows", "subjects", "more", "stamp")
     STATE_FIELD_NUMBER: _ClassVar[int]
     FOLLOWS_FIELD_NUMBER: _ClassVar[int]
     SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
     state: GeoState
     follows: bool
     subjects: _containers.RepeatedCompositeFieldContainer[SubjectCopy]
     more: bool
-    def __init__(self, state: _Optional[_Union[GeoState, _Mapping]] = ..., follows: bool = ..., subjects: _Optional[_Iterable[_Union[SubjectCopy, _Mapping]]] = ..., more: bool = ...) -> None: ...
+    stamp: GeoStamp
+    def __init__(self, state: _Optional[_Union[GeoState, _Mapping]] = ..., follows: bool = ..., subjects: _Optional[_Iterable[_Union[SubjectCopy, _Mapping]]] = ..., more: bool = ..., stamp: _Optional[_Union[GeoStamp, _Mapping]] = ...) -> None: ...
 
 class TopicDefinition(_message.Message):
     __slots__ = ("record", "origin", "is_included", "applied_policy", "has_messages")
@@ -363,14 +389,16 @@ class ListDefinitionsRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., topics: _Optional[_Iterable[str]] = ..., after: _Optional[str] = ..., with_contents: bool = ...) -> None: ...
 
 class ListDefinitionsResponse(_message.Message):
-    __slots__ = ("state", "topics", "next_after")
+    __slots__ = ("state", "topics", "next_after", "stamp")
     STATE_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     NEXT_AFTER_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
     state: GeoState
     topics: _containers.RepeatedCompositeFieldContainer[TopicDefinition]
     next_after: str
-    def __init__(self, state: _Optional[_Union[GeoState, _Mapping]] = ..., topics: _Optional[_Iterable[_Union[TopicDefinition, _Mapping]]] = ..., next_after: _Optional[str] = ...) -> None: ...
+    stamp: GeoStamp
+    def __init__(self, state: _Optional[_Union[GeoState, _Mapping]] = ..., topics: _Optional[_Iterable[_Union[TopicDefinition, _Mapping]]] = ..., next_after: _Optional[str] = ..., stamp: _Optional[_Union[GeoStamp, _Mapping]] = ...) -> None: ...
 
 class RefreshDefinitionsRequest(_message.Message):
     __slots__ = ("namespace", "sender", "topics", "subjects")
@@ -449,14 +477,16 @@ class ReplicatedSubscription(_message.Message):
     def __init__(self, name: _Optional[str] = ..., replication_id: _Optional[int] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., is_new: bool = ..., is_protected: bool = ..., key_ordered: bool = ...) -> None: ...
 
 class SyncSubscriptionsResponse(_message.Message):
-    __slots__ = ("is_complete", "subscriptions", "conflicts")
+    __slots__ = ("is_complete", "subscriptions", "conflicts", "stamp")
     IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
     is_complete: bool
     subscriptions: _containers.RepeatedCompositeFieldContainer[ReplicatedSubscription]
     conflicts: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, is_complete: bool = ..., subscriptions: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ..., conflicts: _Optional[_Iterable[str]] = ...) -> None: ...
+    stamp: GeoStamp
+    def __init__(self, is_complete: bool = ..., subscriptions: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ..., conflicts: _Optional[_Iterable[str]] = ..., stamp: _Optional[_Union[GeoStamp, _Mapping]] = ...) -> None: ...
 
 class AcknowledgedPositions(_message.Message):
     __slots__ = ("origin", "first_slot", "last_slot", "below", "edges")
@@ -499,10 +529,12 @@ class ReportAcksRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., report: _Optional[_Union[AckReport, _Mapping]] = ...) -> None: ...
 
 class ReportAcksResponse(_message.Message):
-    __slots__ = ("is_confirmed",)
+    __slots__ = ("is_confirmed", "stamp")
     IS_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
     is_confirmed: bool
-    def __init__(self, is_confirmed: bool = ...) -> None: ...
+    stamp: GeoStamp
+    def __init__(self, is_confirmed: bool = ..., stamp: _Optional[_Union[GeoStamp, _Mapping]] = ...) -> None: ...
 
 class DescribeLinkRequest(_message.Message):
     __slots__ = ("namespace", "sender", "count")

@@ -226,8 +226,9 @@ async def test_a_copy_that_is_too_recent_for_the_marker_is_noticed_when_it_reuse
     await copied(west, 1)
     await east.clients.aclose()
     await east.brokers.pop().stop()
-    markers = await east.store.get(east.keyspace.geo_markers(await west.broker.topics.geo.instance()))
-    await past.txn([], [Put(markers.key, markers.value)])
+    # With the newest stamp, the copy is in the position of one whose peer is too old to store stamps.
+    for key in (east.keyspace.geo_markers(west.instance), east.keyspace.own_stamp(west.instance)):
+        await past.txn([], [Put(key, (await east.store.get(key)).value)])
     await roll_back(east, past)
     await publish(east, [1])
     await topic_when(east, lambda one: one.geo.is_diverged)

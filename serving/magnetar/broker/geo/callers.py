@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Protocol, TypeVar
 
 from magnetar.broker.geo.terms import with_peer_term
 from magnetar.catalog.errors import geo_conflict
@@ -14,6 +15,14 @@ from magnetar.shard.geo.peer import PeerConnections
 from magnetar.v1 import geo_pb2
 
 COUNTER_MAX = 1 << 62
+
+
+class _HasStamp(Protocol):
+    @property
+    def stamp(self) -> geo_pb2.GeoStamp: ...
+
+
+ResponseT = TypeVar("ResponseT", bound=_HasStamp)
 
 
 class PeerCallers:
@@ -50,7 +59,16 @@ class PeerCallers:
         record = await self.adopt_term(record, peer, sender.term)
         check_chosen(record, is_for_peer=True)
         self.on_admitted(peer)
+        if sender.HasField("stamp"):
+            await self._connections.stamps.verify(peer.instance)  # A copy would store the messages after a gap.
+            await self._connections.stamps.receive(peer.instance, sender.stamp)
         return record
+
+    async def stamped(self, sender: geo_pb2.GeoSender, response: ResponseT) -> ResponseT:
+        """Adds a new stamp to a response that tells the peer what this cluster has stored."""
+        if (stamp := await self._connections.stamps.issue(sender.instance)) is not None:
+            response.stamp.CopyFrom(stamp)
+        return response
 
     async def identify(self, sender: geo_pb2.GeoSender) -> GeoPeer:
         """Like `admit`, for a call that the peer may make before a namespace is replicated. Returns the peer."""

@@ -31,13 +31,14 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.ids import FIRST_ID, IdBlocks
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
-from magnetar.metadata.model.levels import IDENTITY
+from magnetar.metadata.model.levels import IDENTITY, STAMPS
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.settings import BrokerSettings
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.geo.identity import first_shard_id
 from magnetar.shard.geo.link_task import LinkParts
 from magnetar.shard.geo.peer import OpenTransport, PeerConnections
+from magnetar.shard.geo.stamps import Stamps
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 
 
@@ -82,7 +83,8 @@ class GeoReplication:
     def __init__(self, parts: GeoParts, open_transport: OpenTransport | None) -> None:
         self._parts = parts
         self._term_runs: dict[str, SharedRuns] = {}
-        self.connections = PeerConnections(parts.topics.geo, open_transport, is_drill=parts.settings.drill)
+        stamps = Stamps(parts.store, parts.keyspace, lambda: STAMPS in parts.broker.features, self._verify_marker)
+        self.connections = PeerConnections(parts.topics.geo, open_transport, stamps, is_drill=parts.settings.drill)
         self.callers = PeerCallers(parts.topics.geo, self.connections)
         links = LinkParts(
             parts.topics,
@@ -181,6 +183,9 @@ class GeoReplication:
         """Sends what the peer must have before the messages that a link has just read. Raises RpcError."""
         await self.control.before_send(namespace_of(shard.topic))
         await self.subscriptions.before_round(shard)
+
+    async def _verify_marker(self, peer_instance: str) -> None:
+        await self.control.definitions.markers.verify_instance(peer_instance)
 
     async def _before_call(self, namespace: str) -> None:
         """Raises RpcError if this cluster may not send subscriptions and acknowledgements to the peer."""

@@ -292,7 +292,7 @@ class ReplicatedSubscriptions(ShardFeature):
         topic = topic_name(request.topic)
         namespace = await self._callers.admit(namespace_of(topic), request.sender)
         if not namespace.is_primary and request.listed_before:
-            return await self._exchange.receive(topic, request)
+            return await self._callers.stamped(request.sender, await self._exchange.receive(topic, request))
         if namespace.is_primary and not request.listed_before:
             await self.sync(topic, verify=True)
         return pb.SyncSubscriptionsResponse()
@@ -308,7 +308,8 @@ class ReplicatedSubscriptions(ShardFeature):
         action = ActOnShardRequest(apply=message) if applies else ActOnShardRequest(check=message)
         choose = partial(_targets, report_from_messages(message.acknowledged), message.added_partition)
         _, found = await self._calls.each(layout, action, choose, message.replication_id)
-        return pb.ReportAcksResponse(is_confirmed=all(one.is_confirmed for one in found.values()))
+        response = pb.ReportAcksResponse(is_confirmed=all(one.is_confirmed for one in found.values()))
+        return await self._callers.stamped(request.sender, response)
 
     # --- calls from the brokers of this cluster ---
 

@@ -12,6 +12,7 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, geo_conflict
 from magnetar.catalog.geo_records import GeoRecords
 from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer
 from magnetar.node.rpc import RpcError, unavailable
+from magnetar.shard.geo.stamps import Stamps
 from magnetar.v1 import common_pb2, geo_pb2
 
 GEO_SERVICE = f"/{geo_pb2.DESCRIPTOR.services_by_name['GeoService'].full_name}/"
@@ -24,6 +25,14 @@ OWNERS_MAX = 100_000
 """The maximum number of the peer's shards whose owners a broker remembers."""
 
 ResponseT = TypeVar("ResponseT", bound=Message)
+
+_STAMPED_REQUESTS = (
+    geo_pb2.ReplicateRequest,
+    geo_pb2.ReportAcksRequest,
+    geo_pb2.SyncSubscriptionsRequest,
+    geo_pb2.CopySchemasRequest,
+)
+"""The requests whose contents the peer stores."""
 
 
 class PeerTransport(Protocol):
@@ -48,9 +57,11 @@ class PeerConnection:
 
     A call that fails is not repeated, because only the caller knows when to retry. The next call goes to another
     broker. All methods raise RpcError. After UNAVAILABLE, the peer may or may not have carried out the call.
+    A call with a stamp (see `stamps.py`) may also raise MetadataError.
     """
 
-    def __init__(self, transport: PeerTransport) -> None:
+    def __init__(self, transport: PeerTransport, stamps: Stamps) -> None:
+        self._stamps = stamps
         self._transport = transport
         self._server = 0
         self._owners: OrderedDict[int, str] = OrderedDict()
@@ -64,13 +75,16 @@ class PeerConnection:
         self, method: str, request: Message, response: type[ResponseT], timeout_s: float = CALL_S
     ) -> ResponseT:
         """Makes a call that any broker of the peer can handle."""
-        return await self._call_at(self._some_server(), method, request.SerializeToString(), response, timeout_s)
+        data = await self._stamped(request)
+        result = await self._call_at(self._some_server(), method, data, response, timeout_s)
+        await self._receive_stamp(request, result)
+        return result
 
     async def call_owner(
         self, shard_id: int, method: str, request: Message, response: type[ResponseT], timeout_s: float = CALL_S
     ) -> ResponseT:
         """Makes a call to the owner of one of the peer's shards, following NOT_OWNER responses that name the owner."""
-        data = request.SerializeToString()
+        data = await self._stamped(request)
         address = self._owners.pop(shard_id, None) or self._some_server()
         redirects = 0
         while True:
@@ -85,10 +99,22 @@ class PeerConnection:
                 self._owners[shard_id] = address
                 if len(self._owners) > OWNERS_MAX:
                     self._owners.popitem(last=False)
+                await self._receive_stamp(request, result)
                 return result
 
     async def close(self) -> None:
         await self._transport.close()
+
+    async def _stamped(self, request: Message) -> bytes:
+        if isinstance(request, _STAMPED_REQUESTS):
+            stamp = await self._stamps.issue(request.sender.target_instance)
+            request.sender.MergeFrom(geo_pb2.GeoSender(stamp=stamp))
+        return request.SerializeToString()
+
+    async def _receive_stamp(self, request: Message, response: Message) -> None:
+        sender, stamp = getattr(request, "sender", None), getattr(response, "stamp", None)
+        if sender is not None and stamp is not None:
+            await self._stamps.receive(sender.target_instance, stamp)
 
     def _some_server(self) -> str:
         servers = self._transport.servers
@@ -110,7 +136,10 @@ class PeerConnection:
 class PeerConnections:
     """A broker's connections to all peers. Each is opened when it is first used."""
 
-    def __init__(self, records: GeoRecords, open_transport: OpenTransport | None, *, is_drill: bool = False) -> None:
+    def __init__(
+        self, records: GeoRecords, open_transport: OpenTransport | None, stamps: Stamps, *, is_drill: bool = False
+    ) -> None:
+        self.stamps = stamps
         self._is_drill = is_drill
         self._records = records
         self._open_transport = open_transport
@@ -163,7 +192,7 @@ class PeerConnections:
         self.check_allowed()
         if self._open_transport is None:
             raise unavailable("this broker cannot connect to other clusters: use another broker")
-        return PeerConnection(await self._open_transport(context))
+        return PeerConnection(await self._open_transport(context), self.stamps)
 
     async def close(self) -> None:
         self._is_closed = True

@@ -9,6 +9,9 @@ or acknowledgements were sent or received, and otherwise every minute:
 2. It asks the peer to exchange the confirmed marker for the offered one.
 3. If the peer has neither marker nor an older one, another cluster with this instance id has continued without this
    cluster. This cluster then marks itself as restored. Otherwise it stores the offered marker as confirmed.
+
+A snapshot may have the newest marker and still lack what was sent afterwards. An offer therefore also has the cluster's
+stamp (`shard/geo/stamps.py`), and fails like an unknown marker if the peer has received a later stamp.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ import structlog
 from magnetar.broker.geo.callers import check_not_restored
 from magnetar.broker.geo.control.calls import SharedRuns, call_peer
 from magnetar.broker.geo.control.parts import ControlParts
-from magnetar.catalog.errors import too_many_changes
+from magnetar.catalog.errors import geo_conflict, too_many_changes
 from magnetar.catalog.internal_topics import is_internal
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
 from magnetar.metadata.cluster.ids import IdBlocks
@@ -66,6 +69,7 @@ class MarkerExchange:
 
     def __init__(self, parts: ControlParts) -> None:
         self._parts = parts
+        self._stamps = parts.connections.stamps
         self._verified: set[str] = set()
         """The instance ids of the peers that have accepted a new marker since this broker started."""
         self._runs: dict[GeoPeer, SharedRuns] = {}
@@ -81,6 +85,14 @@ class MarkerExchange:
         check_not_restored(peer)
         if peer.instance not in self._verified:
             await self._runs.setdefault(peer, SharedRuns(partial(self._verify_once, peer))).run()
+
+    async def verify_instance(self, instance: str) -> None:
+        """Like `verify`, for the peer with this instance id."""
+        if instance not in self._verified:
+            peers = [peer for peer in await self._parts.topics.geo.read_peers() if peer.instance == instance]
+            if not peers:
+                raise geo_conflict("the other cluster is not a peer of this cluster: run `magnetar geo peer add`")
+            await self.verify(peers[0])
 
     async def _verify_once(self, peer: GeoPeer) -> None:
         if peer.instance not in self._verified:
@@ -127,6 +139,7 @@ class MarkerExchange:
         """Makes the next marker replace whichever marker the peer has, so that this cluster replaces its original."""
         markers, _ = await self._read(peer)
         number = max(self._parts.now_us(), markers.confirmed.number + 2)
+        await self._stamps.begin_run(peer.instance, at_least=number)
         if not await self._replace_own(peer, markers, Marker(number), None):
             raise too_many_changes("peer", peer.name)
 
@@ -145,8 +158,10 @@ class MarkerExchange:
             confirmed=marker_to_message(confirmed),
             offered=marker_to_message(offered),
             schema_residue=await SchemaStore(self._parts.store, self._parts.keyspace).residue(),
+            stamp=await self._stamps.to_offer(peer.instance),
         )
-        return (await call_peer(self._parts, peer, request, pb.ExchangeMarkerResponse)).is_accepted
+        response = await call_peer(self._parts, peer, request, pb.ExchangeMarkerResponse)
+        return response.is_accepted and await self._stamps.has_issued(peer.instance, response.stamp_count)
 
     @rpc("ExchangeMarker", needs=Rule.REPLICATE, changes=Changes.ROUTINE)
     async def exchange(self, request: pb.ExchangeMarkerRequest, _context: Context) -> pb.ExchangeMarkerResponse:
@@ -159,9 +174,14 @@ class MarkerExchange:
             is_accepted = may_exchange(markers.of_peer, confirmed, offered)
             if is_accepted and markers.of_peer not in (confirmed, offered):
                 await self._touch_namespaces(peer)
+                as_read = unchanged(self._parts.keyspace.geo_markers(peer.instance), revision)
+                if not await self._stamps.replace(peer.instance, request.stamp, as_read):
+                    continue
+            count = await self._stamps.merge(peer.instance, request.stamp) if is_accepted else None
+            is_accepted = count is not None
             after = replace(markers, of_peer=offered, peer_residue=residue) if is_accepted else markers
             if await self._write(peer, revision, after):
-                return pb.ExchangeMarkerResponse(is_accepted=is_accepted)
+                return pb.ExchangeMarkerResponse(is_accepted=is_accepted, stamp_count=count)
         raise too_many_changes("peer", peer.name)
 
     async def other_residues(self, instance: str) -> set[int]:

@@ -166,7 +166,7 @@ class SchemaIds:
                 await self._store_copy(one.schema_id, schema_from_message(one.schema))
             except DamagedRecord as error:
                 raise geo_conflict(f"a schema cannot be copied: {error}") from None
-        return pb.CopySchemasResponse()
+        return await self._parts.callers.stamped(request.sender, pb.CopySchemasResponse())
 
     async def _store_copy(self, schema_id: int, schema: SchemaRecord) -> None:
         digests = [guid_digest(schema.guid)] if schema.guid else []

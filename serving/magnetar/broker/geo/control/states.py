@@ -94,10 +94,12 @@ class StateExchange:
             stored = await self._records.change(
                 namespace, lambda current: terms.merged(namespace, current, theirs, instance, peer) or first
             )
-        if stored is not None and stored.record.is_enabled and stored.record.is_primary:
+        is_primary = stored is not None and stored.record.is_enabled and stored.record.is_primary
+        if is_primary:
             await self._markers.verify(peer)  # The standby takes over the policy.
         policy, _ = resolved(await self._parts.topics.policies.over(f"{namespace}/"))
-        return pb.ExchangeStateResponse(state=state_for(stored, peer), policy=encode_policy(policy))
+        response = pb.ExchangeStateResponse(state=state_for(stored, peer), policy=encode_policy(policy))
+        return await self._parts.callers.stamped(request.sender, response) if is_primary else response
 
 
 def state_for(stored: StoredNamespace | None, peer: GeoPeer) -> pb.GeoState:

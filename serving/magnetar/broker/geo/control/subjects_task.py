@@ -196,4 +196,4 @@ class SubjectSync:
                 versions = {number: encode_subject_version(version) for number, version in subject.versions.items()}
                 settings = encode_subject_settings(subject.settings)
                 size_bytes += response.subjects.add(subject=name, versions=versions, settings=settings).ByteSize()
-        return response
+        return await self._parts.callers.stamped(request.sender, response)

@@ -276,4 +276,4 @@ class TopicSync:
                     has_messages = (await contents_of(self._parts, found.record)).messages > 0
                     definition = replace(definition, has_messages=has_messages)
                 response.topics.append(definition_to_message(definition))
-        return response
+        return await self._parts.callers.stamped(request.sender, response)

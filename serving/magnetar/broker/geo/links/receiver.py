@@ -86,7 +86,10 @@ class Receiver:
                 f"that producer's messages, run `magnetar topics share {topic}` there"
             ) from None
         steps = map(step_to_message, _steps_of(pieces, shard.producers.frontiers))
-        return pb.ReplicateResponse(is_complete=is_complete, frontiers=steps, term=namespace.term, known_end=known_end)
+        response = pb.ReplicateResponse(
+            is_complete=is_complete, frontiers=steps, term=namespace.term, known_end=known_end
+        )
+        return await self._callers.stamped(request.sender, response)
 
     async def _paired(self, record: TopicRecord, request: Request) -> TopicRecord:
         """Returns the topic's record if it admits the request. A cached record is read again before it refuses."""
