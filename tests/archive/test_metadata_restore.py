@@ -220,3 +220,19 @@ async def test_a_second_restore_can_pass_the_numbers_of_an_earlier_one(archived:
     await archived.publish(1)
     assert payloads(await archived.rows()) == archived.sent
     assert max(one.ledger for one in await archived.admin.ledgers.list("orders")) // IDS_SKIPPED == generation
+
+
+@pytest.mark.parametrize("minutes", [0, 100])
+async def test_a_second_restore_passes_the_numbers_in_the_archive(cluster: ArchivedCluster, minutes: int) -> None:
+    async def generation() -> int:
+        return (await cluster.broker.topics.read("public/default/orders")).record.restore_skips
+
+    await backed_up_after(cluster, 2)
+    now_us, earlier = cluster.now_us(), 0
+    for age_us in (minutes * SKIP_AGAIN_US, 0):
+        await cluster.lose_metadata()
+        await restore(cluster.store, cluster.folder / "backup", now_us=now_us + age_us)
+        await cluster.__aenter__()
+        assert await generation() > earlier
+        earlier = await generation()
+        await assert_continues(cluster)

@@ -23,8 +23,9 @@ Subscription seeks are also numbered. `txns/subscriptions.py` derives the next s
 
 The same backup may be restored again after servers have used the numbers from the first restore. The amounts above
 therefore grow with each minute that has passed since the backup, so a later restore starts at higher numbers than an
-earlier restore did. That is not enough if the later restore uses a newer backup, and only the bookies can tell. They
-then ask for a restore with a higher *generation*, which is the ledger counter divided by IDS_SKIPPED.
+earlier restore did. That is not enough if the later restore uses a newer backup. A restore therefore also passes the
+numbers that it finds in the archives (`backup_archives.py`). If the bookies have seen still higher numbers, they
+ask for a restore with a higher *generation*, which is the ledger counter divided by IDS_SKIPPED.
 
 Pure: this module does no I/O.
 """  # noqa: E501 - a row of a table is one line

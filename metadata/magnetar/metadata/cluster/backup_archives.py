@@ -16,7 +16,8 @@ restore can therefore be rehearsed while the original cluster is running.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from magnetar.metadata import listing
@@ -29,11 +30,12 @@ from magnetar.metadata.model.codec import (
     encode_shard,
 )
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import Archive, Segment, ShardRecord
+from magnetar.metadata.model.records import EPOCHS_SKIPPED, IDS_SKIPPED, Archive, Segment, ShardRecord
 from magnetar.metadata.store import Delete, MetadataStore, Put
 from magnetar.runtime.bounded import bounded_map
-from magnetar.tier.discovery import numbered_folders, topic_folders
+from magnetar.tier.discovery import NotArchived, described, numbered_folders, topic_folders
 from magnetar.tier.names import TopicFolder, can_have_folder
+from magnetar.tier.objects import DamagedObject
 from magnetar.tier.store import BrowsableStore
 from magnetar.tier.survey import ShardObjects, Span
 from magnetar.v1.tier_pb2 import ArchiveHeader
@@ -146,6 +148,35 @@ async def unknown_archives(
                 if shard.numbers and not shard.is_deleted:
                     yield folder
                     break
+
+
+async def missing_skips(
+    store: BrowsableStore, store_id: str, generation: int, topics: Mapping[tuple[str, int], int]
+) -> int:
+    """Returns how many more skips a restore needs to pass every earlier restore that has written to the archives.
+
+    With the same numbers, a new shard would find another shard's objects in its folder, and a new ledger would seem to
+    be archived already. The bookies cannot prevent that, because they may have been replaced.
+
+    Args:
+        generation: The generation that the cluster would get.
+        topics: The `restore_skips` that each topic would get, by its name and creation time.
+    """
+
+    async def missing_for(folder: TopicFolder) -> int:
+        missing = 0
+        if (skips := topics.get((folder.topic, folder.created_us))) is not None:
+            with suppress(NotArchived, DamagedObject):  # The ledger ids below still show the generation.
+                epoch = (await described(store, folder, None)).description.topic.layout_epoch
+                missing = epoch // EPOCHS_SKIPPED + 1 - skips
+        for shard_id in await numbered_folders(store, folder.prefix):
+            shard = await ShardObjects.listed(store, folder, shard_id)
+            if (newest := await shard.first_readable(shard.numbers[::-1])) is not None:
+                missing = max(missing, newest.ledger_id // IDS_SKIPPED + 1 - generation)
+        return missing
+
+    folders = [folder async for folder in topic_folders(store, store_id=store_id)]
+    return max([0, *await bounded_map(missing_for, folders)])
 
 
 async def _span_of(shard: ShardObjects, record: ShardRecord) -> Span:

@@ -41,7 +41,7 @@ from magnetar.metadata.cluster.backup import (
     restored,
     skips,
 )
-from magnetar.metadata.cluster.backup_archives import ArchiveCatchUp, unknown_archives
+from magnetar.metadata.cluster.backup_archives import ArchiveCatchUp, missing_skips, unknown_archives
 from magnetar.metadata.model.access_codec import decode_mode
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.codec import (
@@ -235,12 +235,16 @@ async def restore(
         generation: The lowest generation that the restored cluster may have (see `backup.py`).
     """
     contents = _read(file, now_us)
-    if (more_skips := generation - contents.next_ledger // IDS_SKIPPED) > 0:
-        contents = _read(file, now_us, more_skips)
+    own_generation = contents.next_ledger // IDS_SKIPPED
+    more_skips = generation - own_generation
     _check_loss(contents.compacted, is_accepted=accept_loss)
     interrupted = await _check_empty(store, Keyspace(contents.backup.header.cluster))
-    if not skip_archives:
-        contents = replace(contents, tier=await _checked_tier(contents, location))
+    tier = contents.tier if skip_archives else await _checked_tier(contents, location)
+    if tier.store_id and not skip_archives:
+        with _reading_archives():
+            missing = await missing_skips(open_store(tier.location), tier.store_id, own_generation, contents.topics)
+        more_skips = max(more_skips, missing)
+    contents = replace(_read(file, now_us, more_skips) if more_skips > 0 else contents, tier=tier)
     if not dry_run:
         return await _fill(store, file, contents, joined, now_us, interrupted, skip_archives=skip_archives)
     with TemporaryDirectory(prefix="magnetar-restore-") as folder:
@@ -434,7 +438,7 @@ class _Contents:
         early: The counters, the feature level and the instance id, as a restore stores them.
         bookies: All bookies whose data directory is recorded in the backup.
         tier: The record of the object store, which is empty if the backup has none.
-        topics: The name and the creation time of each topic.
+        topics: The `restore_skips` of each restored topic, by its name and creation time.
         compacted: The names of the compacted topics.
         skips: The multiplier for the amounts that the restore adds to ids and epochs.
     """
@@ -443,7 +447,7 @@ class _Contents:
     early: dict[str, bytes]
     bookies: tuple[str, ...]
     tier: TierRecord
-    topics: set[tuple[str, int]]
+    topics: dict[tuple[str, int], int]
     compacted: set[str]
     skips: int
 
@@ -460,7 +464,7 @@ def _read(file: Path, now_us: int = 0, more_skips: int = 0) -> _Contents:
         early, count = first_records(keyspace, skipped), 0
         bookies: list[str] = []
         stored_mode, has_rights = b"", False
-        tier, topics, compacted = TierRecord(), set[tuple[str, int]](), set[str]()
+        tier, topics, compacted = TierRecord(), dict[tuple[str, int], int](), set[str]()
         for record in parse_records(keyspace, lines):
             count += 1
             key, value = restored(keyspace, record, skips=skipped)
@@ -470,7 +474,7 @@ def _read(file: Path, now_us: int = 0, more_skips: int = 0) -> _Contents:
                 bookies.append(keyspace.parse_cookie(key))
             elif key.startswith(keyspace.topics_prefix()):
                 topic = decode_topic(value)
-                topics.add((keyspace.parse_topic(key), topic.created_us))
+                topics[keyspace.parse_topic(key), topic.created_us] = topic.restore_skips
                 if topic.policy.keeping.compacts and not topic.deleting:
                     compacted.add(topic.topic)
             elif key == keyspace.tier():
