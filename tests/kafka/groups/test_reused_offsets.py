@@ -25,6 +25,7 @@ async def reader(cluster, broker, native, client):
         cluster.cut = {"bookie2"}
         await producer.send(b"lost")
     [shard] = broker.served.of_topic("public/default/orders")
+    shard.log._end_ledgers = lambda _: None  # A periodic check would close the damaged ledger with all its offsets.
     come_back(cluster, shard.log, "bookie2")
     assert [record.value for _, record in await reader.read(1)] == [b"lost"]
     [segment] = shard.log.record.segments

@@ -129,6 +129,7 @@ async def site(tmp_path):
 
 async def test_no_new_message_is_skipped_after_an_accepted_loss(site):
     [shard] = site.broker.served.of_topic(TOPIC)
+    shard.log._end_ledgers = lambda _: None  # A periodic check would close the damaged ledger with all its offsets.
     site.cut = {"bookie2"}
     await publish(site, [2, 3])
     come_back(site, shard.log, "bookie2")
