@@ -121,6 +121,7 @@ def test_one_of_several_settings_is_altered():
     assert altered(settings, [("cleanup.policy", APPEND, "delete")])["cleanup.policy"] == "compact,delete"
     assert altered({}, [("cleanup.policy", APPEND, "compact")]) == {"cleanup.policy": "delete,compact"}
     assert altered(settings, [("cleanup.policy", SUBTRACT, "compact")])["cleanup.policy"] == ""
+    assert altered(settings, [("cleanup.policy", SUBTRACT, "never")]) == settings
     with pytest.raises(InvalidSetting, match="not a list"):
         altered(settings, [("retention.ms", APPEND, "1")])
 

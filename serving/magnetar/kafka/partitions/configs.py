@@ -165,7 +165,9 @@ def altered(settings: Mapping[str, str], changes: Iterable[tuple[str, int, str |
         elif kind == SettingChange.SET:
             after[name] = _checked(name, value)
         elif kind in (SettingChange.APPEND, SettingChange.SUBTRACT) and known.type is ValueType.LIST:
-            given = _words(_checked(name, value))
+            # As in Kafka, only the result must be valid, so any word can be subtracted.
+            is_any = kind == SettingChange.SUBTRACT and len(value or "") <= VALUE_LENGTH_MAX
+            given = _words(value if value and is_any else _checked(name, value))
             words = _words(after.get(name, known.default))
             if kind == SettingChange.APPEND:
                 words += [word for word in dict.fromkeys(given) if word not in words]
