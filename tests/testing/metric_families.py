@@ -12,8 +12,7 @@ from magnetar.broker.transactions.metrics import TransactionMetrics
 from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.ledger.metrics import LedgerMetrics
-from magnetar.managed_log.compaction_metrics import CompactionMetrics
-from magnetar.managed_log.tier_metrics import TierMetrics
+from magnetar.managed_log.metrics import CompactionMetrics, TierMetrics
 from magnetar.metadata.server.metrics import ServerMetrics
 from magnetar.node.audit import AuditLog
 from magnetar.node.certificates import new_authority

@@ -56,15 +56,14 @@ class _Rows:
         self.rows: dict[Key, tuple[Any, int]] = {}
         self.order: PartitionOrder | None = None
         self.gaps = RetentionGaps(topic)
-        self._topic = topic
         self._size_bytes = 0
         self._bytes_max = bytes_max
         self._decodes = decodes
 
     def apply(self, messages: Sequence[Message]) -> list[Key]:
         """Applies the messages and returns the changed keys. Raises OrderRefused or SchemaMismatch."""
-        changed, rows = [], self.rows
-        for message in messages if self.order is None else self._newest(self.order, messages):
+        changed, rows, messages = [], self.rows, self.gaps.note(messages)
+        for message in messages if self.order is None else list(self.order.newest(messages)):
             if (key := message.key) is None:
                 continue
             before = rows.get(key)
@@ -76,22 +75,11 @@ class _Rows:
                 continue
             self._size_bytes -= 0 if before is None else before[1]
             changed.append(key)
-        self.gaps.note(messages)
         if self._size_bytes > self._bytes_max:
             raise OrderRefused(
                 f"the table is too large: raise max_bytes, or use a reader (max_bytes=`{self._bytes_max}`)"
             )
         return changed
-
-    def _newest(self, order: PartitionOrder, messages: Sequence[Message]) -> list[Message]:
-        had_spread_key, newest = order.has_spread_key, list(order.newest(messages))
-        if order.has_spread_key and not had_spread_key:
-            log.warning(
-                "a key of %s is in several partitions, so its older value can return when the newer message expires: "
-                "give all producers the same partitioner, and copy the table to a new topic",
-                self._topic,
-            )
-        return newest
 
 
 class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
@@ -102,7 +90,7 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
     if it is valid UTF-8, and bytes otherwise. Messages without a key are ignored.
 
     If the view cannot follow the topic any more, every access raises the error that stopped the view. Reading a
-    value raises OrderRefused if retention may have deleted a newer value of its key after a split or merge.
+    value raises OrderRefused if retention may have deleted a newer value of its key in another shard.
     """
 
     def __init__(

@@ -10,13 +10,11 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class KeyKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     KEY_KIND_UNSPECIFIED: _ClassVar[KeyKind]
-    KEY_KIND_KAFKA_VALUES: _ClassVar[KeyKind]
-    KEY_KIND_NATIVE_VALUES: _ClassVar[KeyKind]
     KEY_KIND_UNSENT: _ClassVar[KeyKind]
+    KEY_KIND_VALUES: _ClassVar[KeyKind]
 KEY_KIND_UNSPECIFIED: KeyKind
-KEY_KIND_KAFKA_VALUES: KeyKind
-KEY_KIND_NATIVE_VALUES: KeyKind
 KEY_KIND_UNSENT: KeyKind
+KEY_KIND_VALUES: KeyKind
 
 class CompactTopicRequest(_message.Message):
     __slots__ = ("topic", "end_offsets", "dry_run", "requested", "force")
@@ -136,36 +134,78 @@ class TrimAncestorResponse(_message.Message):
     is_empty: bool
     def __init__(self, is_empty: bool = ...) -> None: ...
 
+class PartitionPlace(_message.Message):
+    __slots__ = ("partition", "partitions", "first_slot", "end_slot")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
+    END_SLOT_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    partitions: int
+    first_slot: int
+    end_slot: int
+    def __init__(self, partition: _Optional[int] = ..., partitions: _Optional[int] = ..., first_slot: _Optional[int] = ..., end_slot: _Optional[int] = ...) -> None: ...
+
 class ListKeysRequest(_message.Message):
-    __slots__ = ("topic", "shard_id", "passed_on", "salt", "kind", "peer_origin", "offset", "end_offset", "has_found")
+    __slots__ = ("topic", "shard_id", "passed_on", "salt", "kind", "peer_origin", "place", "unless_following", "until_us", "offset", "end_offset", "followed")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     PASSED_ON_FIELD_NUMBER: _ClassVar[int]
     SALT_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     PEER_ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    UNLESS_FOLLOWING_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_US_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
-    HAS_FOUND_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWED_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_id: int
     passed_on: bool
     salt: bytes
     kind: KeyKind
     peer_origin: bytes
+    place: PartitionPlace
+    unless_following: int
+    until_us: int
     offset: int
     end_offset: int
-    has_found: bool
-    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., salt: _Optional[bytes] = ..., kind: _Optional[_Union[KeyKind, str]] = ..., peer_origin: _Optional[bytes] = ..., offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., has_found: bool = ...) -> None: ...
+    followed: int
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., salt: _Optional[bytes] = ..., kind: _Optional[_Union[KeyKind, str]] = ..., peer_origin: _Optional[bytes] = ..., place: _Optional[_Union[PartitionPlace, _Mapping]] = ..., unless_following: _Optional[int] = ..., until_us: _Optional[int] = ..., offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., followed: _Optional[int] = ...) -> None: ...
 
 class ListKeysResponse(_message.Message):
-    __slots__ = ("keys", "next_offset", "end_offset", "has_found")
+    __slots__ = ("keys", "next_offset", "end_offset", "offsets", "times_us", "followed", "read_bytes")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
-    HAS_FOUND_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    TIMES_US_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWED_FIELD_NUMBER: _ClassVar[int]
+    READ_BYTES_FIELD_NUMBER: _ClassVar[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     next_offset: int
     end_offset: int
-    has_found: bool
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., has_found: bool = ...) -> None: ...
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    times_us: _containers.RepeatedScalarFieldContainer[int]
+    followed: int
+    read_bytes: int
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., times_us: _Optional[_Iterable[int]] = ..., followed: _Optional[int] = ..., read_bytes: _Optional[int] = ...) -> None: ...
+
+class SupersedeValuesRequest(_message.Message):
+    __slots__ = ("topic", "shard_id", "passed_on", "edges", "end_offset")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    PASSED_ON_FIELD_NUMBER: _ClassVar[int]
+    EDGES_FIELD_NUMBER: _ClassVar[int]
+    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    shard_id: int
+    passed_on: bool
+    edges: _containers.RepeatedScalarFieldContainer[int]
+    end_offset: int
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., edges: _Optional[_Iterable[int]] = ..., end_offset: _Optional[int] = ...) -> None: ...
+
+class SupersedeValuesResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

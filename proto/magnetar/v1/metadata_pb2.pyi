@@ -313,7 +313,7 @@ class ArchiveRange(_message.Message):
     def __init__(self, first: _Optional[int] = ..., next: _Optional[int] = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., start_time_us: _Optional[int] = ..., end_time_us: _Optional[int] = ..., start_bytes: _Optional[int] = ..., end_bytes: _Optional[int] = ..., topic_created_us: _Optional[int] = ...) -> None: ...
 
 class CompactionState(_message.Message):
-    __slots__ = ("next_ledger", "compacted_to", "rewritten_to", "rewrites", "purged_to", "marks", "is_emptied", "sent_to", "sent_origin", "only_native_to", "only_kafka_to")
+    __slots__ = ("next_ledger", "compacted_to", "rewritten_to", "rewrites", "purged_to", "marks", "is_emptied", "sent_to", "sent_origin", "routed_to", "routed_by", "routed_among", "superseded", "uncertain_below", "uncompared_us")
     NEXT_LEDGER_FIELD_NUMBER: _ClassVar[int]
     COMPACTED_TO_FIELD_NUMBER: _ClassVar[int]
     REWRITTEN_TO_FIELD_NUMBER: _ClassVar[int]
@@ -323,8 +323,12 @@ class CompactionState(_message.Message):
     IS_EMPTIED_FIELD_NUMBER: _ClassVar[int]
     SENT_TO_FIELD_NUMBER: _ClassVar[int]
     SENT_ORIGIN_FIELD_NUMBER: _ClassVar[int]
-    ONLY_NATIVE_TO_FIELD_NUMBER: _ClassVar[int]
-    ONLY_KAFKA_TO_FIELD_NUMBER: _ClassVar[int]
+    ROUTED_TO_FIELD_NUMBER: _ClassVar[int]
+    ROUTED_BY_FIELD_NUMBER: _ClassVar[int]
+    ROUTED_AMONG_FIELD_NUMBER: _ClassVar[int]
+    SUPERSEDED_FIELD_NUMBER: _ClassVar[int]
+    UNCERTAIN_BELOW_FIELD_NUMBER: _ClassVar[int]
+    UNCOMPARED_US_FIELD_NUMBER: _ClassVar[int]
     next_ledger: int
     compacted_to: int
     rewritten_to: int
@@ -334,9 +338,13 @@ class CompactionState(_message.Message):
     is_emptied: bool
     sent_to: int
     sent_origin: bytes
-    only_native_to: int
-    only_kafka_to: int
-    def __init__(self, next_ledger: _Optional[int] = ..., compacted_to: _Optional[int] = ..., rewritten_to: _Optional[int] = ..., rewrites: _Optional[int] = ..., purged_to: _Optional[int] = ..., marks: _Optional[_Iterable[_Union[TombstoneMark, _Mapping]]] = ..., is_emptied: bool = ..., sent_to: _Optional[int] = ..., sent_origin: _Optional[bytes] = ..., only_native_to: _Optional[int] = ..., only_kafka_to: _Optional[int] = ...) -> None: ...
+    routed_to: int
+    routed_by: int
+    routed_among: int
+    superseded: _containers.RepeatedScalarFieldContainer[int]
+    uncertain_below: int
+    uncompared_us: int
+    def __init__(self, next_ledger: _Optional[int] = ..., compacted_to: _Optional[int] = ..., rewritten_to: _Optional[int] = ..., rewrites: _Optional[int] = ..., purged_to: _Optional[int] = ..., marks: _Optional[_Iterable[_Union[TombstoneMark, _Mapping]]] = ..., is_emptied: bool = ..., sent_to: _Optional[int] = ..., sent_origin: _Optional[bytes] = ..., routed_to: _Optional[int] = ..., routed_by: _Optional[int] = ..., routed_among: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ..., uncertain_below: _Optional[int] = ..., uncompared_us: _Optional[int] = ...) -> None: ...
 
 class TombstoneMark(_message.Message):
     __slots__ = ("offset", "time_us")

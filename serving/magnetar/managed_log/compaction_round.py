@@ -42,7 +42,7 @@ from magnetar.managed_log.segments.compaction import (
     replaced,
 )
 from magnetar.managed_log.segments.gaps import committed, stored_entries
-from magnetar.managed_log.segments.key_map import KeyMap, Tombstones
+from magnetar.managed_log.segments.key_map import KeyMap
 from magnetar.managed_log.trimming import Trimmer
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Segment, ShardRecord, ShardState
@@ -317,14 +317,6 @@ class Round(Rewrite):
                 if batch.end_offset > keys.end_offset:
                     await self._process(batch, keys.add)
             keys.end_offset = max(keys.end_offset, min(entry.end_offset, horizon))
-
-    async def expired_tombstones(self) -> Tombstones:
-        """Returns the keys of the tombstones that the round is going to remove."""
-        found = Tombstones(self._keys.salt)
-        async for entry in self._entries(self._shard.record.start_offset, self._purged_to):
-            for batch in entry.batches:
-                await self._process(batch, found.add)
-        return found
 
     def _end_offset(self) -> int:
         return self._keys.end_offset

@@ -336,7 +336,8 @@ class Compactor:
         if purged_to:
             await self._trimmer.before_tombstone_removal(purged_to)
             if rules.active is not None and self._parts.older.is_enabled():
-                keys.spared = await self._parts.older.in_other_partitions(shard.record, await one.expired_tombstones())
+                partitions = self._parts.older.partitions
+                keys.spared = await partitions.needed_tombstones(shard.record, self._trimmer.read, purged_to)
         try:
             async with self._rewriting:
                 await one.map_keys(horizon)

@@ -691,6 +691,8 @@ class ManagedLog:
         The offset must not exceed the end offset. Raises LogReleased.
         """
         assert offset <= self.end_offset
+        if offset > self.kept_from and await self.trimmer.with_partitions(offset) < offset:
+            await self.trimmer.partition.skip(offset)
 
         def build(record: ShardRecord) -> ShardChange | None:
             return ShardChange(replace(record, kept_from=offset)) if offset > record.kept_from else None
@@ -831,8 +833,8 @@ class ManagedLog:
 
     @property
     def is_compacting(self) -> bool:
-        """Whether a round of compaction is running or waiting for its turn."""
-        return self._compactor is not None and self._compactor.is_busy
+        """Whether a round of compaction, or a comparison with other partitions, is running or waiting for its turn."""
+        return self.trimmer.partition.is_busy or (self._compactor is not None and self._compactor.is_busy)
 
     # --- events of the shard ---
 

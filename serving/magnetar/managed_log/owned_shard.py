@@ -16,6 +16,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 import structlog
+from pyroaring import BitMap64
 
 from magnetar.ledger.client import LedgerClient, RecoveredLedger
 from magnetar.ledger.errors import LedgerLost, NotEnoughBookies, RecoverySuperseded, RecoveryUndecided
@@ -23,11 +24,11 @@ from magnetar.ledger.fragments import Unreplicated, copies_to_make
 from magnetar.ledger.loss_task import Substitute
 from magnetar.ledger.writer import CommitOutcome
 from magnetar.ledger.writer_task import WriterTask
-from magnetar.managed_log.compaction_metrics import CompactionMetrics
 from magnetar.managed_log.errors import LogReleased, Released
-from magnetar.managed_log.segments.cache import ReadCache
+from magnetar.managed_log.metrics import CompactionMetrics
+from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
 from magnetar.managed_log.segments.compaction import CompactionRules
-from magnetar.managed_log.segments.key_map import KeyMap, Tombstones
+from magnetar.managed_log.segments.key_map import KeyMap
 from magnetar.managed_log.settings import LogSettings
 from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.cluster.ids import IdBlocks
@@ -66,12 +67,25 @@ class TierParts:
     prepare: Callable[[ShardRecord], Awaitable[TopicFolder]]
 
 
+LogRead = Callable[[int], Awaitable[list[StoredEntry]]]
+"""Reads the committed messages of a log from an offset on."""
+
+
+class PartitionSearch(Protocol):
+    """Finds the older values of a log's keys in other partitions. See `broker/compaction/other_partitions.py`."""
+
+    def may_exist(self, record: ShardRecord) -> bool: ...
+    async def needed_tombstones(self, record: ShardRecord, read: LogRead, end: int) -> BitMap64: ...
+    async def supersede(self, record: ShardRecord, read: LogRead, offsets: range, size_bytes: int | None) -> bool: ...
+
+
 class OlderValueSearch(Protocol):
     """Finds the older values of a log's keys outside that log. See `broker/compaction/older_values.py`."""
 
+    @property
+    def partitions(self) -> PartitionSearch: ...
     def is_enabled(self) -> bool: ...
     async def trim_ancestors(self, record: ShardRecord, spare_bytes: int) -> bool: ...
-    async def in_other_partitions(self, record: ShardRecord, expired: Tombstones) -> set[bytes]: ...
     async def before_unlinked_removal(self, record: ShardRecord, offset: int) -> None: ...
     async def former_peer(self, record: ShardRecord) -> bytes: ...
 

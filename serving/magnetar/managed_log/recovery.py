@@ -39,6 +39,7 @@ from magnetar.managed_log.errors import LogDamaged, LogUndecided, ReadFailed
 from magnetar.managed_log.losses import UNKNOWN_OFFSET, substitutes
 from magnetar.managed_log.owned_shard import OwnedShard, Retry
 from magnetar.managed_log.segments.chain import link_segment
+from magnetar.managed_log.segments.superseded import truncated
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import (
     EPOCHS_SKIPPED,
@@ -144,6 +145,7 @@ async def end_ledgers(shard: OwnedShard, *, accept_loss: bool = False, on_loss: 
     if accept_loss:
         kept_from = min(record.kept_from, plan.end_offset)
         after = replace(plan.change.record, lost_ends=record.lost_ends + 1, kept_from=kept_from)
+        after = replace(after, compaction=truncated(after.compaction, plan.end_offset))
         plan.change = replace(plan.change, record=after)
         if on_loss is not None:
             await on_loss(LostTail(record.shard_id, record.epoch, plan.end_offset))

@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from prometheus_client import CollectorRegistry
 
-from magnetar.managed_log.tier_metrics import TierMetrics
+from magnetar.managed_log.metrics import TierMetrics
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import parse_record
 from magnetar.metadata.model.keyspace import Keyspace

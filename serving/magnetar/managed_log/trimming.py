@@ -23,6 +23,7 @@
 8. For the same reason, a shard of any other topic deletes no tombstone until its ancestors are empty, and its bytes
    then count toward their size limit. A shard without tombstones is independent of its ancestors: one unacknowledged
    job in them must not fill the disks, and `retention_bytes` applies to each shard.
+9. A partition first has the other partitions record the values that its messages supersede (`partition_deletions.py`).
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from magnetar.managed_log.deletion import fitting
 from magnetar.managed_log.errors import CompactionBlocked, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.offloading import Header, after_trim, beginning_with, emptied, evictable_below
 from magnetar.managed_log.owned_shard import OwnedShard
+from magnetar.managed_log.partition_deletions import PartitionDeletions
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.chain import Chain, PageNeeded, Trimmed, drop_oldest, trimmable_below
@@ -81,7 +83,8 @@ class Trimmer:
         self._appender = appender
         self._cursors = cursors
         self._reads = reads
-        self._read = read
+        self.read = read
+        self.partition = PartitionDeletions(shard, read)
         self.time_us = time_us
         self._busy = False
         self.is_held = True
@@ -136,6 +139,8 @@ class Trimmer:
         oldest = self._chain.oldest()
         if self._may_not_begin or floor is None or self._keeps_acknowledged or self.awaits_ancestors:
             return False
+        if self.partition.is_busy:
+            return False
         return isinstance(oldest, PageNeeded) or trimmable_below(oldest, min(floor, self.stable_offset)) > 0
 
     async def trim(self) -> int:
@@ -186,7 +191,14 @@ class Trimmer:
         count = trimmable_below(oldest, boundary)
         if count:
             boundary = await self._with_older_values(oldest[count - 1].end_offset, rules)
-        return await self._unlink(oldest, boundary, rules, evicts=False)
+        if count := trimmable_below(oldest, min(boundary, self.stable_offset)):
+            boundary = await self.with_partitions(oldest[count - 1].end_offset)
+        return await self._unlink(oldest, boundary if count else 0, rules, evicts=False)
+
+    async def with_partitions(self, offset: int) -> int:
+        """Returns how far, up to the offset, rule 9 allows messages to be deleted."""
+        size_bytes = self.spare_bytes(max(self._chain.start_offset, self._shard.record.kept_from), offset)
+        return await self.partition.prepare(offset, size_bytes if self.rules.compaction is None else None)
 
     async def _with_older_values(self, offset: int, rules: RetentionRules) -> int:
         """Returns how far, up to the offset, messages may be deleted although they may supersede older values."""
@@ -234,7 +246,7 @@ class Trimmer:
             if self._searched_to >= min(end, self.stable_offset):
                 break
             try:
-                entries = await self._read(self._searched_to)
+                entries = await self.read(self._searched_to)
             except OffsetTrimmed:
                 break  # The archive was trimmed meanwhile.
             for entry in entries:

@@ -258,6 +258,9 @@ class OpenConsumer:
                 start_offset=attached.start_offset,
                 compacted_to=attached.compacted_to,
                 merged_at=attached.merged_at,
+                superseded=attached.table_state.superseded,
+                uncertain_below=attached.table_state.uncertain_below,
+                uncompared_us=attached.table_state.uncompared_us,
                 key_ordered=attached.key_ordered,
             )
         )

@@ -22,7 +22,7 @@ from operator import itemgetter
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner
 from magnetar.managed_log.errors import ArchiveDamaged, LogReleased, OffsetTrimmed, ReadFailed
-from magnetar.metadata.model.records import Anchor, StartPosition
+from magnetar.metadata.model.records import NOT_COMPACTED, Anchor, StartPosition
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, EndReached, Notice
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
@@ -97,6 +97,7 @@ class ShardReader:
         self._cursor = Unacknowledged(start_offset)
         self._tombstones_from: int | None = None
         self._had_credit = False
+        self._table_state = NOT_COMPACTED
         self._core = StreamDispatch(self._cursor)
         self._core.attach(_ONLY_CONSUMER)
         self._task = DispatchTask(shard.log, self._core, self._carry_out, self._trimmed, self._pass, self._fail)
@@ -138,7 +139,7 @@ class ShardReader:
         Args:
             compacted_to: The offset below which the reader needs no tombstones. None means the current `compacted_to`.
         """
-        state = self._shard.log.record.compaction
+        state = self._table_state = self._shard.log.record.compaction
         self._task.builds_table = True
         self._tombstones_from = state.compacted_to if compacted_to is None else compacted_to
         # A reader that starts at the earliest message does not pass the gaps in segments that were deleted.
@@ -155,7 +156,14 @@ class ShardReader:
         offsets = self._core.next_offset(), self._shard.log.end_offset
         self._core.caught_up_from = self._shard.log.end_offset
         compacted_to, merged_at = self._tombstones_from or 0, self._shard.log.record.merged_at
-        return Attached(*offsets, True, self._core.cursor_epoch, compacted_to=compacted_to, merged_at=merged_at)
+        return Attached(
+            *offsets,
+            True,
+            self._core.cursor_epoch,
+            compacted_to=compacted_to,
+            merged_at=merged_at,
+            table_state=self._table_state,
+        )
 
     def credit(self, messages: int, size_bytes: int) -> None:
         """Adds flow control credit. Raises RpcError(INVALID_ARGUMENT) if the credit is invalid."""
@@ -165,6 +173,12 @@ class ShardReader:
             raise invalid_argument(str(error)) from None
         if self._tombstones_from is not None and not self._had_credit:
             self._had_credit = True
+            # The table has now opened all partitions. One that it opened later may have deleted messages first.
+            told, state = self._table_state, self._shard.log.record.compaction
+            if (told.superseded, told.uncertain_below) != (state.superseded, state.uncertain_below):
+                self._task.suspended = True
+                self._fail(_tombstones_expired(self._core.position))
+                return
             self._core.skipped()  # This repeats a caught-up notice that was withheld.
         self._task.wake()
 

@@ -75,7 +75,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
         InspectShard ReportGeo MoveGroupCursor DrainGroups
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
-        TrimAncestor ListKeys
+        TrimAncestor ListKeys SupersedeValues
         OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard
         DrainShard Heartbeat ProbeBroker ProbeBookies
         """,

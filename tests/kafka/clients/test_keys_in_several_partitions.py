@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+from zlib import crc32
 
 import pytest
 from aiokafka import AIOKafkaProducer
 
-from magnetar.broker.compaction import key_listing
+from magnetar.broker.compaction import key_listing, partitioners
 from magnetar.client import LATEST, InvalidArgument, sync
 from magnetar.client._fetcher import partition_order
 from magnetar.client._fetcher.partition_order import PartitionOrder
@@ -49,7 +50,7 @@ async def stored(native) -> list:
         return [one async for one in reader]
 
 
-@pytest.mark.parametrize(("writes_to", "deletes_in"), [(0, None), (None, 0)])
+@pytest.mark.parametrize(("writes_to", "deletes_in"), [(0, None), (None, 0), (0, 1)])
 async def test_a_tombstone_outlives_a_value_in_another_partition(write, native, writes_to, deletes_in, monkeypatch):
     monkeypatch.setattr(key_listing, "PAGE_KEYS", 2)
 
@@ -69,7 +70,7 @@ async def test_a_tombstone_outlives_a_value_in_another_partition(write, native, 
     assert {one.key for one in left if one.deleted} == {one.key for one in left if one.payload} != set()
 
 
-async def test_a_view_and_a_query_have_the_value_that_was_published_last(write, native, broker, caplog) -> None:
+async def test_a_view_and_a_query_have_the_value_that_was_published_last(write, native, broker) -> None:
     rng, last = random.Random(1), {}
     for number in range(60):
         key = rng.choice(KEYS)
@@ -77,7 +78,6 @@ async def test_a_view_and_a_query_have_the_value_that_was_published_last(write, 
         await write(key, last[key], rng.choice([None, *range(PARTITIONS)]))
     expected = {key: value for key, value in last.items() if value is not None}
     assert await table(native) == expected
-    assert caplog.text.count("is in several partitions") == 1
 
     def query() -> list[dict]:
         with sync.connect(broker.address) as client:
@@ -99,14 +99,16 @@ async def test_a_value_that_is_older_than_a_forgotten_deletion_makes_a_view_load
         list(order.newest([value]))
 
 
-async def test_a_partition_records_how_far_it_has_only_kafka_records(write, native, broker) -> None:
-    for number in range(4):
-        await write(KEYS[number], random.Random(number).randbytes(600_000), 0)
-    await write("gone", None, 1)
+async def test_a_partition_records_how_far_its_keys_follow_a_partitioner(write, native, broker) -> None:
+    first, second = ([key for key in map(str, range(99)) if crc32(key.encode()) % PARTITIONS == at] for at in (0, 1))
+    for number in range(8):
+        await write(first[number], random.Random(number).randbytes(300_000), 0)
+    await write(second[0], None, 1)
     await write("last", b"", 1)
     await native.admin.topics.compact("users", wait=True)
     states = [shard.log.record.compaction for shard in broker.served.of_topic("public/default/users")]
-    assert max((state.only_kafka_to, state.only_native_to) for state in states) == (4, 0)
+    assert max((state.routed_to, state.routed_by) for state in states) == (8, partitioners.LIBRDKAFKA)
+    assert not any(one.deleted for one in await stored(native))
 
 
 async def test_the_table_of_a_pipeline_has_the_row_that_was_published_last(write, native) -> None:

@@ -1,7 +1,9 @@
 """Orders the values that one key has in several partitions, so that every table view has the same last value.
 
 Producers can send a key to different partitions, and a reader receives the partitions in any order. Within a partition,
-the later message wins. Between partitions, the message that was first published later wins.
+the later message wins. Between partitions, the message that was first published later wins. After a failover, a
+later message can have an earlier time. It then takes the time of the one that it replaces, or the result would depend
+on the order in which the partitions are read.
 
 Pure: this module does no I/O.
 """
@@ -29,8 +31,6 @@ class PartitionOrder:
         self._values: dict[str | bytes, _Stamp] = {}
         self._deletions: OrderedDict[str | bytes, _Stamp] = OrderedDict()
         self._forgotten_us = -1
-        self.has_spread_key = False
-        """Whether some key was seen in two partitions."""
 
     def newest(self, messages: Iterable[Message]) -> Iterator[Message]:
         """Yields the messages that nothing in another partition has superseded.
@@ -47,12 +47,10 @@ class PartitionOrder:
             known = self._values.get(key) or self._deletions.get(key)
             if known is None and stamp[0] < self._forgotten_us:
                 raise InvalidArgument(f"a partition was read too long after the others: {OVERTAKEN}")
-            if known is not None and known[1] != stamp[1]:
-                self.has_spread_key = True
             if known is None or known[1] == stamp[1] or known < stamp:
                 self._values.pop(key, None)
                 self._deletions.pop(key, None)
-                (self._deletions if message.deleted else self._values)[key] = stamp
+                (self._deletions if message.deleted else self._values)[key] = max(stamp, known or stamp)
                 yield message
 
     def forget_deletions(self) -> None:

@@ -13,9 +13,10 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
+from magnetar.client._fetcher.partition_gaps import PartitionGaps
 from magnetar.client.errors import OrderRefused
 from magnetar.client.message import Message
 from magnetar.wire.slots import slot_of
@@ -44,6 +45,7 @@ class RetentionGaps:
 
     Attributes:
         uncertain: The uncertain keys among the messages that were noted.
+        partitions: The gaps of a topic with partitions, which `note` and the checks include.
     """
 
     def __init__(self, topic: str) -> None:
@@ -53,6 +55,7 @@ class RetentionGaps:
         self._slots: dict[int, list[range]] = {}
         """For each shard, the slots in which a gap follows its messages."""
         self.uncertain: set[str | bytes] = set()
+        self.partitions = PartitionGaps(topic)
 
     @property
     def affect_values(self) -> bool:
@@ -89,8 +92,11 @@ class RetentionGaps:
         ends = [self._ends[parent] for parent in shard.parents if parent in self._ends]
         return bool(ends) and shard.offsets.start > max(shard.compacted_to, shard.merged_at, *ends)
 
-    def note(self, messages: Iterable[Message]) -> None:
-        """Updates the uncertain keys with the reader's next messages. Raises OrderRefused if there are too many."""
+    def note(self, messages: Sequence[Message]) -> Sequence[Message]:
+        """Notes the reader's next messages, and returns those that belong in the table.
+
+        Raises OrderRefused if too many keys are uncertain.
+        """
         for message in messages if self._slots else ():
             if (key := message.key) is None:
                 continue
@@ -101,14 +107,17 @@ class RetentionGaps:
                 self.uncertain.discard(key)
         if len(self.uncertain) > UNCERTAIN_KEYS_MAX:
             self.check_all()
+        return self.partitions.note(messages)
 
     def check_all(self) -> None:
         """Raises OrderRefused if any key is uncertain."""
+        self.partitions.check_all()
         for key in self.uncertain.copy():  # A blocking view is updated by another thread.
             self.check(key)
 
     def check(self, key: str | bytes) -> None:
         """Raises OrderRefused if the key is uncertain."""
+        self.partitions.check(key)
         if key in self.uncertain:
             raise OrderRefused(
                 "retention may have deleted a key's last value, and kept an older one from before a split or merge: "

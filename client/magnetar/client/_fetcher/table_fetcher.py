@@ -24,6 +24,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Protocol, cast
 
+from magnetar.client._fetcher.partition_gaps import OpenedPartition
 from magnetar.client._fetcher.retention_gaps import RetentionGaps, StoredShard
 from magnetar.client._fetcher.shard_fetcher import FetcherOwner, ReaderFetcher, ShardFetcher
 from magnetar.client._transport.connection import ConsumeStream
@@ -41,6 +42,7 @@ log = logging.getLogger("magnetar.client")
 class _TopicOwner(FetcherOwner, Protocol):
     fetchers: Mapping[int, ShardFetcher]
     is_compacted: bool
+    has_partitions: bool
 
 
 @dataclass(slots=True)
@@ -111,6 +113,9 @@ class TableFetcher(ReaderFetcher):
             self.gaps.opened(self.shard_id, stored)
             if not shard.open:
                 self.gaps.sealed(self.shard_id, opened.end_offset)
+        if self._topic_owner.has_partitions and not self._has_delivered and self.caught_up_to is None:
+            marks = tuple(opened.superseded), opened.uncertain_below, opened.uncompared_us
+            self.gaps.partitions.opened(self.shard_id, OpenedPartition(opened.next_offset, *marks))
         super().opened(opened)
         self._stop_delaying()
         self._check_later_gaps()

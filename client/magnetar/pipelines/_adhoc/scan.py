@@ -130,7 +130,9 @@ class TopicScan:
                 table_fetcher_of(reader).gaps.check_all()
                 break
             elif messages := await reader.receive_batch(count, timeout=LOAD_POLL_S):
-                table_fetcher_of(reader).gaps.note(messages)
+                messages = list(table_fetcher_of(reader).gaps.note(messages))
+                if not messages:
+                    continue
             else:
                 continue
             added = sum(len(one.payload) for one in messages)

@@ -264,7 +264,7 @@ def _last_messages(stored: str, *, has_partitions: bool) -> str:
     if not has_partitions:
         return f"(SELECT {KEY}, max({OFFSET}) AS {OFFSET} FROM {stored} GROUP BY {KEY}) USING ({KEY}, {OFFSET})"
     by_partition = (
-        f"SELECT {KEY}, {SHARD}, max({OFFSET}) AS {OFFSET}, arg_max({FIRST_PUBLISHED}, {OFFSET}) AS published "
+        f"SELECT {KEY}, {SHARD}, max({OFFSET}) AS {OFFSET}, max({FIRST_PUBLISHED}) AS published "
         f"FROM {stored} GROUP BY {KEY}, {SHARD}"
     )
     is_last = f"row_number() OVER (PARTITION BY {KEY} ORDER BY published DESC, {SHARD} DESC) = 1"

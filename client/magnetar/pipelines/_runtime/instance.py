@@ -291,8 +291,11 @@ class PipelineInstance:
     async def _read_tables(self, topics: Sequence[str]) -> None:
         """Reads tables to their current ends before any stream, so that the first stream rows have rows to join."""
         new = [one for one in topics if not self._state.rows(POSITIONS + one) and not self._state.rows(TABLES + one)]
-        for topic in await self._sources.trimmed(new):
-            await self._sources.check_last_values(topic, lambda: self._options.stopping)
+        trimmed = await self._sources.trimmed(new)
+        for topic in new:
+            if topic in trimmed or self._sources.has_several_partitions(topic):
+                await self._sources.check_last_values(topic, lambda: self._options.stopping)
+        for topic in trimmed:
             self._options.report(
                 f"the first messages of {topic} were deleted, or skipped by a seek, so queries do not see their rows: "
                 "publish them again, and set the topic's --retention for the next pipeline"

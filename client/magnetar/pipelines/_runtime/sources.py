@@ -177,20 +177,29 @@ class PipelineSources:
         topics = [topic for topic in topics if topic not in self._steps.compacted]
         return list(dict.fromkeys(topic for topic, cursor in await self._cursors(topics) if cursor.floor))
 
+    def has_several_partitions(self, topic: str) -> bool:
+        consumers = core_of(self._sources[topic]).by_topic
+        return any(one.topic == topic and one.has_partitions and len(one.open_shards) > 1 for one in consumers)
+
     async def check_last_values(self, topic: str, is_stopping: Callable[[], bool]) -> None:
         """Raises OrderRefused if a new table would get a row that a deleted message may have replaced."""
         shards = self._shards[topic]
-        if not any(parent in shards for shard in shards.values() for parent in shard.parents):
+        has_ancestors = any(parent in shards for shard in shards.values() for parent in shard.parents)
+        if not has_ancestors and not self.has_several_partitions(topic):
             return
         view = self._client.table(topic)
         with self._waiting.on(f"the last values in {topic} are checked"):
             async with view._new_reader() as reader:
                 fetcher = table_fetcher_of(reader)
-                while not is_stopping() and (fetcher.gaps.affect_values or not fetcher.has_begun):
+                gaps = fetcher.gaps
+                gaps.partitions.can_leave_out = False
+                while not is_stopping() and (
+                    gaps.affect_values or gaps.partitions.affect_values or not fetcher.has_begun
+                ):
                     if await view._has_caught_up(reader):
-                        fetcher.gaps.check_all()
+                        gaps.check_all()
                         return
-                    fetcher.gaps.note(await reader.receive_batch(GROUP_ROWS_MAX, timeout=LOAD_POLL_S))
+                    gaps.note(await reader.receive_batch(GROUP_ROWS_MAX, timeout=LOAD_POLL_S))
 
     async def _cursors(self, topics: Sequence[str]) -> list[tuple[str, CursorDescription]]:
         with self._waiting.on("the end offsets of the topics are fetched"):

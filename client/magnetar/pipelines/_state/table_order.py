@@ -22,9 +22,10 @@ def put_if_newer(state: PipelineState, topic: str, key: str, row: StateRow | Non
     """Stores a row, or deletes the key if it is None. Returns False if another partition had a later change."""
     deletion = state.rows(DELETED + topic).get(key)
     known = state.rows(TABLES + topic).get(key) or deletion
-    if known is not None and (before := _stamp(known))[1] != shard and before > (time_us, shard):
+    before = (0, 0) if known is None else _stamp(known)
+    if before[1] != shard and before > (time_us, shard):
         return False
-    stamp = f'{{"time":{time_us},"shard":{shard}}}'
+    stamp = f'{{"time":{max(time_us, before[0])},"shard":{shard}}}'
     state.put(TABLES + topic, key, None if row is None else row._replace(properties=stamp))
     if row is None or deletion is not None:
         state.put(DELETED + topic, key, StateRow(b"", properties=stamp) if row is None else None)

@@ -185,8 +185,12 @@ def _compaction_from_message(message: pb.CompactionState) -> CompactionState:
         message.is_emptied,
         message.sent_to,
         message.sent_origin,
-        message.only_native_to,
-        message.only_kafka_to,
+        message.routed_to,
+        message.routed_by,
+        message.routed_among,
+        tuple(message.superseded),
+        message.uncertain_below,
+        message.uncompared_us,
     )
 
 

@@ -227,8 +227,10 @@ class CompactionState:
         marks: The marks of the tombstones that are still retained, oldest first.
         is_emptied: Whether the shard is sealed and compaction has removed all of its messages.
         sent_to: How far the last deleted link had sent the shard to the peer's topic with `sent_origin`.
-        only_native_to: No batch below this offset came from a Kafka producer.
-        only_kafka_to: No batch below this offset came from a native producer.
+        routed_to: All values below this offset follow the partitioners `routed_by`, given `routed_among` partitions.
+        superseded: The start and the end of each range of values that a message of another partition has superseded.
+        uncertain_below: Further values below this offset were superseded.
+        uncompared_us: Messages up to this time were deleted without a search for older values in other partitions.
     """
 
     next_ledger: int = 0
@@ -240,8 +242,12 @@ class CompactionState:
     is_emptied: bool = False
     sent_to: int = 0
     sent_origin: bytes = b""
-    only_native_to: int = 0
-    only_kafka_to: int = 0
+    routed_to: int = 0
+    routed_by: int = 0
+    routed_among: int = 0
+    superseded: tuple[int, ...] = ()
+    uncertain_below: int = 0
+    uncompared_us: int = 0
 
     def sent_below(self, peer_origin: bytes) -> int:
         """Returns the offset below which the peer's topic with this origin is known to have received everything."""

@@ -1,7 +1,7 @@
 """Lists the keys of a shard that any broker may own, with one read of its log for each call.
 
-Most topics have only Kafka producers or only native ones. A shard therefore records up to where it has no batch of the
-other kind, and no later listing reads that part again.
+In most topics, all producers use the same partitioner. A shard therefore records up to where its keys follow one
+(`partitioners.py`), and a search for keys that it sends elsewhere does not read that part again.
 """
 
 from __future__ import annotations
@@ -10,37 +10,41 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 
+from magnetar.broker.compaction import partitioners
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.managed_log.compaction_round import BYTES_PER_S
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments.key_map import DIGEST_BYTES, keys_in
+from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.key_map import DIGEST_BYTES, keys_in, short_key
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import compaction_pb2 as pb
-from magnetar.wire.batch import MalformedBatch, kafka_records_of
+from magnetar.wire.batch import MalformedBatch, parse_header
 from magnetar.wire.entry import EntryBatch
-from magnetar.wire.replicated import origin_of
+from magnetar.wire.replicated import is_replicated, origin_of
 
 PAGE_KEYS = 50_000
 """A page ends after the batch with which it reaches this number of keys."""
+RECORDED_BYTES_MIN = 64 << 10
+"""Saving a smaller read is not worth a metadata write."""
 
 
 class KeyListing:
     def __init__(self, owners: ShardOwners) -> None:
         self._owners = owners
 
-    async def pages(self, shard_id: int, request: pb.ListKeysRequest) -> AsyncIterator[Sequence[bytes]]:
+    async def pages(self, shard_id: int, request: pb.ListKeysRequest) -> AsyncIterator[pb.ListKeysResponse]:
         """Yields the keys up to the shard's present end, and advances the request past them. Raises RpcError."""
         request.end_offset = 0
         while True:
             page = await self._owners.ask_owner(
                 shard_id, "ListKeys", request, lambda shard: _page(shard, request), pb.ListKeysResponse
             )
-            yield page.keys
-            request.offset, request.end_offset, request.has_found = page.next_offset, page.end_offset, page.has_found
+            yield page
+            request.offset, request.end_offset, request.followed = page.next_offset, page.end_offset, page.followed
             if page.next_offset >= page.end_offset:
                 return
 
@@ -55,60 +59,72 @@ async def _page(shard: ServedShard, request: pb.ListKeysRequest) -> pb.ListKeysR
     log = shard.log
     if not request.end_offset:
         await shard.check_end()
-    offset, end = (
-        max(request.offset, log.start_offset, _known_empty(log, request)),
-        request.end_offset or log.end_offset,
-    )
-    page = pb.ListKeysResponse(next_offset=end, end_offset=end, has_found=request.has_found)
+    offset, followed = _start(log, request)
+    end = request.end_offset or log.end_offset
+    page = pb.ListKeysResponse(next_offset=end, end_offset=end, followed=followed)
     if offset >= end:
         return page
+    if request.kind == pb.KEY_KIND_VALUES and offset < log.record.start_offset:
+        raise operation_refused(f"the messages are only in the archive (shard=`{shard.shard_id}`)")
     # An open transaction may still commit, so its keys count.
     entries = await log.read(offset, tail=True, uncommitted=True)
     if not entries:
         raise shard.not_owner_error()  # Another owner has reported a later end.
-    batches = [batch for entry in entries for batch in entry.batches if batch.end_offset > offset]
-    wanted = [one for one in batches if _is_wanted(one, request) and not log.transactions.is_aborted(one.first_offset)]
-    page.next_offset = entries[-1].end_offset
-    if wanted:
-        page.has_found = True
+    batches = [(batch, entry) for entry in entries for batch in entry.batches if batch.end_offset > offset]
+    page.next_offset, page.read_bytes = entries[-1].end_offset, sum(len(batch.batch) for batch, _ in batches)
+    if wanted := [one for one in batches if not log.transactions.is_aborted(one[0].first_offset)]:
         await asyncio.to_thread(_add_keys, page, wanted, request)
-    if page.next_offset < end:
-        await asyncio.sleep(sum(len(batch.batch) for batch in batches) / BYTES_PER_S)
-    elif not page.has_found and request.offset:  # Saving a single read is not worth a metadata write.
-        await _record_empty(log, request, end)
+    if 0 < request.until_us < entries[-1].publish_time_us and page.next_offset == entries[-1].end_offset:
+        page.end_offset = page.next_offset
+    if page.next_offset < page.end_offset:
+        await asyncio.sleep(page.read_bytes / BYTES_PER_S)
+    elif page.followed and (request.offset or page.read_bytes >= RECORDED_BYTES_MIN):
+        to, among = page.next_offset, request.place.partitions
+        await log.change_compaction(lambda old: replace(old, routed_to=to, routed_by=page.followed, routed_among=among))
     return page
 
 
-async def _record_empty(log: ManagedLog, request: pb.ListKeysRequest, end: int) -> None:
-    if request.kind == pb.KEY_KIND_KAFKA_VALUES:
-        await log.change_compaction(lambda state: replace(state, only_native_to=max(end, state.only_native_to)))
-    elif request.kind == pb.KEY_KIND_NATIVE_VALUES:
-        await log.change_compaction(lambda state: replace(state, only_kafka_to=max(end, state.only_kafka_to)))
-
-
-def _known_empty(log: ManagedLog, request: pb.ListKeysRequest) -> int:
-    """Returns the offset below which the log has no wanted batch."""
-    state = log.record.compaction
+def _start(log: ManagedLog, request: pb.ListKeysRequest) -> tuple[int, int]:
+    """Returns the offset at which to read, and the partitioners that all values below it follow."""
+    state, offset = log.record.compaction, max(request.offset, log.start_offset)
     if request.kind == pb.KEY_KIND_UNSENT:
-        return state.sent_below(request.peer_origin)
-    return state.only_native_to if request.kind == pb.KEY_KIND_KAFKA_VALUES else state.only_kafka_to
+        return max(offset, state.sent_below(request.peer_origin)), 0
+    if request.offset:
+        return offset, request.followed
+    if state.routed_by & request.unless_following and state.routed_among == request.place.partitions:
+        return max(offset, state.routed_to), state.routed_by
+    return offset, partitioners.ALL if request.place.partitions else 0
 
 
-def _is_wanted(batch: EntryBatch, request: pb.ListKeysRequest) -> bool:
-    if request.kind == pb.KEY_KIND_UNSENT:
-        return origin_of(batch.batch) != request.peer_origin
-    return (kafka_records_of(batch.batch) is not None) == (request.kind == pb.KEY_KIND_KAFKA_VALUES)
-
-
-def _add_keys(page: pb.ListKeysResponse, batches: Sequence[EntryBatch], request: pb.ListKeysRequest) -> None:
-    with_tombstones = request.kind == pb.KEY_KIND_UNSENT
-    for batch in batches:
-        try:
-            page.keys.extend(key for key, deleted in keys_in(batch, request.salt) if with_tombstones or not deleted)
-        except MalformedBatch as error:
-            raise operation_refused(
-                f"a batch cannot be decoded, so its keys are unknown: {error} (offset=`{batch.first_offset}`)"
-            ) from None
+def _add_keys(
+    page: pb.ListKeysResponse, batches: Sequence[tuple[EntryBatch, StoredEntry]], request: pb.ListKeysRequest
+) -> None:
+    salt = request.salt
+    for batch, entry in batches:
+        if request.kind == pb.KEY_KIND_VALUES:
+            values = [(key, at) for key, at, deleted in changes_in(batch) if not deleted]
+            page.followed = partitioners.followed_by([key for key, _ in values], request.place, page.followed)
+            if not page.followed & request.unless_following:
+                page.keys.extend(short_key(key, salt) for key, _ in values)
+                page.offsets.extend(at for _, at in values)
+                page.times_us.extend([first_published_us(batch, entry)] * len(values))
+        elif origin_of(batch.batch) != request.peer_origin:
+            page.keys.extend(short_key(key, salt) for key, _, _ in changes_in(batch))
         if len(page.keys) >= PAGE_KEYS:
             page.next_offset = batch.end_offset
             return
+
+
+def changes_in(batch: EntryBatch) -> list[tuple[bytes, int, int]]:
+    """Like `keys_in`, but raises RpcError."""
+    try:
+        return keys_in(batch)
+    except MalformedBatch as error:
+        raise operation_refused(
+            f"a batch cannot be decoded, so its keys are unknown: {error} (offset=`{batch.first_offset}`)"
+        ) from None
+
+
+def first_published_us(batch: EntryBatch, entry: StoredEntry) -> int:
+    """Returns when a broker first accepted the batch, in this cluster or in the one from which it was copied."""
+    return parse_header(batch.batch, check=False).previous if is_replicated(batch.batch) else entry.publish_time_us

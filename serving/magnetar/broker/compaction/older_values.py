@@ -5,8 +5,7 @@ places, and a log asks this module before it removes what supersedes such a valu
 
 1. In an ancestor. Compaction removes the key there first (`key_drops.py`). Retention deletes no tombstone until the
    ancestors are empty, and the shard's bytes then count toward their size limit, as if the topic had not been split.
-2. In another partition, if Kafka and native producers send the key to different partitions. The tombstone then stays.
-   The Kafka records of different partitions are independent of each other, as in Kafka.
+2. In another partition, if partitions were added or producers have different partitioners (`other_partitions.py`).
 3. In the peer, while the topic is not replicated. The tombstone cannot wait for a peer that may never return. If it was
    not sent, the topic is therefore marked as diverged, so that it is not merged with the outdated copy.
 """
@@ -18,12 +17,12 @@ from collections.abc import Callable
 from functools import partial
 
 from magnetar.broker.compaction.key_listing import KeyListing
+from magnetar.broker.compaction.other_partitions import OtherPartitions
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import topic_name
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import CompactionBlocked, CompactionWaits
-from magnetar.managed_log.segments.key_map import Tombstones
 from magnetar.metadata.model.records import ShardRecord, TopicPurpose, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.authorization import Rule
@@ -45,6 +44,7 @@ class OlderValues:
         self._owners = owners
         self._is_enabled = is_enabled
         self.keys = KeyListing(owners)
+        self.partitions = OtherPartitions(topics, owners, self.keys, is_enabled)
 
     def is_enabled(self) -> bool:
         return self._is_enabled()
@@ -81,27 +81,6 @@ class OlderValues:
     @rpc("TrimAncestor", needs=Rule.BROKERS, changes=Changes.ROUTINE)
     async def trim_ancestor(self, request: pb.TrimAncestorRequest, _context: Context) -> pb.TrimAncestorResponse:
         return await _trim(await self._owners.find_here(topic_name(request.topic), request.shard_id), request)
-
-    # --- partitions ---
-
-    async def in_other_partitions(self, record: ShardRecord, expired: Tombstones) -> set[bytes]:
-        """Returns the tombstones' keys for which the other kind of producer has a value in another partition.
-
-        Raises CompactionBlocked or MetadataError.
-        """
-        others = [one.shard_id for one in (await self._topic_of(record)).shards if one.shard_id != record.shard_id]
-        found: set[bytes] = set()
-        for wanted, kind in ((expired.native, pb.KEY_KIND_KAFKA_VALUES), (expired.kafka, pb.KEY_KIND_NATIVE_VALUES)):
-            for shard_id in others if wanted else ():
-                request = pb.ListKeysRequest(topic=record.topic, salt=expired.salt, kind=kind)
-                try:
-                    async for keys in self.keys.pages(shard_id, request):
-                        found |= wanted.intersection(keys)
-                except RpcError as refused:
-                    raise CompactionBlocked(
-                        f"shard {shard_id} may have values of deleted keys, and cannot be read: {refused.message}"
-                    ) from None
-        return found
 
     # --- the peer ---
 

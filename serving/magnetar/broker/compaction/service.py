@@ -11,8 +11,8 @@ from magnetar.broker.compaction.older_values import OlderValues
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.policy import rules_of
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.managed_log.compaction_metrics import CompactionMetrics
 from magnetar.managed_log.compactor import Compactor
+from magnetar.managed_log.metrics import CompactionMetrics
 from magnetar.managed_log.owned_shard import CompactionParts
 from magnetar.managed_log.segments.compaction import CompactionRules
 from magnetar.shard.shard import ServedShard
@@ -37,7 +37,7 @@ class CompactionService:
         metrics.overdue.set_function(lambda: max((one.overdue_s for one in self._compactors()), default=0))
         sender = DropSender(topics, owners, self.receiver)
         older = OlderValues(topics, owners, finds_older_values)
-        self.handlers = self.receiver, older, older.keys
+        self.handlers = self.receiver, older, older.keys, older.partitions
         self.parts = CompactionParts(self._read_rules, sender.drop_in_ancestors, older, metrics)
 
     async def _read_rules(self, topic: str) -> CompactionRules | None:

@@ -59,6 +59,7 @@ OwnerRequest = (
     | compaction_pb2.CompactShardRequest
     | compaction_pb2.DropKeysRequest
     | compaction_pb2.TrimAncestorRequest
+    | compaction_pb2.SupersedeValuesRequest
     | compaction_pb2.ListKeysRequest
     | geo_admin_pb2.InspectShardRequest
     | geo_groups_pb2.MoveGroupCursorRequest

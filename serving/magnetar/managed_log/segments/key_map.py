@@ -9,8 +9,10 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from itertools import chain, repeat
 
+from pyroaring import BitMap64
+
 from magnetar.wire import selection
-from magnetar.wire.batch import BatchBody, kafka_records_of, only_subscription, parse_header
+from magnetar.wire.batch import BatchBody, only_subscription, parse_header
 from magnetar.wire.entry import OFFSET_MAX, EntryBatch
 
 DIGEST_BYTES = 16
@@ -27,7 +29,7 @@ class KeyMap:
     Attributes:
         end_offset: The end of the last batch that was added.
         has_tombstones: Whether any added message was a tombstone.
-        spared: The keys whose last tombstones stay even if they have expired.
+        spared: The offsets of the tombstones that stay even if they have expired.
     """
 
     def __init__(self, first_offset: int, salt: bytes) -> None:
@@ -35,7 +37,7 @@ class KeyMap:
         self.has_tombstones = False
         self.parts: list[dict[bytes, int]] = [{} for _ in range(PARTS)]
         self.salt = salt
-        self.spared: set[bytes] = set()
+        self.spared = BitMap64()
 
     def __len__(self) -> int:
         return sum(map(len, self.parts))
@@ -71,41 +73,30 @@ class KeyMap:
         deleted = chain((body.deleted or b"")[: max(0, purged_to - batch.first_offset)], repeat(0))
         mask = bytearray(before := selection.to_mask(batch.present, batch.count))
         for index, (key, has_expired) in enumerate(zip(_short_keys(body, self.salt), deleted, strict=False)):
-            is_purged = has_expired and key not in self.spared
+            is_purged = has_expired and batch.first_offset + index not in self.spared
             if key is not None and (is_purged or parts[hash(key) % PARTS].get(key, 0) > batch.first_offset + index):
                 mask[index] = 0
         return None if mask == before else bytes(mask)
 
 
-class Tombstones:
-    """The keys of some tombstones, by the kind of their producer."""
-
-    def __init__(self, salt: bytes) -> None:
-        self.salt = salt
-        self.native: set[bytes] = set()
-        self.kafka: set[bytes] = set()
-
-    def add(self, batch: EntryBatch) -> None:
-        """Adds the tombstones of a batch. Raises MalformedBatch."""
-        keys = self.native if kafka_records_of(batch.batch) is None else self.kafka
-        keys.update(key for key, deleted in keys_in(batch, self.salt) if deleted)
-
-
-def keys_in(batch: EntryBatch, salt: bytes) -> list[tuple[bytes, int]]:
-    """Returns the keys that a batch changes as a map holds them, each with 1 for a tombstone. Raises MalformedBatch."""
+def keys_in(batch: EntryBatch) -> list[tuple[bytes, int, int]]:
+    """Returns the keys that a batch changes, each with its offset and with 1 for a tombstone. Raises MalformedBatch."""
     if only_subscription(batch.batch, batch.count):
         return []
     body, mask = _body_of(batch), selection.to_mask(batch.present, batch.count)
-    columns = zip(_short_keys(body, salt), body.deleted or bytes(batch.count), mask, strict=False)
-    return [(key, deleted) for key, deleted, is_present in columns if key is not None and is_present]
+    offsets = range(batch.first_offset, batch.end_offset)
+    columns = zip(body.keys or [], offsets, body.deleted or bytes(batch.count), mask, strict=False)
+    return [(key, at, deleted) for key, at, deleted, is_present in columns if key is not None and is_present]
+
+
+def short_key(key: bytes, salt: bytes) -> bytes:
+    """Returns the key as a map holds it."""
+    return key if len(key) < DIGEST_BYTES else blake2b(key, digest_size=DIGEST_BYTES, salt=salt).digest()
 
 
 def _short_keys(body: BatchBody, salt: bytes) -> list[bytes | None]:
     """Returns the keys, with digests in place of long keys."""
-    return [
-        key if key is None or len(key) < DIGEST_BYTES else blake2b(key, digest_size=DIGEST_BYTES, salt=salt).digest()
-        for key in body.keys or []
-    ]
+    return [key if key is None or len(key) < DIGEST_BYTES else short_key(key, salt) for key in body.keys or []]
 
 
 def _body_of(batch: EntryBatch) -> BatchBody:

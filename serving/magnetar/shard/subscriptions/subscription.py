@@ -25,9 +25,11 @@ from magnetar.managed_log.cursors.cursor import AckBeyondEnd, Cursor, CursorNotF
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.model.records import (
+    NOT_COMPACTED,
     Anchor,
     AtOffset,
     AtOffsets,
+    CompactionState,
     StartPosition,
     SubscriptionRecord,
     SubscriptionType,
@@ -107,6 +109,7 @@ class Attached:
     compacted_to: int = 0
     key_ordered: bool = False
     merged_at: int = 0
+    table_state: CompactionState = NOT_COMPACTED
 
 
 class Subscription(ABC):

@@ -15,7 +15,7 @@ from magnetar.broker.compaction.key_listing import KeyListing
 from magnetar.catalog.errors import RETRY_AFTER_MS, geo_conflict
 from magnetar.catalog.geo_topics import why_stopped
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.managed_log.segments.key_map import DIGEST_BYTES, keys_in
+from magnetar.managed_log.segments.key_map import DIGEST_BYTES, keys_in, short_key
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import unavailable
 from magnetar.shard.geo.incoming import Piece
@@ -69,7 +69,8 @@ class MergedKeys:
         return own is not None
 
     def _keys_of(self, pieces: Sequence[Piece]) -> set[bytes]:
-        return {key for one in pieces for key, _ in keys_in(EntryBatch(0, one.messages, one.data), self._salt)}
+        batches = (EntryBatch(0, one.messages, one.data) for one in pieces)
+        return {short_key(key, self._salt) for batch in batches for key, _, _ in keys_in(batch)}
 
     async def _own_keys(self, topic: TopicRecord, shard_id: int) -> set[bytes] | None:
         name = shard_id, topic.geo.link_id
@@ -81,10 +82,10 @@ class MergedKeys:
                 request = pb.ListKeysRequest(
                     topic=topic.topic, salt=self._salt, kind=pb.KEY_KIND_UNSENT, peer_origin=topic.geo.peer_origin
                 )
-                async for keys in self._listing.pages(one, changed.listed.setdefault(one, request)):
-                    if sum(len(other.keys) for other in self._changed.values()) + len(keys) > KEYS_MAX:
+                async for page in self._listing.pages(one, changed.listed.setdefault(one, request)):
+                    if sum(len(other.keys) for other in self._changed.values()) + len(page.keys) > KEYS_MAX:
                         return None
-                    changed.keys.update(keys)
+                    changed.keys.update(page.keys)
             return changed.keys
         finally:
             changed.expiry = asyncio.get_running_loop().call_later(KEPT_S, self._changed.pop, name)

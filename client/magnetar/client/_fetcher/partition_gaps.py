@@ -1,0 +1,109 @@
+"""Keeps a value out of a table if another partition had a newer message for its key, which retention has deleted.
+
+Brokers record the offsets of such values, and the table leaves them out. In two cases the brokers know less, and a key
+whose last stored value is affected is *uncertain*:
+
+1. There were too many such values, so their partition knows only an offset below which they are.
+2. Another partition has deleted messages without comparing their keys. All older values are then uncertain, but only if
+   some key of the topic is found in two partitions.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from magnetar.client.errors import OrderRefused
+from magnetar.client.message import Message
+
+KEYS_MAX = 500_000
+"""The number of uncertain keys, and of other keys, that are remembered."""
+
+
+class OpenedPartition(NamedTuple):
+    """What a partition's broker has reported. See the fields of the same names in SubscriptionOpened."""
+
+    next_offset: int
+    superseded: Sequence[int]
+    uncertain_below: int
+    uncompared_us: int
+
+
+class PartitionGaps:
+    """What one reader of a table knows about the deletions in the topic's partitions.
+
+    Attributes:
+        can_leave_out: False if the table gets its rows elsewhere, so that superseded values count as uncertain.
+    """
+
+    def __init__(self, topic: str) -> None:
+        self._topic = topic
+        self._shards: dict[int, OpenedPartition] = {}
+        self._uncompared: list[tuple[int, int]] = []
+        """The time and the shard of the two latest deletions of case 2. One of them is always in another partition."""
+        self._certain: dict[str | bytes, tuple[int, int]] = {}
+        self._uncertain: dict[str | bytes, tuple[int, int]] = {}
+        self._has_spread_key = self._has_too_many = False
+        self.can_leave_out = True
+
+    @property
+    def affect_values(self) -> bool:
+        return bool(self._shards or self._uncompared)
+
+    def opened(self, shard_id: int, opened: OpenedPartition) -> None:
+        if max((opened.uncertain_below, *opened.superseded[-1:])) > opened.next_offset:
+            self._shards[shard_id], self._has_spread_key = opened, True
+        if opened.uncompared_us:
+            others = (one for one in self._uncompared if one[1] != shard_id)
+            self._uncompared = sorted([(opened.uncompared_us, shard_id), *others])[-2:]
+
+    def note(self, messages: Sequence[Message]) -> Sequence[Message]:
+        """Notes the reader's next messages, and returns those that belong in the table."""
+        return list(filter(self._note, messages)) if self.affect_values else messages
+
+    def _note(self, message: Message) -> bool:
+        if (key := message.key) is None:
+            return True
+        batch = message.batch
+        stamp = batch._first_published_us, batch.shard
+        is_uncertain = any(stamp < one and one[1] != batch.shard for one in self._uncompared)
+        if (shard := self._shards.get(batch.shard)) is not None:
+            offset = batch.offsets[message.index]
+            is_superseded = bisect_right(shard.superseded, offset) % 2 == 1
+            if is_superseded and self.can_leave_out:
+                return False
+            is_uncertain = is_uncertain or is_superseded or offset < shard.uncertain_below
+        known = self._certain.get(key) or self._uncertain.get(key) or stamp
+        self._has_spread_key = self._has_spread_key or known[1] != batch.shard
+        if known[1] == batch.shard or known < stamp:
+            self._remember(key, max(known, stamp), is_uncertain=is_uncertain and not message.deleted)
+        return True
+
+    def _remember(self, key: str | bytes, stamp: tuple[int, int], *, is_uncertain: bool) -> None:
+        keys, others = (self._uncertain, self._certain) if is_uncertain else (self._certain, self._uncertain)
+        others.pop(key, None)
+        if len(keys) < KEYS_MAX or key in keys:
+            keys[key] = stamp
+        elif is_uncertain:
+            self._has_too_many = True
+
+    def check_all(self) -> None:
+        """Raises OrderRefused if any key is uncertain."""
+        if self._has_spread_key and (self._uncertain or self._has_too_many):
+            # A blocking view is updated by another thread.
+            raise self._refusal(next(iter(self._uncertain.copy()), None))
+
+    def check(self, key: str | bytes) -> None:
+        """Raises OrderRefused if the key is uncertain."""
+        if self._has_spread_key and (key in self._uncertain or (self._has_too_many and key not in self._certain)):
+            raise self._refusal(key)
+
+    def _refusal(self, key: str | bytes | None) -> OrderRefused:
+        return OrderRefused(
+            "retention may have deleted a key's last message, and kept an older value in another partition: publish or "
+            "delete such keys again, or wait until the older values have expired "
+            f"(topic=`{self._topic}` key=`{key!r}` keys=`{len(self._uncertain)}`)"
+        )

@@ -1,0 +1,182 @@
+"""Compares tables with a model after generated histories in which partitions lose messages independently.
+
+The model has the last message of each key. A table must have a key exactly if that message is a value and still stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from zlib import crc32
+
+import pytest
+from aiokafka import AIOKafkaProducer
+
+from magnetar.broker.compaction import key_listing, other_partitions
+from magnetar.catalog.partitions import partition_shards
+from magnetar.client import LATEST, OrderRefused, sync
+from magnetar.client._fetcher.table_fetcher import TableFetcher
+from magnetar.managed_log import partition_deletions
+from magnetar.managed_log.segments import superseded
+from magnetar.metadata.model.records import CompactionState
+from magnetar.pipelines import Pipeline, read_sql
+from magnetar.pipelines._runtime.runner import PipelineRun
+from testing.broker_world import eventually
+from testing.geo_admin import until
+
+TOPIC = "public/default/users"
+KEYS = [f"key {number} " * (1 + number % 4) for number in range(8)]
+PARTITIONS = 3
+SEEDS = range(int(os.environ.get("EXAMPLES_FACTOR", "1")))
+REFUSAL = "older value in another partition"
+
+
+class Users:
+    """A topic and its model. `written` has the key, the value, the partition and the offset of each message."""
+
+    def __init__(self, broker, native, kafka, logs) -> None:
+        self.broker, self.native, self.kafka, self.logs = broker, native, kafka, logs
+        self.written: list[tuple[str, int | None, int, int]] = []
+
+    async def write(self, key: str, partition: int, *, deletes: bool = False) -> None:
+        n = None if deletes else len(self.written)
+        value = None if deletes else json.dumps({"id": key, "n": n}).encode()
+        sent = await self.kafka.send_and_wait("users", value, key.encode(), partition)
+        self.written.append((key, n, partition, sent.offset))
+
+    async def expire(self, partition: int) -> None:
+        """Lets the retention time pass in one partition."""
+        log = self.logs[partition]
+
+        async def is_empty() -> bool:
+            if log._appender.open_bytes:
+                log._appender.end_segment()
+            await log.trim()
+            return log.start_offset == log.end_offset
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(log.trimmer, "time_us", lambda: log.expiry_time_us() + 30 * 86_400_000_000)
+            await until(is_empty)
+
+    def expected(self) -> dict[str, int]:
+        last = {key: n if at >= self.logs[partition].kept_from else None for key, n, partition, at in self.written}
+        return {key: n for key, n in last.items() if n is not None}
+
+    async def view(self) -> dict[str, int]:
+        async with self.native.table(TOPIC) as view:
+            return {key: json.loads(value)["n"] for key, value in view.snapshot().items()}
+
+    async def query(self) -> dict[str, int]:
+        def run() -> list[dict]:
+            with sync.connect(self.broker.address) as client:
+                return read_sql("SELECT id, n FROM users", client=client, tables=["users"]).to_pylist()
+
+        return {row["id"]: row["n"] for row in await asyncio.to_thread(run)}
+
+    async def pipeline(self) -> dict[str, int]:
+        pipeline = Pipeline("joining")
+        pipeline.table("users", columns={"id": "VARCHAR", "n": "BIGINT"})
+        pipeline.stream("clicks", columns={"id": "VARCHAR"})
+        pipeline.sql("SELECT id, n FROM clicks JOIN users USING (id)", to="joined")
+        async with self.native.producer("clicks") as producer:
+            await producer.send_many([json.dumps({"id": key}).encode() for key in KEYS])
+        await PipelineRun(self.native, pipeline, wait=False).run()
+        return {row["id"]: row["n"] for row in await self.stored("joined")}
+
+    async def stored(self, topic: str = TOPIC) -> list[dict]:
+        async with self.native.reader(topic, stop=LATEST) as reader:
+            return [json.loads(one.payload) async for one in reader if not one.deleted]
+
+    async def check_partitions(self) -> None:
+        """Checks that each partition has kept its own last value of each key, as in Kafka."""
+        last = {(key, part): n for key, n, part, at in self.written if at >= self.logs[part].kept_from}
+        assert {*last.values()} - {None} <= {row["n"] for row in await self.stored()}
+
+
+@pytest.fixture
+async def users(bootstrap, native, broker, monkeypatch) -> AsyncIterator[Users]:
+    monkeypatch.setattr(partition_deletions, "WAIT_S", 600)
+    monkeypatch.setattr(key_listing, "PAGE_KEYS", 3)
+    monkeypatch.setattr(other_partitions, "KEYS_MAX", 3)
+    await native.admin.topics.create(TOPIC, partitions=PARTITIONS)
+    await native.admin.topics.policy(TOPIC, retention="1d", tombstone_retention=0)
+    async with native.table(TOPIC), AIOKafkaProducer(bootstrap_servers=bootstrap) as kafka:
+        logs = {shard.shard_id: shard.log for shard in broker.served.of_topic(TOPIC)}
+        yield Users(broker, native, kafka, [logs[one] for one in partition_shards(await broker.topics.get(TOPIC))])
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("mode", ["delete", "compact,delete", "few marks", "one partitioner without a budget"])
+async def test_every_table_agrees_with_the_model(users: Users, mode: str, seed: int, monkeypatch) -> None:
+    rng, topics, spreads = random.Random(f"{mode} {seed}"), users.native.admin.topics, "partitioner" not in mode
+    refusals = (OrderRefused,) if mode == "few marks" else ()
+    if refusals:
+        monkeypatch.setattr(superseded, "EDGES_MAX", 2)
+    elif not spreads:
+        monkeypatch.setattr(other_partitions, "BUDGET_BYTES_MAX", 0)
+    else:
+        await topics.policy(TOPIC, cleanup=mode)
+    for step in range(6):
+        for key in rng.choices(KEYS, k=10):
+            partition = rng.randrange(PARTITIONS) if spreads and step else crc32(key.encode()) % PARTITIONS
+            await users.write(key, partition, deletes=rng.random() < 0.3)
+        if "compact" in mode and step % 3 == 1:
+            await topics.compact(TOPIC, wait=True)
+        elif rng.random() < 0.7:
+            await users.expire(rng.randrange(PARTITIONS))
+        else:
+            log = rng.choice(users.logs)
+            await log.delete_below(rng.randint(log.kept_from, log.end_offset))
+        with suppress(*refusals):
+            assert await users.view() == users.expected()
+        await users.check_partitions()
+    await users.write(KEYS[0], crc32(KEYS[0].encode()) % PARTITIONS)  # A query needs a row to find the columns.
+    with suppress(*refusals):
+        assert await users.query() == users.expected()
+    with suppress(*[OrderRefused] * spreads):
+        assert await users.pipeline() == users.expected()
+
+
+async def test_a_pipeline_refuses_a_superseded_value_until_its_key_is_deleted_again(users: Users) -> None:
+    await users.write(KEYS[0], 0)
+    await users.write(KEYS[1], 0)
+    await users.write(KEYS[0], 1, deletes=True)
+    await users.expire(1)
+    assert await users.view() == await users.query() == {KEYS[1]: 1}
+    with pytest.raises(OrderRefused, match=REFUSAL):
+        await users.pipeline()
+    await users.write(KEYS[0], 2, deletes=True)
+    assert await users.pipeline() == {KEYS[1]: 1}
+
+
+async def test_values_from_before_a_deletion_without_a_comparison_are_uncertain(users: Users, monkeypatch) -> None:
+    monkeypatch.setattr(other_partitions, "BUDGET_BYTES_MAX", 0)
+    for key, partition in (("ann", 0), ("bob", 0), ("ann", 1), ("bob", 2)):
+        await users.write(key, partition)
+    await users.expire(1)
+    async with users.native.table(TOPIC) as view:
+        assert json.loads(view["bob"])["n"] == 3
+        with pytest.raises(OrderRefused, match=REFUSAL):
+            view["ann"]
+
+
+async def test_a_view_loads_again_if_values_are_marked_while_it_opens_the_partitions(users: Users, monkeypatch):
+    await users.write("ann", 0)
+    delayed: list[TableFetcher] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(TableFetcher, "_stop_delaying", lambda fetcher: delayed.append(fetcher))
+        loading = asyncio.create_task(users.view())
+        await eventually(lambda: len(delayed) == PARTITIONS)
+    await users.logs[0].change_compaction(lambda state: superseded.with_superseded(state, [0, 1], 1, 0))
+    for fetcher in delayed:
+        fetcher._stop_delaying()
+    assert await loading == {}
+
+
+def test_offsets_that_are_assigned_again_lose_their_marks() -> None:
+    state = CompactionState(routed_to=9, superseded=(1, 2, 4, 7, 8, 9), uncertain_below=9)
+    assert superseded.truncated(state, 5) == CompactionState(routed_to=5, superseded=(1, 2, 4, 5), uncertain_below=5)
