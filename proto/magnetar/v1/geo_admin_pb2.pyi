@@ -127,18 +127,18 @@ class ConfigureGeoResponse(_message.Message):
     def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ...) -> None: ...
 
 class SwitchPrimaryRequest(_message.Message):
-    __slots__ = ("namespace", "to", "timeout_ms", "dry_run", "can_compare")
+    __slots__ = ("namespace", "to", "timeout_ms", "dry_run", "can_wait")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
-    CAN_COMPARE_FIELD_NUMBER: _ClassVar[int]
+    CAN_WAIT_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     to: str
     timeout_ms: int
     dry_run: bool
-    can_compare: bool
-    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[str] = ..., timeout_ms: _Optional[int] = ..., dry_run: bool = ..., can_compare: bool = ...) -> None: ...
+    can_wait: bool
+    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[str] = ..., timeout_ms: _Optional[int] = ..., dry_run: bool = ..., can_wait: bool = ...) -> None: ...
 
 class SwitchPrimaryResponse(_message.Message):
     __slots__ = ("record", "warnings", "topics_to_compare")

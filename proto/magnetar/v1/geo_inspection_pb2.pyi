@@ -100,7 +100,7 @@ class TopicCopy(_message.Message):
     def __init__(self, origin: _Optional[bytes] = ..., peer_origin: _Optional[bytes] = ..., term: _Optional[int] = ..., is_primary: bool = ..., is_failover: bool = ..., is_paused: bool = ..., problem: _Optional[str] = ..., is_schedule: bool = ..., compacts: bool = ..., deletes: bool = ..., settings: _Optional[_Mapping[str, str]] = ..., shards: _Optional[_Iterable[_Union[ShardCopy, _Mapping]]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionCopy, _Mapping]]] = ...) -> None: ...
 
 class ShardCopy(_message.Message):
-    __slots__ = ("shard_id", "first_slot", "last_slot", "parents", "partition", "start_offset", "stable_offset", "end_offset", "sent_offset", "rewrites", "problem")
+    __slots__ = ("shard_id", "first_slot", "last_slot", "parents", "partition", "start_offset", "stable_offset", "end_offset", "sent_offset", "rewrites", "problem", "may_delete")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
     LAST_SLOT_FIELD_NUMBER: _ClassVar[int]
@@ -112,6 +112,7 @@ class ShardCopy(_message.Message):
     SENT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     REWRITES_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    MAY_DELETE_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     first_slot: int
     last_slot: int
@@ -123,7 +124,8 @@ class ShardCopy(_message.Message):
     sent_offset: int
     rewrites: int
     problem: str
-    def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., parents: _Optional[_Iterable[int]] = ..., partition: _Optional[int] = ..., start_offset: _Optional[int] = ..., stable_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., sent_offset: _Optional[int] = ..., rewrites: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
+    may_delete: bool
+    def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., parents: _Optional[_Iterable[int]] = ..., partition: _Optional[int] = ..., start_offset: _Optional[int] = ..., stable_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., sent_offset: _Optional[int] = ..., rewrites: _Optional[int] = ..., problem: _Optional[str] = ..., may_delete: bool = ...) -> None: ...
 
 class SubscriptionCopy(_message.Message):
     __slots__ = ("name", "replication_id", "problem")

@@ -81,7 +81,7 @@ class GeoStamp(_message.Message):
     def __init__(self, count: _Optional[int] = ..., run: _Optional[int] = ..., run_id: _Optional[bytes] = ..., first_count: _Optional[int] = ...) -> None: ...
 
 class GeoNamespaceRecord(_message.Message):
-    __slots__ = ("namespace", "peer", "mode", "term", "is_primary", "phase", "is_paused", "bytes_per_s", "generation", "is_failover", "merges", "is_restored", "subjects_term", "conflict", "deadline_us", "switch_problem")
+    __slots__ = ("namespace", "peer", "mode", "term", "is_primary", "phase", "is_paused", "bytes_per_s", "generation", "is_failover", "merges", "is_restored", "subjects_term", "conflict", "deadline_us", "switch_problem", "compared_keys")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
@@ -98,6 +98,7 @@ class GeoNamespaceRecord(_message.Message):
     CONFLICT_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_US_FIELD_NUMBER: _ClassVar[int]
     SWITCH_PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    COMPARED_KEYS_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     peer: str
     mode: GeoMode
@@ -114,7 +115,8 @@ class GeoNamespaceRecord(_message.Message):
     conflict: str
     deadline_us: int
     switch_problem: str
-    def __init__(self, namespace: _Optional[str] = ..., peer: _Optional[str] = ..., mode: _Optional[_Union[GeoMode, str]] = ..., term: _Optional[int] = ..., is_primary: bool = ..., phase: _Optional[_Union[GeoPhase, str]] = ..., is_paused: bool = ..., bytes_per_s: _Optional[int] = ..., generation: _Optional[int] = ..., is_failover: bool = ..., merges: bool = ..., is_restored: bool = ..., subjects_term: _Optional[int] = ..., conflict: _Optional[str] = ..., deadline_us: _Optional[int] = ..., switch_problem: _Optional[str] = ...) -> None: ...
+    compared_keys: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, namespace: _Optional[str] = ..., peer: _Optional[str] = ..., mode: _Optional[_Union[GeoMode, str]] = ..., term: _Optional[int] = ..., is_primary: bool = ..., phase: _Optional[_Union[GeoPhase, str]] = ..., is_paused: bool = ..., bytes_per_s: _Optional[int] = ..., generation: _Optional[int] = ..., is_failover: bool = ..., merges: bool = ..., is_restored: bool = ..., subjects_term: _Optional[int] = ..., conflict: _Optional[str] = ..., deadline_us: _Optional[int] = ..., switch_problem: _Optional[str] = ..., compared_keys: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class GeoSender(_message.Message):
     __slots__ = ("instance", "target_instance", "term", "stamp")

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from magnetar.broker.geo.control import key_checks, lost_keys
+from magnetar.broker.geo.control.lost_keys import KeyComparison
 from magnetar.client import OrderRefused
-from magnetar.client._admin.geo_verify.topic import TopicComparison
 from magnetar.metadata.model.levels import FEATURE_LEVELS, IDENTITY, NEWEST_LEVEL
 from magnetar.v1.geo_pb2 import ReplicateResponse
-from testing.geo_admin import paired
+from testing.geo_admin import paired, refused
 from testing.geo_links import copied, numbers, open_shards, publish, restart
 from testing.geo_subscriptions import BILLING, switch, trim
 from testing.geo_world import NAMESPACE, TOPIC, Regions
@@ -16,14 +17,14 @@ from testing.geo_world import NAMESPACE, TOPIC, Regions
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
 
 
-async def lose_first_key(regions: Regions) -> None:
+async def lose_first_key(regions: Regions, cleanup: str = "compact") -> None:
     admin = (await regions.east.client()).admin
     await admin.topics.policy(TOPIC, geo_subscriptions=[BILLING])
     await publish(regions.east, [0])
     await admin.geo.verify(NAMESPACE, max_lag=60)
     await (await regions.west.client()).admin.subscriptions.create(TOPIC, "local")
     await trim(*open_shards(regions.west))
-    await admin.topics.policy(TOPIC, cleanup="compact")
+    await admin.topics.policy(TOPIC, cleanup=cleanup)
 
 
 async def test_a_missing_key_prevents_a_switch_until_the_topic_is_reseeded(linked: Regions) -> None:
@@ -36,6 +37,40 @@ async def test_a_missing_key_prevents_a_switch_until_the_topic_is_reseeded(linke
     await paired(linked)
     await switch(linked.east)
     assert await numbers(linked.west) == [0]
+
+
+async def test_the_request_of_an_older_client_is_refused_too(linked: Regions, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lost_keys, "KEYS_MAX", 2)
+    monkeypatch.setattr(key_checks, "WAIT_S", 600)
+    await lose_first_key(linked)
+    await publish(linked.east, range(1, 8))
+    await (await linked.east.client()).admin.geo.wait(NAMESPACE)
+    assert "keys that west lacks: 1)" in await refused(linked.east, "SwitchPrimary", to="west")
+
+
+async def test_a_switch_is_undone_if_compaction_is_turned_on_during_it(linked: Regions) -> None:
+    async def turn_on(_namespace: str) -> None:
+        await (await linked.east.client()).admin.topics.policy(TOPIC, cleanup="compact")
+
+    await lose_first_key(linked, "delete")
+    linked.east.broker.geo.control.switching.stop_first.append(turn_on)
+    with pytest.raises(OrderRefused, match=r"was undone.*keys that west lacks: 1"):
+        await switch(linked.east)
+    assert linked.east.record().is_primary
+
+
+async def test_clients_do_not_wait_for_a_comparison(linked: Regions, monkeypatch: pytest.MonkeyPatch) -> None:
+    switching = linked.east.broker.geo.control.switching
+
+    async def continue_as_another_broker(_namespace: str) -> None:
+        switching._keys._passed.clear()
+        monkeypatch.setattr(KeyComparison, "_read", None)
+
+    monkeypatch.setattr(key_checks, "WAIT_S", 0)
+    await lose_first_key(linked)
+    await publish(linked.east, [0])
+    switching.stop_first.append(continue_as_another_broker)
+    await switch(linked.east)
 
 
 async def test_an_outdated_value_prevents_a_switch(linked: Regions) -> None:
@@ -67,7 +102,7 @@ async def test_a_copy_that_was_only_compacted_is_not_read(linked: Regions, monke
         await publish(linked.east, [0])
         await admin.geo.verify(NAMESPACE, max_lag=60)
         await (await linked.west.client()).admin.topics.compact(TOPIC, wait=True)
-    monkeypatch.delattr(TopicComparison, "_read_messages")
+    monkeypatch.delattr(KeyComparison, "_read")
     await switch(linked.east)
 
 

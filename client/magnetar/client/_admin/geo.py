@@ -6,7 +6,7 @@ import asyncio
 import builtins
 import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 
 from magnetar.client._admin.geo_results import (
@@ -40,8 +40,8 @@ SWITCH_S_MAX = 3600.0
 OVERDUE_S = 60.0
 """How long `switch` waits beyond its timeout for the cluster to finish or undo the switch."""
 
-KEYS_RATE = 50_000_000
-"""How many bytes per second `switch` reads in each cluster to compare keys."""
+COMPARE_S_MAX = 24 * 3600.0
+"""How long `switch` waits while the cluster compares the keys of compacted topics."""
 
 PEER_ATTEMPTS = 4
 """How often `verify` asks whether the peer responds. A status waits only a few seconds for a busy peer."""
@@ -254,7 +254,7 @@ class Geo(AdminCalls):
         """Makes the standby the primary, without losing or repeating anything. Call this at the primary.
 
         The primary stops its producers and replicated consumers, waits until the standby has caught up, and hands over.
-        Before that, this method compares the keys of each compacted topic of which the standby has deleted messages.
+        Before that, the primary compares the keys of each compacted topic of which the standby has deleted messages.
 
         Args:
             to: The name of the peer.
@@ -271,14 +271,9 @@ class Geo(AdminCalls):
             to=checked_name("peer", to),
             timeout_ms=math.ceil(timeout_s * 1000),
             dry_run=dry_run,
-            can_compare=True,
+            can_wait=True,
         )
-        begun = await self._call("SwitchPrimary", request, pb.SwitchPrimaryResponse)
-        if begun.topics_to_compare:
-            unchecked = await self._check_keys(request, begun.topics_to_compare)
-            request.can_compare = False
-            begun = await self._call("SwitchPrimary", request, pb.SwitchPrimaryResponse)
-            begun.warnings.extend(unchecked)
+        begun = await self._begin_switch(request)
         if dry_run:
             return _change(begun.record, *begun.warnings)
         ended = await self._follow_switch(request.namespace, timeout_s + OVERDUE_S, on_progress)
@@ -292,18 +287,14 @@ class Geo(AdminCalls):
         )
         return _change(ended.record, *begun.warnings, *([unaware] if ended.peer_problem else []))
 
-    async def _check_keys(self, request: pb.SwitchPrimaryRequest, topics: Sequence[str]) -> Sequence[str]:
-        """Returns warnings. Raises OrderRefused if the standby lacks keys of these topics."""
-        try:
-            from magnetar.client._admin.geo_verify.namespace import check_keys
-            from magnetar.client._admin.geo_verify.session import Session
-        except ImportError as error:  # Some builds of Python lack sqlite3.
-            return [f"it was not checked that {request.to} has all keys of the compacted topics (cause=`{error}`)"]
-        call = partial(self._call, "InspectGeo", response=pb.InspectGeoResponse)
-        await check_keys(
-            Session(call, request.namespace, request.to, KEYS_RATE, request.timeout_ms / 1e3, None), topics
-        )
-        return []
+    async def _begin_switch(self, request: pb.SwitchPrimaryRequest) -> pb.SwitchPrimaryResponse:
+        time = asyncio.get_running_loop().time
+        deadline = time() + COMPARE_S_MAX
+        while (begun := await self._call("SwitchPrimary", request, pb.SwitchPrimaryResponse)).topics_to_compare:
+            if time() > deadline:
+                raise OrderRefused(f"the keys of {begun.topics_to_compare[0]} are still being compared: try again")
+            await asyncio.sleep(POLL_FIRST_S)
+        return begun
 
     async def _follow_switch(
         self, namespace: str, limit_s: float, on_progress: OnStatus | None

@@ -73,6 +73,7 @@ def namespace_to_message(record: GeoNamespace) -> pb.GeoNamespaceRecord:
         conflict=record.conflict,
         deadline_us=record.deadline_us,
         switch_problem=record.switch_problem,
+        compared_keys=record.compared_keys,
     )
 
 
@@ -99,4 +100,5 @@ def decode_namespace(data: bytes) -> GeoNamespace:
         conflict=message.conflict,
         deadline_us=message.deadline_us,
         switch_problem=message.switch_problem,
+        compared_keys=tuple(message.compared_keys),
     )

@@ -88,6 +88,7 @@ class GeoNamespace:
         conflict: The schema subject that stops all links of the namespace, as an error message, or "".
         deadline_us: While draining, the time at which the switch is undone.
         switch_problem: Why the last switch of this term was undone, or "".
+        compared_keys: The fingerprints of the topics whose keys the standby had when that switch began.
     """
 
     namespace: str
@@ -106,6 +107,7 @@ class GeoNamespace:
     conflict: str = ""
     deadline_us: int = 0
     switch_problem: str = ""
+    compared_keys: tuple[int, ...] = ()
 
     @property
     def is_enabled(self) -> bool:

@@ -108,8 +108,8 @@ class GeoReplication:
             parts.background.group(),
         )
         self.senders.ack_lags = self.subscriptions.lags
-        self.control = GeoControl(control_parts := self._control_parts())
-        self._inspection = Inspection(control_parts, self.control.definitions)
+        self.control = GeoControl(control_parts := self._control_parts(), lambda *query: self._inspection.ask(*query))
+        self._inspection: Inspection = Inspection(control_parts, self.control.definitions)
         self.groups = GroupCursors(parts.topics, parts.owners, parts.settings.kafka_namespace)
         self.control.switching.stop_first.append(self.groups.drain)
         self.status = GeoStatus(self._status_parts())

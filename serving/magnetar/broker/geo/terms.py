@@ -44,6 +44,7 @@ def in_term(record: GeoNamespace, term: int, *, is_primary: bool, is_failover: b
         merges=False,
         deadline_us=0,
         switch_problem="",
+        compared_keys=(),
     )
 
 

@@ -32,13 +32,6 @@ class Check(NamedTuple):
     needs_stored: bool = False
 
 
-OF_LOST_KEYS = (
-    Check(DIVERGENCE, "keys", HERE, table.KEY_MISSING, "keys that {there} lacks", True),
-    Check(DIVERGENCE, "keys", HERE, table.KEY_OUTDATED, "keys of which {there} has only an older value", True),
-)
-"""What prevents a switch. Values from different clusters may differ, because an operator can accept that in a merge."""
-
-
 def are_paired(copies: Copies) -> bool:
     own, peer = copies
     return bool(own.origin and peer.origin) and (own.origin, own.peer_origin) == (peer.peer_origin, peer.origin)

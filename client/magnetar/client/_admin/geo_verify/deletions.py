@@ -26,10 +26,6 @@ class Deletions:
         self._firsts: defaultdict[int, dict[tuple[bytes, int, int], int]] = defaultdict(dict)
         """For each of these shards, the first position of each origin and range of slots in it and its descendants."""
 
-    @property
-    def is_empty(self) -> bool:
-        return not self._starts
-
     def add_shard(self, shard: pb.ShardCopy) -> None:
         """Notes a shard before it is read, and after its parents."""
         is_new = shard.shard_id not in self._shards
@@ -59,14 +55,6 @@ class Deletions:
             return self._starts[shard_id]
         firsts = self._firsts[shard_id].items()
         return min((at for (of, first, last), at in firsts if of == origin and first <= slot <= last), default=math.inf)
-
-
-def has_deleted(copy: pb.TopicCopy) -> bool:
-    """Returns whether a shard of the copy has lost its first messages or a parent."""
-    deletions = Deletions(copy.origin)
-    for shard in copy.shards:
-        deletions.add_shard(shard)
-    return not deletions.is_empty
 
 
 def holds(shard: pb.ShardCopy, partition: int, slot: int) -> bool:

@@ -84,7 +84,6 @@ _LAST_VALUES = f"""{_PAIR} FROM lasts x CROSS JOIN messages a ON (a.side, a.shar
 KEY_MISSING = f"{_LAST_VALUES} AND b.at IS NULL AND NOT a.is_tombstone"
 KEY_CHANGED = f"""{_LAST_VALUES} AND b.state = {SENT} AND NOT b.is_gone AND a.digest != b.digest
     AND NOT (a.is_tombstone AND b.is_tombstone)"""
-KEY_OUTDATED = f"{KEY_CHANGED} AND a.is_alone AND b.origin = a.origin AND b.position < a.position"
 
 
 class Match(NamedTuple):

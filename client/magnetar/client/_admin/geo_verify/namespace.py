@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable
 from contextlib import closing
 
 from magnetar.client._admin.geo_results import GeoDifference, GeoVerification
@@ -30,24 +29,6 @@ async def compare_namespace(session: Session, only: str | None) -> GeoVerificati
     result = next((one.severity for one in found if one.severity != NOTICE), "ok")
     compared = {noun: session.compared[noun] for noun in ("topic", "message", "key", "subscription", "subject")}
     return GeoVerification(session.namespace, session.names[PEER], result, compared, tuple(found))
-
-
-async def check_keys(session: Session, topics: Iterable[str]) -> None:
-    """Raises OrderRefused unless the peer has kept the last value of each key of these compacted topics."""
-    peer = session.names[PEER]
-    for topic in topics:
-        try:
-            with closing(DigestTable()) as table:
-                found = await TopicComparison(session, topic, table).find_lost_keys()
-        except (OrderRefused, ClusterUnavailable, sqlite3.OperationalError) as error:
-            raise OrderRefused(
-                f"the keys of {topic} could not be compared, so the switch has not begun: try again (cause=`{error}`)"
-            ) from None
-        if found:
-            raise OrderRefused(
-                f"{peer} lacks values of a compacted topic, which prevents a switch: run `magnetar geo reseed {topic}` "
-                f"there (cause=`{found[0].detail}`)"
-            )
 
 
 async def _topics(session: Session, side: int) -> list[str]:

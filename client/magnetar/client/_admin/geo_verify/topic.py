@@ -22,7 +22,7 @@ from itertools import pairwise
 from magnetar.client._admin.geo_results import GeoDifference
 from magnetar.client._admin.geo_verify import checks, digest_table
 from magnetar.client._admin.geo_verify.checks import Check, Copies
-from magnetar.client._admin.geo_verify.deletions import Deletions, has_deleted, holds
+from magnetar.client._admin.geo_verify.deletions import Deletions, holds
 from magnetar.client._admin.geo_verify.digest_table import AFTER, BEFORE, CONFIRMED, DigestTable, Match
 from magnetar.client._admin.geo_verify.session import LAG, SIDES, Session
 from magnetar.client.errors import OrderRefused
@@ -73,27 +73,6 @@ class TopicComparison:
         self._session.compared.update(topic=1, message=messages, key=keys, subscription=len(subscriptions))
         return found
 
-    async def find_lost_keys(self) -> list[GeoDifference]:
-        """Finds the last values that the peer's retention deleted before compaction was turned on.
-
-        Reads no message if the peer has deleted none. Raises MagnetarError.
-        """
-        async for _ in self._session.attempts():
-            own, peer = self._copies = await self._describe()
-            if checks.are_paired(self._copies) and own.deletes == peer.deletes:
-                break
-        else:
-            raise OrderRefused("the peer does not have the topic's cleanup policy yet")
-        if not has_deleted(peer):
-            return []
-        self._first_ends = {key: shard.end_offset for key, shard in self._shards().items()}
-        await self._note_sent()
-        await self._read_messages()
-        await self._table.match(self._why_missing)
-        found = await self._check(self._topic, checks.OF_LOST_KEYS)
-        await self._refresh()
-        return found
-
     async def _describe(self) -> Copies:
         return [facts.topic for facts in await bounded_map(partial(self._ask, describe=True), SIDES)]
 
@@ -111,14 +90,11 @@ class TopicComparison:
     async def _await_links(self) -> None:
         self._first_ends = {key: shard.end_offset for key, shard in self._shards().items()}
         async for _ in self._session.attempts():
-            await self._note_sent()
+            self._sent = {key: max(one.sent_offset, one.start_offset) for key, one in self._shards().items()}
+            await self._refresh()
             behind = [self._copies[key[0]] for key, sent in self._sent.items() if sent < self._first_ends.get(key, 0)]
             if all(copy.is_paused or copy.problem for copy in behind):
                 break
-
-    async def _note_sent(self) -> None:
-        self._sent = {key: max(one.sent_offset, one.start_offset) for key, one in self._shards().items()}
-        await self._refresh()
 
     def _behind_transactions(self) -> Iterator[GeoDifference]:
         """Reports the messages of step 1 that can be neither sent nor read yet."""

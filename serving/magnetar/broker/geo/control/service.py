@@ -5,7 +5,9 @@ from __future__ import annotations
 from magnetar.broker.geo.control.definitions import Definitions
 from magnetar.broker.geo.control.draining import Draining
 from magnetar.broker.geo.control.enabling import Enabling
+from magnetar.broker.geo.control.key_checks import KeyChecks
 from magnetar.broker.geo.control.leader import Leader
+from magnetar.broker.geo.control.lost_keys import Inspect
 from magnetar.broker.geo.control.namespaces import NamespaceAdmin
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.peers import PeerAdmin
@@ -14,7 +16,7 @@ from magnetar.broker.geo.control.switching import Switching
 
 
 class GeoControl:
-    def __init__(self, parts: ControlParts) -> None:
+    def __init__(self, parts: ControlParts, inspect: Inspect) -> None:
         self.definitions = Definitions(parts)
         self.before_send = self.definitions.before_send
         self.check_original = self.definitions.check_original
@@ -23,7 +25,8 @@ class GeoControl:
         self._draining = Draining(parts)
         self._namespaces = NamespaceAdmin(parts, self.definitions, self._draining)
         self._reseeding = Reseeding(parts, self.definitions, self._draining)
-        self.switching = Switching(parts, self.definitions, self._namespaces, self._draining)
+        keys = KeyChecks(inspect, parts.tasks)
+        self.switching = Switching(parts, self.definitions, self._namespaces, self._draining, keys)
         self.leader = Leader(parts, self.definitions, self.switching.run)
 
     def rpc_components(self) -> tuple[object, ...]:

@@ -2,11 +2,12 @@
 
 1. The broker that gets the request checks that the standby is nearly up to date, and stores the phase DRAINING with a
    deadline. The elected broker takes all further steps, and its successor takes them again from the start.
-   Comparing the keys of compacted topics can take longer than a call, so the client does that before it asks again.
+   The keys of compacted topics are compared first (`lost_keys.py`), so that clients need not wait for that.
 2. The schedulers and the coordinators of Kafka groups stop. They go first, because they publish and acknowledge.
 3. The owner of each shard stops its producers and replicated consumers, and stores what it has accepted. A later owner,
    and the owner of a new shard, reads the phase before it serves a client.
-4. The standby gets all definitions, messages and acknowledgements.
+4. The standby gets all definitions, messages and acknowledgements. Keys are compared again unless the result of
+   step 1 still holds, and the switch is undone if the standby lacks any.
 5. If there are no new shards, the primary stores the next term, which makes it the standby. Only then is the peer told
    (`leader.py`), so the two clusters are never the primary at the same time.
 
@@ -30,10 +31,11 @@ from magnetar.broker.geo.control import grants
 from magnetar.broker.geo.control.calls import call_peer_of, refusing_without_peer, shown
 from magnetar.broker.geo.control.definitions import Definitions
 from magnetar.broker.geo.control.draining import Draining, Shard, shards_of
+from magnetar.broker.geo.control.key_checks import KeyCheck, KeyChecks
 from magnetar.broker.geo.control.namespaces import NamespaceAdmin, enabled
 from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.control.states import required_namespace
-from magnetar.catalog.errors import checked_name, operation_refused, rpc_error_of, too_many_changes
+from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, rpc_error_of, too_many_changes
 from magnetar.catalog.geo_topics import why_stopped
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.linearizable import compare_with_present
@@ -43,7 +45,7 @@ from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPhase
 from magnetar.metadata.model.records import Cleanup, LinkState, TopicRecord
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
-from magnetar.node.rpc import Context, RpcError, invalid_argument
+from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import geo_admin_pb2 as pb
@@ -66,6 +68,7 @@ class Progress:
     waits_for: str = "no broker could complete the switch before its deadline"
     stopped: set[Shard] = field(default_factory=set)
     caught_up: set[Shard] = field(default_factory=set)
+    is_refused: bool = False
 
     def is_in(self, record: GeoNamespace) -> bool:
         """Returns whether this switch is still in progress in that record."""
@@ -88,13 +91,19 @@ class Switching:
     """
 
     def __init__(
-        self, parts: ControlParts, definitions: Definitions, namespaces: NamespaceAdmin, draining: Draining
+        self,
+        parts: ControlParts,
+        definitions: Definitions,
+        namespaces: NamespaceAdmin,
+        draining: Draining,
+        keys: KeyChecks,
     ) -> None:
         self._parts = parts
         self._records = parts.topics.geo
         self._definitions = definitions
         self._namespaces = namespaces
         self._draining = draining
+        self._keys = keys
         self.stop_first: list[Callable[[str], Awaitable[None]]] = []
 
     # --- step 1 ---
@@ -121,11 +130,13 @@ class Switching:
             return pb.SwitchPrimaryResponse(record=namespace_to_message(record))
         with refusing_without_peer():
             warnings, is_inspectable = await self._check(record)
-        if request.can_compare and (compacted := await self._compacted(namespace)):
-            if is_inspectable:
-                return pb.SwitchPrimaryResponse(record=namespace_to_message(record), topics_to_compare=compacted)
+        compacted = _compacted(await self._replicated(namespace))
+        keys = await self._keys.check(record, compacted if is_inspectable else ())
+        if keys.problem or keys.pending:
+            return _not_begun(request, record, keys)
+        if not is_inspectable and (names := [one.topic for one in compacted]):
             warnings.append(
-                f"it was not checked that {record.peer} has all keys of {shown(compacted)}: that needs feature level 8 "
+                f"it was not checked that {record.peer} has all keys of {shown(names)}: that needs feature level 8 "
                 "in both clusters"
             )
 
@@ -135,6 +146,7 @@ class Switching:
             if current.phase is GeoPhase.DRAINING:
                 return current
             deadline_us = self._parts.now_us() + timeout_ms * 1_000
+            current = replace(current, compared_keys=tuple(keys.passed))
             return replace(current, phase=GeoPhase.DRAINING, deadline_us=deadline_us, switch_problem="")
 
         begun = record if request.dry_run else (await self._records.change(namespace, draining)).record
@@ -171,10 +183,6 @@ class Switching:
         warnings += await self._definitions.topics.id_warnings(namespace, peer)
         warnings = [*await self._definitions.policies.warnings(namespace, peer), *warnings]
         return warnings, standby.is_inspectable and self._parts.keeps_identity()
-
-    async def _compacted(self, namespace: str) -> list[str]:
-        """Returns the replicated topics whose keys never expire."""
-        return [one.topic for one in await self._replicated(namespace) if one.policy.keeping.cleanup is Cleanup.COMPACT]
 
     async def _why_not_ready(self, namespace: str, step: pb.DrainStep) -> str:
         topics = await self._replicated(namespace)
@@ -243,7 +251,7 @@ class Switching:
             try:
                 async with asyncio.timeout(left_s):
                     is_ready = await self._drain(progress)
-                if not is_ready:
+                if not is_ready and not progress.is_refused:
                     return False
             except TimeoutError:
                 pass
@@ -292,6 +300,11 @@ class Switching:
             or why_unpaired(topics)
             or ("" if caught_up.issuperset(shards_of(topics)) else "new shards are being created")
         )
+        if not progress.waits_for and standby.is_inspectable and self._parts.keeps_identity():
+            progress.waits_for = "the keys of the compacted topics are being compared"
+            keys = await self._keys.check(record, _compacted(topics))
+            if not keys.pending:
+                progress.waits_for, progress.is_refused = keys.problem, bool(keys.problem)
         return not progress.waits_for
 
     async def _step(self, progress: Progress, shards: Iterable[Shard], step: pb.DrainStep) -> bool:
@@ -302,6 +315,22 @@ class Switching:
         done.update(shard for shard in asked if shard not in waiting)
         progress.waits_for = _first(waiting) or progress.waits_for
         return not waiting
+
+
+def _compacted(topics: Iterable[TopicRecord]) -> list[TopicRecord]:
+    """Returns the topics whose keys never expire."""
+    return [one for one in topics if one.policy.keeping.cleanup is Cleanup.COMPACT]
+
+
+def _not_begun(request: pb.SwitchPrimaryRequest, record: GeoNamespace, keys: KeyCheck) -> pb.SwitchPrimaryResponse:
+    if keys.problem:
+        raise operation_refused(keys.problem)
+    if not request.can_wait:
+        raise unavailable(
+            f"the keys of {shown(keys.pending)} are being compared, so the switch has not begun: try again",
+            retry_after_ms=RETRY_AFTER_MS,
+        )
+    return pb.SwitchPrimaryResponse(record=namespace_to_message(record), topics_to_compare=keys.pending)
 
 
 def _first(problems: dict[Shard, str]) -> str:

@@ -49,7 +49,11 @@ class Inspection:
         namespace = required_namespace(request.namespace)
         stored = await self._topics.geo.read_current(namespace)
         record = enabled(namespace, None if stored is None else stored.record)
-        return InspectGeoResponse(facts=await (self._at_peer if request.at_peer else self._here)(record, request.query))
+        return InspectGeoResponse(facts=await self.ask(record, request.query, request.at_peer))
+
+    async def ask(self, record: GeoNamespace, query: pb.CopyQuery, at_peer: bool) -> pb.CopyFacts:
+        """Answers a query about either copy. Raises RpcError or MetadataError."""
+        return await (self._at_peer if at_peer else self._here)(record, query)
 
     @rpc("InspectCopy", needs=Rule.REPLICATE, changes=Changes.NOTHING)
     async def _for_peer(self, request: geo_pb2.InspectCopyRequest, _context: Context) -> geo_pb2.InspectCopyResponse:

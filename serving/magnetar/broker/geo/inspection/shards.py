@@ -13,6 +13,7 @@ from magnetar.broker.geo.control.parts import ControlParts
 from magnetar.broker.geo.inspection.digests import page_of
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.catalog.geo_topics import topic_origin
+from magnetar.catalog.policy import TIME_MAX_US
 from magnetar.catalog.replicated_subscriptions import shadow_of
 from magnetar.managed_log.errors import OffsetTrimmed
 from magnetar.node.rpc import unavailable
@@ -28,6 +29,7 @@ BACKLOG_OFFSETS_MAX = 1 << 18
 async def inspect_shard(parts: ControlParts, query: pb.CopyQuery, shard: ServedShard) -> pb.CopyFacts:
     """Raises RpcError, MetadataError or LogError."""
     await shard.check_end()
+    await shard.follow_policy()
     topic, log, facts = await parts.topics.get(shard.topic), shard.log, pb.CopyFacts()
     if query.messages:
         origin = topic_origin(await parts.topics.geo.instance(), topic)
@@ -44,6 +46,7 @@ async def inspect_shard(parts: ControlParts, query: pb.CopyQuery, shard: ServedS
         stable_offset=log.stable_offset,
         end_offset=log.end_offset,
         sent_offset=link.floor if link is not None and link.subscription_id == topic.geo.link_id else 0,
+        may_delete=log.keeping.retention_us < TIME_MAX_US or log.trimmed_to > log.start_offset,
         rewrites=log.record.compaction.rewrites,
         problem=status.problem if status.is_stopped else "",
     )
