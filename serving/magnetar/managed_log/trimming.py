@@ -193,6 +193,7 @@ class Trimmer:
             boundary = await self._with_older_values(oldest[count - 1].end_offset, rules)
         if count := trimmable_below(oldest, min(boundary, self.stable_offset)):
             boundary = await self.with_partitions(oldest[count - 1].end_offset)
+            oldest = await self._oldest()  # Compaction may have replaced segments meanwhile.
         return await self._unlink(oldest, boundary if count else 0, rules, evicts=False)
 
     async def with_partitions(self, offset: int) -> int:

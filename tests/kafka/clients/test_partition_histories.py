@@ -21,6 +21,7 @@ from magnetar.catalog.partitions import partition_shards
 from magnetar.client import LATEST, OrderRefused, sync
 from magnetar.client._fetcher.table_fetcher import TableFetcher
 from magnetar.managed_log import partition_deletions
+from magnetar.managed_log.errors import ReadFailed
 from magnetar.managed_log.segments import superseded
 from magnetar.metadata.model.records import CompactionState
 from magnetar.pipelines import Pipeline, read_sql
@@ -55,7 +56,8 @@ class Users:
         async def is_empty() -> bool:
             if log._appender.open_bytes:
                 log._appender.end_segment()
-            await log.trim()
+            with suppress(ReadFailed):  # As in the broker, a trim that races with a round of compaction is repeated.
+                await log.trim()
             return log.start_offset == log.end_offset
 
         with pytest.MonkeyPatch.context() as patch:
