@@ -86,6 +86,22 @@ async def test_a_pinned_reader_gets_no_schema_with_a_field_that_it_would_skip(as
     assert await ask("GET /pinned/x/schemas/ids/1") == await ask("GET /pinned/9/schemas/ids/1") == 40403
 
 
+@pytest.mark.parametrize(
+    ("type", "change"),
+    [
+        ({"type": "enum", "name": "E", "symbols": ["A"], "default": "A"}, {"symbols": ["A", "B"]}),
+        ({"type": "bytes", "logicalType": "decimal", "precision": 9}, {"scale": 2}),
+        ({"type": "long", "logicalType": "timestamp-millis"}, {"logicalType": "timestamp-micros"}),
+    ],
+)
+async def test_a_pinned_reader_gets_no_schema_with_a_value_that_it_would_change(ask, type, change):
+    for id, one in enumerate([type, type | change], 1):
+        record = {"type": "record", "name": "Order", "fields": [{"name": "v", "type": ["null", one]}]}
+        assert (await ask(f"POST /subjects/s{id}/versions", schema=json.dumps(record)))["id"] == id
+    assert await ask("GET /pinned/1/schemas/ids/2") == 409
+    assert (await ask("GET /pinned/1-2/schemas/ids/1") == 409) == ("logicalType" in type)
+
+
 async def test_references_and_deletion(ask):
     part = {"schemaType": "JSON", "schema": "{}"}
     assert (await ask("POST /compatibility/subjects/part/versions/latest", **part))["is_compatible"]

@@ -134,8 +134,9 @@ async def _get_schema(call: Call) -> Any:
 
 @_route("GET", PINNED + "/schemas/ids/{id}")
 async def _get_schema_without_new_fields(call: Call) -> Any:
-    if call.request.schema_id not in (known := call.request.pinned_ids):
-        await call.registry.check_fields(call.context, known[-1], call.request.schema_id)
+    *earlier, reader_id = call.request.pinned_ids
+    if (writer_id := call.request.schema_id) != reader_id:
+        await call.registry.check_fields(call.context, reader_id, writer_id, is_earlier=writer_id in earlier)
     return await _get_schema(call)
 
 

@@ -92,8 +92,12 @@ def avro_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
     return list(dict.fromkeys(found))[:PROBLEMS_MAX]
 
 
-def unread_fields(reader: SchemaText, writer: SchemaText) -> list[str]:
-    """Returns the paths of the first few fields of the writer that the reader would skip, at any depth."""
+def unread_fields(reader: SchemaText, writer: SchemaText, is_earlier: bool) -> list[str]:
+    """Returns the paths of the first few fields of the writer that the reader would skip or change, at any depth.
+
+    Args:
+        is_earlier: Whether the writer is an earlier version, whose fields and symbols the reader may have dropped.
+    """
     found, compared, pending = list[str](), set[tuple[int, int]](), [(_parsed(reader), _parsed(writer), "")]
     while pending and len(found) < SHOWN_MAX:
         wanted, written, path = pending.pop()
@@ -113,8 +117,19 @@ def unread_fields(reader: SchemaText, writer: SchemaText) -> list[str]:
             for one in wanted.fields:
                 if name := next((name for name in (one.name, *_aliases(one)) if name in unread), None):
                     pending.append((one.type, unread.pop(name), f"{path}{name}."))
-            found += [path + name for name in unread]
+            found += [] if is_earlier else [path + name for name in unread]
+        elif wanted.type == written.type == "enum":  # An unknown symbol fails by itself, unless there is a default.
+            if not is_earlier and wanted.props.get("default") and not {*written.symbols} <= {*wanted.symbols}:
+                found.append(path.rstrip("."))
+        elif None not in (units := {_unit(wanted), _unit(written)}) and len(units) > 1:
+            found.append(path.rstrip("."))
     return found[:SHOWN_MAX]
+
+
+def _unit(schema: Any) -> str | None:
+    """Returns what the number of a logical type counts. Readers apply their own unit to the writer's number."""
+    logical = schema.props.get("logicalType")
+    return f"{logical} {schema.props.get('scale', 0)}".removeprefix("local-") if logical else None
 
 
 def _parsed(schema: SchemaText) -> Any:

@@ -120,9 +120,9 @@ class SchemaChecker:
                 return [*found, f"compared with version {version} ({compatibility.value.lower()})"]
         return []
 
-    async def unread_fields(self, reader_id: int, writer_id: int) -> list[str]:
-        """Returns some of the fields of one Avro schema that a reader with another would skip."""
-        return await self._in_thread(unread_fields, await self.text(reader_id), await self.text(writer_id))
+    async def unread_fields(self, reader_id: int, writer_id: int, *, is_earlier: bool) -> list[str]:
+        """Returns some of the fields of one Avro schema that a reader with another would skip or change."""
+        return await self._in_thread(unread_fields, await self.text(reader_id), await self.text(writer_id), is_earlier)
 
     async def text(self, schema_id: int) -> SchemaText:
         """Returns a stored schema with all schemas that it references. Protobuf is given as base64 descriptors."""

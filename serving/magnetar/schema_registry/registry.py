@@ -290,17 +290,19 @@ class SchemaRegistry:
             raise SchemaProblem(RegistryCode.NO_SCHEMA, f"there is no schema with this GUID (guid=`{guid}`)")
         return schema_id, record
 
-    async def check_fields(self, context: Context, reader_id: int, writer_id: int) -> None:
-        """Refuses a writer's Avro schema if it has a field that the reader's schema lacks."""
+    async def check_fields(self, context: Context, reader_id: int, writer_id: int, *, is_earlier: bool) -> None:
+        """Refuses a writer's Avro schema if it has a field that the reader's schema would skip or change."""
         for one in (reader_id, writer_id):
             if (await self.schema(context, one)).type is not SchemaType.AVRO:
                 raise SchemaProblem(RegistryCode.INCOMPATIBLE, f"the schema is not an Avro schema (id=`{one}`)")
-        if fields := await self._checker.unread_fields(reader_id, writer_id):
-            raise SchemaProblem(
-                RegistryCode.INCOMPATIBLE,
-                "a message has a field that the table does not declare: run `magnetar schemas ddl` again "
-                f"(fields=`{', '.join(fields)}` id=`{writer_id}`)",
+        if fields := await self._checker.unread_fields(reader_id, writer_id, is_earlier=is_earlier):
+            problem = (
+                "an earlier message has another scale or time unit: copy the topic to a topic of JSON with a pipeline"
+                if is_earlier
+                else "a message has a field that the table does not declare, or declares with another type: run "
+                "`magnetar schemas ddl` again"
             )
+            raise SchemaProblem(RegistryCode.INCOMPATIBLE, f"{problem} (fields=`{', '.join(fields)}` id=`{writer_id}`)")
 
     async def check_references(self, schema: SchemaRecord) -> None:
         """Refuses an Avro schema if a version that it references has since been replaced by another schema.
