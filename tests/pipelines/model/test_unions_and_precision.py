@@ -15,7 +15,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 from pydantic import BaseModel
 
-from magnetar.client import InvalidArgument, Schema, SchemaMismatch, connect
+from magnetar.client import InvalidArgument, MagnetarError, Schema, SchemaMismatch, connect
 from magnetar.client._schema.codecs import WriterSchema, values_of
 from magnetar.client._schema.json_input import json_converter
 from magnetar.client.schema import prefix_of
@@ -197,6 +197,18 @@ async def test_durations_of_avro_keep_their_months_in_steps_and_state(server):
     assert stored == [[{"took": "1 month 2 days 0:00:03"}]] * 3
     query = "SELECT DATE '2025-02-01' + took::INTERVAL AS due FROM rows"
     assert results(sample, query)[0] == [{"due": "2025-03-03T00:00:03Z"}]
+
+
+@pytest.mark.process
+async def test_a_duration_of_days_never_becomes_null_in_a_cast(server):
+    schema = avro(took={"type": "fixed", "name": "Took", "size": 12, "logicalType": "duration"})
+    short, long = [await published(server, schema, [struct.pack("<III", 0, days, 0)]) for days in (0, 2)]
+    for cast in ("CAST", "TRY_CAST"):
+        query = f"SELECT day({cast}(took AS INTERVAL)) AS n FROM rows"
+        assert results(short, query)[0] == [{"n": 0}]
+        with pytest.raises(MagnetarError, match=r"replace\(took"):
+            results(long, query)
+    assert results(long, "SELECT day(replace(took, ',', '')::INTERVAL) AS n FROM rows")[0] == [{"n": 2}]
 
 
 @pytest.mark.process

@@ -158,7 +158,14 @@ def _text_fault(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None
         return "compare its values as text, in which equal values can differ"
     if use.kind == "literal" and type in ("json", "jsonb") and not _is_unambiguous(one, use):
         return f"compare its JSON text with {use.detail[:60]!r}"
+    if _parses_duration(one, use):
+        return "fail to parse the comma after its days"
     return "round its values" if _places(use) is not None and not type.endswith(",0)") else None
+
+
+def _parses_duration(one: _Opaque, use: Use) -> bool:
+    is_cast = use.kind == "cast" and json.loads(use.detail)["id"] == "INTERVAL"
+    return is_cast and one.field.shape.source_type == "duration"
 
 
 def _harmless_padding(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str:
@@ -209,6 +216,8 @@ def _harmless_text(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | N
     """Returns a pattern for the values with which a refused use is right, or None if there are no such values."""
     if _PADDED.fullmatch(one.field.shape.source_type) and not use.origin.is_json:
         return _harmless_padding(one, use, fields)
+    if _parses_duration(one, use):
+        return "[^,]*"
     if one.field.is_inferred or one.may_be_decimal or None in use.origin.keys or not _is_alike(one, use, fields):
         return None
     if use.origin.is_json:  # Only a string has a text of its own, which differs from its JSON text.
@@ -256,7 +265,7 @@ def _explained(one: _Opaque, use: Use, fault: str, *, is_step: bool) -> str:
         remedy = f"write TRY_CAST({name} AS DOUBLE) for numbers or ({name} ->> '$') for text, or declare {number}"
         return f"{name} has the type JSON, which holds values of several types, and the query would {fault}: {remedy}"
     casts = {"interval": f"{name}::INTERVAL", "numeric": f"{name}::DECIMAL(38,9)", "decimal": f"{name}::DECIMAL(38,9)"}
-    casts["character"] = f"rtrim({name})"
+    casts |= {"character": f"rtrim({name})", "duration": f"replace({name}, ',', '')::INTERVAL"}
     example = next((f", as in {cast}" for start, cast in casts.items() if type.startswith(start)), "")
     remedy = f"convert it{example}, or declare {declaration(one.input.columns.types[column])} to use its text"
     return f"{name} has the type {type[:100]} in its source, and the query would {fault}: {remedy}"

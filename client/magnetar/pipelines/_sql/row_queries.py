@@ -246,6 +246,8 @@ def explained(error: Exception, step: SqlStep, columns: Mapping[str, str]) -> st
             f'type that you want, such as columns={{"{[*mixed, "price"][0]}": "DOUBLE"}}, and rows with '
             "values of other types become dead letters"
         )
+    elif re.search(r"days?, [0-9:.]+' to INTERVAL", text):
+        text += "; remove the comma first, as in replace(took, ',', '')::INTERVAL"
     elif text.startswith("No function matches") and "VARCHAR" in text:
         text += " Text, such as each value of a CSV file, becomes a number with TRY_CAST(price AS DOUBLE)"
     return f"{text.removesuffix('.')}: step=`{step.name}`"

@@ -267,6 +267,8 @@ class _Tracer:
                 if node["return_type"]["id"] == "VARCHAR" == operand["return_type"]["id"]:
                     return _with_call(padded, "cast", ())
                 self._use(padded, "cast", json.dumps(node["return_type"]))
+            if node["return_type"]["id"] == "INTERVAL" and any(one.get("try_cast") for one in nodes(checks)):
+                self._use(found, "cast", json.dumps(node["return_type"]))  # Text that DuckDB cannot parse gives NULL.
             if node["return_type"]["id"] != "VARCHAR" == operand["return_type"]["id"]:  # This takes a document apart.
                 found = _extracted(found, None)
             return frozenset(
