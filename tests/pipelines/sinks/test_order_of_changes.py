@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 from contextlib import suppress
+from datetime import timedelta
 
 import duckdb
 import psycopg
@@ -244,3 +245,56 @@ def test_a_rule_or_trigger_may_keep_a_deleted_row_but_a_policy_may_not(postgres,
     with pytest.raises(SinkRejected, match="row-level security prevents"):
         write(sink, 1)
     assert database.execute("SELECT id FROM t ORDER BY 1").fetchall() == [(1,), (2,)]
+
+
+@pytest.mark.parametrize(
+    ("setting", "type", "value", "stored"),
+    [
+        ("IntervalStyle=sql_standard", "interval", "-1 day, 23:40:00", "-1 days +23:40:00"),
+        ("IntervalStyle=sql_standard", "interval[]", ["-1 months 2 days 00:00:00"], '{"-1 mons +2 days"}'),
+        ("array_nulls=off", "text[]", ["NULL", None], '{"NULL",NULL}'),
+        ("extra_float_digits=0", "real[]", "{1.2345678}", "{1.2345678}"),
+        ("client_encoding=SQL_ASCII", "text", "€", "€"),
+    ],
+)
+def test_the_settings_of_a_database_change_no_value(postgres, database, setting, type, value, stored):
+    database.execute(f"CREATE TABLE t (id int PRIMARY KEY, v {type})")
+    write(Postgres(f"{postgres.dsn} options=-c{setting}", "t", key="id"), {"id": 1, "v": value})
+    assert database.execute("SELECT v::text FROM t").fetchall() == [(stored,)]
+
+
+@pytest.mark.parametrize(
+    ("type", "fitting", "repeated"),
+    [
+        ("hstore", r'a=>x, "a"=>"x", b=>"\",a=>y"', r'b=>z, a=>x , "\a" => y'),
+        ("hstore[]", ["a=>x", "a=>y", ""], ['a=>NULL,a=>"NULL"']),
+        ("jsonb[]", r'{"{\"a\":1}",2}', r'{"{\"a\":1,\"a\":2}"}'),
+    ],
+)
+def test_a_key_with_two_values_is_rejected(postgres, database, type, fitting, repeated):
+    database.execute(f"CREATE EXTENSION hstore; CREATE TABLE t (id int PRIMARY KEY, v {type})")
+    write(sink := Postgres(postgres.dsn, "t", key="id"), {"id": 1, "v": fitting})
+    with pytest.raises(RowsRejected, match="column v"):
+        write(sink, {"id": 2, "v": repeated})
+
+
+def test_a_duration_of_days_fits_an_interval_in_duckdb(tmp_path):
+    with duckdb.connect(file := tmp_path / "shop.duckdb") as connection:
+        connection.execute("CREATE TABLE t (id int, v interval)")
+    durations = [timedelta(days=30, milliseconds=5), timedelta(minutes=-20)]
+    write(DuckDB(file, "t", key="id"), *({"id": at, "v": str(one)} for at, one in enumerate(durations)))
+    with duckdb.connect(file) as connection:
+        assert connection.execute("FROM t ORDER BY id").fetchall() == [*enumerate(durations)]
+
+
+@pytest.mark.parametrize("added", [{}, {"note": "new"}])
+def test_rows_are_deleted_from_a_delta_table_with_required_columns(tmp_path, added):
+    required = pa.schema([pa.field(name, pa.int64(), nullable=False) for name in ("id", "n")])
+    DeltaTable.create(tmp_path, required)
+    write(sink := Delta(str(tmp_path), key="id"), *({"id": id, "n": 0} for id in range(4)))
+    write(sink, 1, 2, 8, {"id": 2, "n": 1, **added})
+    sink.write("w", 8, 9, pa.table({"id": [3], "n": [None], "later": pa.nulls(1, pa.string())}), [True])
+    write(sink, 9)
+    found = QueryBuilder().register("t", table := DeltaTable(tmp_path)).execute("SELECT id, n FROM t ORDER BY id")
+    assert pa.table(found.read_all()).to_pydict() == {"id": [0, 2], "n": [0, 1]}
+    assert [field.name for field in table.schema().fields if not field.nullable] == required.names

@@ -343,7 +343,9 @@ def _merge(table: DeltaTable, changes: Changes, commit: CommitProperties, *, evo
     recreated = set(stored) & set(deleted)
     gone = changes.deleted.filter(pa.array([key not in recreated for key in deleted], pa.bool_()))
     actions = [_RECREATE if key in recreated else _UPSERT for key in stored] + [_DELETE] * len(gone)
-    source = pa.concat_tables([changes.rows, gone], promote_options="default")
+    source = _with_deletions(changes.rows, gone)
+    # Schema evolution would drop NOT NULL from the table too. New columns can wait until there are rows.
+    only_deletes = not stored and source.schema != changes.rows.schema
     # The library adds the generated columns to the source, but an update assigns them only if they are listed.
     values = {_quoted(name): f"new.{_quoted(name)}" for name in (*changes.rows.column_names, *_generated(table))}
     merge = table.merge(
@@ -351,7 +353,7 @@ def _merge(table: DeltaTable, changes: Changes, commit: CommitProperties, *, evo
         " AND ".join(f"old.{name} = new.{name}" for name in map(_quoted, changes.key)),
         source_alias="new",
         target_alias="old",
-        merge_schema=evolves,
+        merge_schema=evolves and not only_deletes,
         commit_properties=commit,
     )
     if len(gone):
@@ -359,7 +361,20 @@ def _merge(table: DeltaTable, changes: Changes, commit: CommitProperties, *, evo
     if recreated:
         nulls = {_quoted(field.name): "NULL" for field in table.schema().fields}
         merge = merge.when_matched_update(nulls | values, f"new.{_ACTION} = {_RECREATE}")
-    merge.when_matched_update(values).when_not_matched_insert(values, f"new.{_ACTION} <> {_DELETE}").execute()
+    if not only_deletes:
+        merge = merge.when_matched_update(values).when_not_matched_insert(values, f"new.{_ACTION} <> {_DELETE}")
+    merge.execute()
+
+
+def _with_deletions(rows: pa.Table, keys: pa.Table) -> pa.Table:
+    """Appends a row for each deleted key. Its NOT NULL columns repeat the first row, or become nullable without one."""
+    required = [one for one in rows.schema if not one.nullable and one.name not in keys.column_names]
+    if len(rows):
+        for field in required:
+            keys = keys.append_column(field, rows[field.name].take(pa.repeat(0, len(keys))))
+    elif required:
+        rows = pa.schema([one.with_nullable(True) for one in rows.schema]).empty_table()
+    return pa.concat_tables([rows, keys], promote_options="default")
 
 
 def _quoted(name: str) -> str:

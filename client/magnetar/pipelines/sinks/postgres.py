@@ -58,12 +58,15 @@ _SETTINGS = """
 SELECT
     CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END,
     set_config('statement_timeout', '0', true),
+    set_config('array_nulls', 'on', true),
+    set_config('extra_float_digits', '3', true),
     CASE WHEN current_setting('transaction_timeout', true) <> '0' THEN set_config('transaction_timeout', '0', true) END,
     (SELECT NOT (relhastriggers OR relhasrules OR relhassubclass) FROM pg_class WHERE oid = to_regclass($1)),
     ARRAY(SELECT indisunique OR indisexclusion FROM pg_index WHERE indrelid = to_regclass($1))
 """
 """Prepares a write. The pipeline discards the results once they are committed, so the commit must be on disk. A write
-that exceeds a timeout would be retried forever.
+that exceeds a timeout would be retried forever. NULL in an array must not become text, and the checks for rounding
+need all digits of a float.
 
 The last two values tell whether the rows can depend on each other. Foreign keys and deferrable constraints are
 implemented as triggers.
@@ -193,6 +196,19 @@ class Postgres:
             widens = exists and numbers.has_writers() and numbers.is_created_by_sink()
             required = {name for (name,) in database.execute(_REQUIRED, (self._table,))}
             return [one._replace(nullable=one.name not in required, widens=widens) for one in self._columns(database)]
+
+    def _notices(self, writer: str) -> list[str]:
+        """Returns what the operator should know at the start of a run."""
+        if self.key is None:
+            return []
+        with self._connected() as database:
+            [(is_secured,)] = database.execute("SELECT row_security_active(to_regclass($1))", (self._table,))
+        # This is no error, because the role cannot tell a hidden row from an absent one or from another tenant's.
+        notice = (
+            f"{self.name} has row-level security, so a deletion skips a row that has become hidden from the role: "
+            "unless the policies always show the rows that the pipeline wrote, give the role BYPASSRLS"
+        )
+        return [notice] if is_secured else []
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one transaction. See `Sink.write`."""
@@ -342,7 +358,7 @@ class Postgres:
             raise missing_library("Postgres", "psycopg", "postgres") from None
         try:
             given = {name: str(value) for name, value in conninfo_to_dict(self._dsn).items()}
-            options = make_conninfo(**{**DEFAULTS, **given})
+            options = make_conninfo(**{**DEFAULTS, **given, "client_encoding": "UTF8"})
         except psycopg.Error:  # Omit the error's own message, which may contain part of the password.
             raise SinkRejected(f"{self.name}: the dsn is not a valid libpq connection string") from None
         try:

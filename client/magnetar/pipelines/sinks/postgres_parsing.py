@@ -14,6 +14,8 @@ from collections.abc import Iterator, Sequence
 from decimal import MAX_PREC, Context, Decimal
 from typing import TYPE_CHECKING, Any
 
+from magnetar.pipelines.sinks.postgres_types import check_json_keys
+
 if TYPE_CHECKING:
     import psycopg
 
@@ -52,7 +54,7 @@ _UNCHANGED = {
 }
 """For each built-in type with limits, the condition that the text `v` fits. The placeholder is the exact type."""
 
-_EXACT = ("text", "character", "boolean", "smallint", "integer", "bigint", "uuid", "bytea", "json", "jsonb")
+_EXACT = ("text", "character", "boolean", "smallint", "integer", "bigint", "uuid", "bytea", "json")
 """These types either keep a value or raise an error."""
 
 _BELOW_MICROSECONDS = re.compile(r"\.[0-9]{6}0*[1-9]")
@@ -63,6 +65,10 @@ _PART = re.compile(r'((?:"(?:[^"\\]|\\.)*"|\\.|[^,)\]"\\])*)[,)\]]', re.DOTALL)
 _FIELD = re.compile(r'((?:"(?:[^"\\]|\\.)*"|\\.|[^,)"\\])*)[,)]', re.DOTALL)
 """A bound of a range and a field of a composite, each with the delimiter that follows it."""
 _QUOTING = re.compile(r'\\(.)|"((?:[^"\\]|\\.|"")*)"', re.DOTALL)
+_HSTORE_PAIR = re.compile(
+    r'\s*("(?:[^"\\]|\\.)*"|(?:[^\s=\\]|\\.)+)\s*=>\s*("(?:[^"\\]|\\.)*"|(?:[^\s,\\]|\\.)+)\s*,?',
+    re.DOTALL | re.ASCII,
+)
 _NUMBER = re.compile(r"(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,3}(?![0-9]))?")
 
 
@@ -97,6 +103,10 @@ def _changed(database: psycopg.Connection[Any], type: int, modifier: int, texts:
         return _changed(database, subtype, -1, [one for bound in bounds if (one := bound.lstrip("{[( "))])
     if kind == "e" or name in _EXACT:
         return None
+    if name == "jsonb":
+        return next(filter(_repeats_json_key, texts), None)
+    if name.rpartition(".")[2] == "hstore":
+        return next(filter(_repeats_hstore_key, texts), None)
     if name.rpartition(".")[2] in _POSTGIS:
         return _changed_geometry(database, name, texts)
     if name in _UNCHANGED:
@@ -126,6 +136,26 @@ def _parts(pattern: re.Pattern[str], text: str) -> list[str | None]:
         parts.append(_QUOTING.sub(unquoted, found[1]) if found[1] else None)
         start = found.end()
     return parts
+
+
+def _repeats_json_key(text: str) -> bool:
+    try:
+        check_json_keys(text)
+    except ValueError:
+        return True
+    return False
+
+
+def _repeats_hstore_key(text: str) -> bool:
+    """Returns whether a key has two different values, of which hstore would keep only one."""
+    values, start = dict[str, str | None](), 0
+    while found := _HSTORE_PAIR.match(text, start):
+        key, value = (re.sub(r"(?s)\\(.)", r"\1", one[1:-1] if one[0] == '"' else one) for one in found.groups())
+        stored = None if found[2].upper() == "NULL" else value
+        if values.setdefault(key, stored) != stored:
+            return True
+        start = found.end()
+    return False
 
 
 def _changed_scalar(database: psycopg.Connection[Any], name: str, declared: str, texts: list[str]) -> str | None:

@@ -39,7 +39,8 @@ _NAMES = {str(type): name for name, type in _TYPES.items()}
 _NAMES |= {"string": "text", "binary": "bytea", str(INTERVAL): "interval"}
 
 _MODIFIERS = re.compile(r"\((\d+)(?:,(-?\d+))?\)")
-_TIME_FROM_TEXT = re.compile(r"interval( .*)?|time with time zone|ts(tz)?(multi)?range")
+_TIME_FROM_TEXT = re.compile(r"time with time zone|ts(tz)?(multi)?range")
+_MIXED_SIGNS = re.compile(r"(-[0-9]+ (?:month|day)s? (?:[0-9]+ days? )?)([0-9]+:[0-9:.]+)")
 _ROUNDS = re.compile(r"(interval|time|timestamp|numeric)[ (].*")
 _CHECKED = ("text", "text[]", "character", "character varying", "json", "jsonb", "numeric", "money")
 _BYTES_MAX = {"name": 63, '"char"': 1}
@@ -80,6 +81,8 @@ def column_of(name: str, declared: str, *, nullable: bool = True) -> Column:
         convert = partial(_money, size or 0)
     elif kind in _BYTES_MAX:
         convert = partial(_short_text, _BYTES_MAX[kind])
+    elif kind.partition(" ")[0] == "interval":
+        convert = _interval
     elif _TIME_FROM_TEXT.fullmatch(kind):
         convert = values.to_time_text
     elif type == pa.string():
@@ -109,6 +112,12 @@ def is_parsed_unchecked(column: Column) -> bool:
     kind = _MODIFIERS.sub("", column.declared or "")
     is_checked = kind in _CHECKED or (kind.startswith("interval") and not kind.endswith("[]"))
     return column.type == pa.string() and not is_checked
+
+
+def _interval(value: Any) -> str | None:
+    """Converts a duration. With IntervalStyle = sql_standard, a single leading sign would apply to all its parts."""
+    text = values.to_time_text(value)
+    return "+".join(found.groups()) if text and (found := _MIXED_SIGNS.fullmatch(text)) else text
 
 
 def _real(value: Any) -> float | None:
@@ -142,9 +151,15 @@ def _jsonb(value: Any) -> str:
     text = values.to_json(value)
     if "\\u0000" in text and _ESCAPED_NUL.search(text):
         raise ValueError("the text contains NUL")
-    if isinstance(value, str) and "{" in text:  # Only JSON that is given as text can repeat a key.
-        json.loads(text, object_pairs_hook=_check_keys, parse_float=str, parse_int=str)
+    if isinstance(value, str):  # Only JSON that is given as text can repeat a key.
+        check_json_keys(text)
     return text
+
+
+def check_json_keys(text: str) -> None:
+    """Raises ValueError if an object in a JSON text repeats a key or is malformed."""
+    if "{" in text:
+        json.loads(text, object_pairs_hook=_check_keys, parse_float=str, parse_int=str)
 
 
 def _check_keys(pairs: list[tuple[str, Any]]) -> None:

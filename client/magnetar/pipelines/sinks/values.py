@@ -38,6 +38,8 @@ TIME_TEXT = {b"type": b"time"}
 _NUMBER = re.compile(r"[+-]?(?!0[0-9])(([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,4})?|Infinity)|NaN")
 """Matches text that stands for a number. Text with leading zeros, such as the postal code 00501, does not match."""
 
+_TIMEDELTA = re.compile(r"-?[0-9]+ days?, [0-9:.]+")
+"""Python's text of a duration, whose comma DuckDB does not parse."""
 _TIME_BELOW_MICROSECONDS = re.compile(r"\.[0-9]{6}0*[1-9]")
 _BELOW_MICROSECONDS = re.compile(r"[.,][0-9]{6}0*[1-9]")
 _BOOLEANS: dict[object, bool] = {"true": True, "false": False, "1": True, "0": False, 1: True, 0: False}
@@ -266,7 +268,7 @@ def to_time_text(value: Any) -> str | None:
         return None
     if "\0" in (text := to_text(value)) or _TIME_BELOW_MICROSECONDS.search(text):
         raise ValueError("the text has too many digits or contains NUL")
-    return text
+    return text.replace(",", "") if _TIMEDELTA.fullmatch(text) else text
 
 
 def _check_fraction(digits: int, value: datetime | time) -> None:
