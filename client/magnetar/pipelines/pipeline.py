@@ -280,6 +280,7 @@ class Pipeline:
         session: str | timedelta | None = None,
         per: str | Sequence[str] | None = None,
         unmatched: Unmatched | None = None,
+        append_only: bool = False,
     ) -> None:
         """Adds a step that publishes the results of a query.
 
@@ -309,6 +310,8 @@ class Pipeline:
             per: The column or columns, such as "user_id", that group the rows. Each group has its own sessions.
             unmatched: What a keyed copy of a stream does with a row that has no result, for example because of WHERE.
                 "delete" deletes its key, and "keep" leaves the key's earlier result. The default keeps and reports it.
+            append_only: Whether a running query is meant to ignore the deletions in its streams, and to count each
+                update as a new row. Otherwise it reports that, or stops at a deletion in a mirrored table.
 
         Raises:
             InvalidArgument: The query or another argument is not valid, or the step conflicts with another step.
@@ -323,7 +326,10 @@ class Pipeline:
             checked_name("step", name), query, target, None, (), (), within_us=around, errors=_errors(errors)
         )
         step = _with_windows(self._with_inputs(step), window_size(every, over, timezone), session, per)
-        self._add(self._with_unmatched(self._with_key(self._with_views(step), key, ttl), unmatched))
+        step = self._with_unmatched(self._with_key(self._with_views(step), key, ttl), unmatched)
+        if append_only and not (step.is_running and step.streams):
+            raise InvalidArgument("append_only= applies only to a query without windows that combines stream rows")
+        self._add(replace(step, is_append_only=append_only))
         self._inputs |= {one.name.lower(): one for one in step.inputs}
 
     def _with_inputs(self, step: SqlStep) -> SqlStep:

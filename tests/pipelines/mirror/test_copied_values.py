@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from magnetar.client import LATEST, MagnetarError, Schema
+from magnetar.client import EARLIEST, LATEST, MagnetarError, Schema
 from magnetar.pipelines import Deletion, Pipeline, Postgres
 from magnetar.pipelines._mirror.topics import TableTopic
 from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines._tools.admin import reset_pipeline
 
 
 async def test_quotients_among_the_first_rows_are_numbers_in_a_new_table(shop):
@@ -148,3 +149,35 @@ async def test_a_copy_stops_if_a_policy_ignores_its_deletions(shop, action):
     shop.sql("DROP POLICY keep ON c")
     await shop.copy(sink)
     assert shop.sql("TABLE c") == [(2,)]
+
+
+@pytest.mark.parametrize("remedy", ["table", "append_only"])
+async def test_an_aggregate_of_a_stream_stops_at_a_deletion_in_the_mirrored_table(shop, remedy):
+    shop.sql("CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t VALUES (1, 1), (2, 2)")
+    await shop.copy(sink := Postgres(shop.dsn, "c", key="id"), query := "SELECT 1 AS id, sum(n) AS n FROM t")
+    shop.sql("DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (3, 4)")
+    for _ in range(2):
+        with pytest.raises(MagnetarError, match="keep deleted and replaced rows"):
+            await shop.copy(sink, query)
+    if remedy == "table":
+        await reset_pipeline(shop.client, shop.name, EARLIEST)
+        pipeline = Pipeline(shop.name)
+        pipeline.table(shop.topic, name="t")
+        pipeline.sql(query, to=sink)
+        await PipelineRun(shop.client, pipeline, wait=False).run()
+    else:
+        await shop.copy(sink, query, append_only=True)
+    assert shop.sql("TABLE c") == [(1, 5 if remedy == "table" else 7)]
+
+
+async def test_a_run_reports_policies_that_may_hide_rows_and_an_aggregate_of_changes(shop):
+    shop.sql(f"""
+        CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE TABLE c (LIKE t INCLUDING ALL);
+        CREATE ROLE tenant LOGIN; GRANT ALL ON SCHEMA {shop.name} TO tenant; GRANT ALL ON c TO tenant;
+        ALTER TABLE c ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON c USING (id < 9)""")
+    await shop.run()
+    pipeline, reports = Pipeline(shop.name), []
+    pipeline.stream(shop.topic, name="t")
+    pipeline.sql("SELECT DISTINCT id FROM t", to=Postgres(f"{shop.dsn} user=tenant", "c", key="id"))
+    await PipelineRun(shop.client, pipeline, wait=False, report=reports.append).run()
+    assert [sum(word in one for one in reports) for word in ("BYPASSRLS", "append_only")] == [1, 1]

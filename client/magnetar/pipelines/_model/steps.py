@@ -108,6 +108,7 @@ class SqlStep:
         keys: The key columns of a running query's results, if the step or its sink names them.
         ttl_us: How long a running query keeps the state of a key that gets no more rows, or None for no limit.
         unmatched: What happens to the key of a row that has no result, or None if the program has not chosen.
+        is_append_only: Whether the program has chosen that a running query ignores the deletions in its streams.
     """
 
     name: str
@@ -126,6 +127,7 @@ class SqlStep:
     ttl_us: int | None = None
     session: Session | None = None
     unmatched: Unmatched | None = None
+    is_append_only: bool = False
 
     @property
     def every_us(self) -> int | None:

@@ -364,6 +364,7 @@ class Queries:
             table = table.filter(pa.array(rows.is_new, pa.bool_()).take(table[INDEX]))
         self._load_tables()
         for one in running:
+            one.check_stream(topic, rows, deletions)
             results[one.step.name] += one.add(topic, table, rows, dead)
         for query in queries:
             numbers = self._numbers_of(query.step, topic)

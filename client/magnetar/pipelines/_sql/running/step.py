@@ -53,6 +53,7 @@ class RunningStep:
         self._columns: Mapping[str, TopicColumns] = {}
         self._planned: tuple[Plan, Upserts] | None = None
         self._definition = ""
+        self._reported: set[str] = set()
 
     def use(self, columns: Mapping[str, TopicColumns]) -> None:
         """Sets the columns of the topics. Must be called whenever their types change."""
@@ -149,6 +150,28 @@ class RunningStep:
                 ids = dict(zip(table[INDEX].to_pylist(), map(json.dumps, keys), strict=True))
                 results += self._apply_or_stop(Event(topic, Change(table.drop_columns([TIME]), ids), wall_clock_us()))
         return results
+
+    def check_stream(self, topic: str, rows: RowGroup, deletions: Sequence[int]) -> None:
+        """Reports a stream whose messages replace or delete earlier rows, which the query cannot follow.
+
+        Raises:
+            StepFailed: Changing results would keep a row that a mirrored table has deleted. A step that an earlier
+                release has started only reports that, so that an upgrade does not stop it.
+        """
+        is_mirrored = self._columns[topic].is_mirrored
+        deleted = next((index for index in deletions if rows.key(index) is not None), None)
+        if self.step.is_append_only or (deleted is None and not is_mirrored):
+            return
+        problem = (
+            "the query reads a changing table as a stream, so its results keep deleted and replaced rows: declare the "
+            "topic with table() and run `magnetar pipelines reset` with an emptied target, or pass append_only=True to "
+            f"sql() if that is intended (step=`{self.step.name}` topic=`{topic}`)"
+        )
+        if deleted is not None and is_mirrored and self.step.is_changing and not self.keeps_spellings:
+            raise StepFailed(problem)
+        if topic not in self._reported:
+            self._reported.add(topic)
+            self._results.report(problem)
 
     def add(
         self, topic: str, table: pa.Table, rows: RowGroup, dead: dict[int, str], keys: Mapping[int, str] | None = None
