@@ -6,6 +6,7 @@ import codecs
 import gzip
 import json
 import zlib
+from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
@@ -14,6 +15,7 @@ import zstandard
 
 from magnetar.cli.input.errors import MalformedInput, NoSuchColumn
 from magnetar.cli.input.rows import ROW_BYTES_MAX, Format, SentAs
+from magnetar.cli.input.source import InputFailed, read_messages
 from magnetar.cli.input.text_input import Reading, TextInput
 
 TABLE = 'id,name,city\n1,Ann,Zürich\n2,Bob,"New York, NY"\n3,Zoë,Paris\n'
@@ -214,7 +216,7 @@ def test_a_title_with_a_comma_is_not_taken_as_the_header(title: str) -> None:
 def read_with_remarks(data: bytes, **reading: Any) -> tuple[list[bytes], str]:
     text = TextInput(Reading(**{"format": Format.csv, **reading}))
     payloads = [payload for part in (data, b"") for some, _ in text.feed(part) for payload in some]
-    return payloads, "; ".join(text.unusual() + text.unusual_messages())
+    return payloads, "; ".join(text.unusual() + text.later_headers() + text.unusual_messages())
 
 
 def test_a_header_that_no_option_confirms_is_reported() -> None:
@@ -255,7 +257,7 @@ def test_rows_that_are_like_the_first_are_reported_with_the_format_that_sends_th
     assert payloads == [b"logout,ok"]
     assert remarks == (
         "the header is in line 1: login, ok; 2 rows identical to the header, as in concatenated files: not sent; "
-        "use --format lines if there is no header"
+        "use --header 1 if such rows are data, or --format lines if there is no header"
     )
     assert read_with_remarks(b"word\nword\n")[0] == [b"word"], "a value may be the name of its only column"
 
@@ -334,20 +336,21 @@ def test_the_separators_of_other_dialects_are_values():
     assert objects(b"a,b\n|,;\n,\n") == [{"a": "|", "b": ";"}]
 
 
-@pytest.mark.parametrize("options", [{}, {"sent_as": SentAs.json}, {"key_column": "id"}])
+@pytest.mark.parametrize("options", [{"sent_as": SentAs.json}, {"key_column": "id"}])
 @pytest.mark.parametrize("header", ["name,id,city", "id;name;city", '"id","city"'])
 def test_a_joined_file_with_other_columns_is_refused(header, options):
     data = f"{TABLE}{header}\n".encode()
     with pytest.raises(MalformedInput, match="line 5 looks like a header with other columns than line 1"):
         read(data, **options)
     assert len(read(data, header_line=1, **options)[0]) == 4
+    assert "line 5 was sent, although" in read_with_remarks(data)[1]
 
 
 def test_a_repeated_header_may_be_quoted_differently():
     assert objects(TABLE.encode() + FORMS["every value in quotes"], key_column="id") == OBJECTS * 2
 
 
-@pytest.mark.parametrize("options", [{}, {"sent_as": SentAs.json}, {"key_column": "id"}, {"header_line": 1}])
+@pytest.mark.parametrize("options", [{}, {"sent_as": SentAs.json}, {"key_column": "id"}])
 @pytest.mark.parametrize("header", ["id,name,city", '\ufeff"id","name","city"', "id, name, City\r"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 def test_a_repeated_header_is_never_sent(header, options, encoding):
@@ -371,3 +374,28 @@ def test_a_byte_order_mark_settles_whether_a_line_is_a_header():
 @pytest.mark.parametrize("data", [b"0,1\n0,1\n1,0", b",a,b\n0,b,a", b"A,B\na,b", b"a,b,c\na,b,a"])
 def test_data_that_resembles_the_header_is_sent(data):
     assert read(data)[0] == data.splitlines()[1:]
+
+
+@pytest.mark.parametrize(
+    ("text", "options"),
+    [
+        ("Ann,Bob,Cy\nBob,Cy,Ann\nCy,Ann,Bob", {}),
+        ("0,1\n\ufeff1,0\n5,10,1", {}),
+        ("Email,Phone,Post\nEmail,,Post\nEmail,Phone,", {"sent_as": SentAs.json}),
+        ("Email,Phone,Post\nEmail,,Post\nEmail,Phone,", {"key_column": "Post"}),
+        ("Email,Phone\nEmail,Phone\nEmail,Phone", {"sent_as": SentAs.json, "header_line": 1}),
+    ],
+)
+def test_values_that_are_column_names_are_sent_and_reported(text, options):
+    payloads, remarks = read_with_remarks(text.encode(), **options)
+    assert len(payloads) == 2
+    assert "2 such rows in all" in remarks
+
+
+@pytest.mark.parametrize("rest", ["", "1,2\n", '1,2\n"3'])
+async def test_skipped_rows_are_reported_however_the_input_ends(tmp_path, capsys, rest):
+    (tmp_path / "rows").write_text(f"login,ok\nlogin,ok\n{rest}")
+    with suppress(InputFailed):
+        async for _ in read_messages(str(tmp_path / "rows"), Reading(Format.csv), None, False):
+            pass
+    assert capsys.readouterr().err.count("1 row identical to the header") == 1

@@ -2,7 +2,8 @@
 
 Data can resemble a header: a value may be the name of its only column, and data frames name their columns 0, 1, 2. A
 row therefore counts as a header only if it follows a byte order mark or has two of the exact names that are not
-numbers. Other resemblances are reported.
+numbers. Even such a row may be data, as in a survey whose answers are the names of their columns, so `--header` sends
+it. Other resemblances are reported.
 
 Pure: this module does no I/O.
 """
@@ -20,15 +21,18 @@ class LaterHeaders:
 
     Attributes:
         repeated: The number of rows that repeat the header.
-        first_doubtful: The first line that counts as data although it looks like a header.
+        doubtful: The number of rows that count as data although they look like a header.
+        first_doubtful: The line of the first such row.
+        _uses_names: Whether values are looked up by column, so that a missed header would spoil the rows below it.
     """
 
-    def __init__(self, header: Header, row: bytes, *, is_line_given: bool) -> None:
-        self.repeated = 0
+    def __init__(self, header: Header, row: bytes, *, is_line_given: bool, uses_names: bool) -> None:
+        self.repeated = self.doubtful = 0
         self.first_doubtful: int | None = None
         self._header = header
         self._row = row
         self._is_line_given = is_line_given
+        self._uses_names = uses_names
         self._columns = header.dialect.split(row.lower())
         self._names = frozenset(self._columns) - {b""}
         self._words = frozenset(name for name in header.dialect.split(row) if name.strip(b"0123456789.-"))
@@ -46,16 +50,25 @@ class LaterHeaders:
         problem = "" if values == self._columns else self._problem(row, values)
         if values != self._columns and not problem:
             return False
-        has_words = len(self._words.intersection(self._values(row))) > 1 or problem == JOINED
+        has_words = len(self._words if problem == JOINED else self._words.intersection(self._values(row))) > 1
         if not problem:
-            if has_mark or has_words or (header.key_index is not None and len(values) > 1 and row == self._row):
+            repeats_key = header.key_index is not None and len(values) > 1 and row == self._row
+            if has_mark or repeats_key or (has_words and not self._is_line_given):
                 self.repeated += 1
                 return True
-        elif has_mark or (has_words and not self._is_line_given):
+        elif has_words and (has_mark or not self._can_be_data(values)):
             remedy = "" if has_mark else f", or use --header {header.line} if the line is data"
             raise MalformedInput(f"line {line} {problem}: send each file separately{remedy}")
         self.first_doubtful = self.first_doubtful or line
+        self.doubtful += 1
         return False
+
+    def _can_be_data(self, values: list[bytes]) -> bool:
+        """Returns whether to send a row that consists of column names in other places."""
+        if self._is_line_given:
+            return True
+        has_gaps = values.count(b"") > self._columns.count(b"")
+        return len(values) <= len(self._columns) and (has_gaps or not self._uses_names)
 
     def _values(self, row: bytes) -> list[bytes]:
         """Splits a row, which may come from a file with another separator."""

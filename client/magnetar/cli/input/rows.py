@@ -3,7 +3,7 @@
 - lines: A row is the text between two line endings, and may be empty.
 - csv: A row may span lines inside a quoted field. Rows without a value are skipped, as are the header found by
   `table.py` and everything above it. A later row that repeats the header is skipped too, and a header with other
-  columns is an error (`later_headers.py`).
+  columns is reported or refused (`later_headers.py`).
 - jsonl: A row is a line with a JSON value. Blank lines are skipped.
 
 A byte order mark at the start of a row is removed, because concatenated files have marks in the middle. A line ends
@@ -209,7 +209,10 @@ class Rows:
         if self.header is None:
             return
         self._blank = BLANK + self.header.dialect.separators
-        self.later_headers = LaterHeaders(self.header, row, is_line_given=self._search.line is not None)
+        uses_names = self._key_column is not None or self._sent_as is SentAs.json
+        self.later_headers = LaterHeaders(
+            self.header, row, is_line_given=self._search.line is not None, uses_names=uses_names
+        )
         if self._sent_as is SentAs.json:
             names = [name for name in self.header.names if name]
             twice = next((name for name in names if names.count(name) > 1), None)

@@ -32,7 +32,11 @@ async def read_messages(file: str, reading: Reading, count: int | None, progress
     text = TextInput(reading)
     left = count
     messages = 0
-    with _opened(file) as descriptor, _send_bar(descriptor) if progress else nullcontext() as advance:
+    with (
+        _reporting_headers(text),
+        _opened(file) as descriptor,
+        _send_bar(descriptor) if progress else nullcontext() as advance,
+    ):
         data = b" "
         while data and left != 0:
             data = await _read(descriptor)
@@ -55,11 +59,21 @@ async def read_messages(file: str, reading: Reading, count: int | None, progress
                 raise InputFailed(str(error), code) from None
             if advance is not None:
                 advance(len(data), 0)
-    if not messages and text.has_content:
+    if not messages and text.has_content and not text.later_headers():
         note("the input has no messages: there are no rows below its header")
     if messages:
         for unusual in text.unusual_messages():
             note(unusual)
+
+
+@contextmanager
+def _reporting_headers(text: TextInput) -> Iterator[None]:
+    """Reports skipped rows however the reading ends, because the rows around them may have been stored."""
+    try:
+        yield
+    finally:
+        for remark in text.later_headers():
+            note(remark)
 
 
 def _report(text: TextInput, file: str, reading: Reading) -> None:

@@ -130,15 +130,27 @@ class TextInput:
                 "warning: the input is not UTF-8, and its rows were sent byte for byte; this is deprecated, so name "
                 "the encoding, for example with --encoding cp1252"
             )
-        later = self._rows.later_headers
-        if later is not None and later.repeated:
-            rows = number_of(later.repeated, "row")
-            remedy = "; use --format lines if there is no header" if self._reading.key_column is None else ""
-            found.append(f"{rows} identical to the header, as in concatenated files: not sent{remedy}")
-        if later is not None and later.first_doubtful not in (None, self._rows.second_header):
-            found.append(f"line {later.first_doubtful} was sent, although it looks like the header of another file")
         if self._reading.key_column is not None and not self._rows.any_key:
             found.append(f"no message has a key: {self._reading.key_column!r} has no value in any of them")
+        return found
+
+    def later_headers(self) -> list[str]:
+        """Returns notes on the rows so far that were skipped as headers, or sent although they look like one."""
+        header, later, found = self._rows.header, self._rows.later_headers, list[str]()
+        if header is None or later is None:
+            return found
+        if later.repeated:
+            rows = number_of(later.repeated, "row")
+            has_remedy = self._reading.key_column is None and self._reading.header_line is None
+            remedy = f"; use --header {header.line} if such rows are data, or --format lines if there is no header"
+            found.append(
+                f"{rows} identical to the header, as in concatenated files: not sent{remedy if has_remedy else ''}"
+            )
+        if later.doubtful > 1 or later.first_doubtful not in (None, self._rows.second_header):
+            total = f" ({later.doubtful:,} such rows in all)" if later.doubtful > 1 else ""
+            found.append(
+                f"line {later.first_doubtful} was sent, although it looks like the header of another file{total}"
+            )
         return found
 
 
