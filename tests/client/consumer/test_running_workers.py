@@ -562,3 +562,45 @@ async def test_a_returned_task_decides_the_outcome(client, queue, shard, outcome
 
     await queue.run(handle, stop_on=(), grace=0.01 if outcome == "pending" else 3600)
     assert len(shard.subscriptions["w"].acked) == (outcome == "result")
+
+
+@pytest.mark.parametrize("kind", [list, tuple, set])
+@pytest.mark.parametrize("outcome", ["result", "error", "pending"])
+async def test_several_returned_tasks_decide_the_outcome(client, queue, shard, outcome, kind) -> None:
+    await send(client, b"0")
+    tasks = []
+
+    async def work(number: int) -> None:
+        queue.stop()
+        if outcome == "pending":
+            await asyncio.Event().wait()
+        if outcome == "error" and number == 1:
+            raise KeyError
+
+    async def handle(message: Message) -> object:
+        tasks.extend(asyncio.create_task(work(number)) for number in range(3))
+        return kind(tasks)
+
+    await queue.run(handle, stop_on=(), grace=0.01 if outcome == "pending" else 3600)
+    assert len(shard.subscriptions["w"].acked) == (outcome == "result")
+    assert all(task.done() or task.cancelling() for task in tasks)
+
+
+async def test_a_returned_future_may_belong_to_another_event_loop(client, queue, shard) -> None:
+    await send(client, b"0")
+    loop, other = asyncio.get_running_loop(), asyncio.new_event_loop()
+    work = other.create_future()
+    running = loop.run_in_executor(None, other.run_forever)
+
+    async def handle(message: Message) -> object:
+        queue.stop()
+        loop.call_soon(other.call_soon_threadsafe, work.set_result, None)
+        return work
+
+    try:
+        await queue.run(handle, stop_on=(), grace=3600)
+    finally:
+        other.call_soon_threadsafe(other.stop)
+        await running
+        other.close()
+    assert len(shard.subscriptions["w"].acked) == 1

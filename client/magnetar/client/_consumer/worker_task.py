@@ -251,7 +251,26 @@ class WorkerTask:
         if isawaitable(result):
             result = await self._in_order(result)
         if result is not None:
-            _check_started(await self._final_result(result))
+            result = await self._final_result(result)
+            _check_started(result)
+            if parts := _parts_of(result):
+                await self._wait_for_all(parts)
+
+    async def _wait_for_all(self, parts: list[object]) -> None:
+        """Raises the first failure only after every part has ended, so that a retry does not overlap with them."""
+        failures: list[BaseException] = []
+        for part in parts:
+            try:
+                _check_started(await self._final_result(part))
+            except (Exception, asyncio.CancelledError) as error:
+                if isinstance(error, asyncio.CancelledError) and is_cancelled():
+                    for other in parts:
+                        if isinstance(other, asyncio.Future) and not _is_in_other_loop(other):
+                            other.cancel()
+                    raise
+                failures.append(error)
+        if failures:
+            raise failures[0]
 
     def _in_order(self, work: Awaitable[object]) -> Awaitable[object]:
         return work if self._core.run_in_loop is None else _with_posted_calls(work)
@@ -264,6 +283,10 @@ class WorkerTask:
         for _ in range(NESTED_FUTURES_MAX):
             if isinstance(result, Future):
                 result = await self._result_of(result)
+            elif isinstance(result, asyncio.Future) and _is_in_other_loop(result):
+                if not result.done():
+                    await self._result_of(asyncio.run_coroutine_threadsafe(asyncio.wait([result]), result.get_loop()))
+                result = _call_for_loop(result.result)
             elif isinstance(result, asyncio.Future | Receipt):
                 result = await self._in_order(result)
             else:
@@ -374,6 +397,19 @@ class WorkerTask:
             self._core.release([message for message, _ in self._tasks.values()])
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
+
+
+def _parts_of(result: object) -> list[object]:
+    """Returns the items of a collection that holds only work, such as `[pool.submit(mail, to) for to in users]`."""
+    if isinstance(result, list | tuple | set) and type(result) in (list, tuple, set):  # A subclass may be lazy.
+        parts = list(result)
+        if all(isinstance(part, Future | asyncio.Future | Receipt) or iscoroutine(part) for part in parts):
+            return parts
+    return []
+
+
+def _is_in_other_loop(work: asyncio.Future[Any]) -> bool:
+    return work.get_loop() is not asyncio.get_running_loop()
 
 
 def _call_for_loop(function: Callable[..., object], *arguments: object) -> object:
