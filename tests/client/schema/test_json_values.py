@@ -94,6 +94,8 @@ def test_generated_values_are_accepted_exactly_if_they_are_valid_json_for_the_sc
         (r"^(?<twice>.)\k<twice>(?<!b)[(?<a>]$", "aa<", "aaP"),
         (r"^[\u{1F600}-\u{1F602}]\cJ[^][]?$", "😁\n\n", "a\n\n"),
         (r"^[^]a][]b](?P<c>c)\Z", "x]c", "]]c"),
+        (r"^(?<$quote>')?\w+\k<$quote>$", "a", "'a"),
+        (r"^[\p{L}\uD83D\uDE00]$", "😀", "😁"),
     ],
 )
 def test_a_pattern_can_use_the_syntax_of_ecmascript(pattern, valid, invalid):
@@ -107,3 +109,11 @@ def test_a_pattern_can_use_the_syntax_of_ecmascript(pattern, valid, invalid):
     names.write({valid: 1})
     with pytest.raises(SchemaMismatch):
         names.write({invalid: 1})
+
+
+def test_translated_patterns_of_property_names_stay_apart():
+    patterns = {r"\p{L}": {"type": "integer"}, r"\p{Letter}": {}, "^1(?<n>.)": {}, "^2(?<n>.)": {}}
+    names = Codec(Schema.json(json.dumps({"patternProperties": patterns, "additionalProperties": False})))
+    names.write({"a": 1, "22": 1})
+    with pytest.raises(SchemaMismatch, match="integer"):
+        names.write({"a": "x"})

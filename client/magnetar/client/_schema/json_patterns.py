@@ -11,7 +11,8 @@ import re
 import sys
 import unicodedata
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
+from hashlib import sha256
 from itertools import groupby
 from typing import Any
 
@@ -28,14 +29,15 @@ _LONG_NAMES = {
     "Paragraph_Separator": "Zp", "Other": "C", "Control": "Cc", "cntrl": "Cc", "Format": "Cf", "Surrogate": "Cs",
     "Private_Use": "Co", "Unassigned": "Cn",
 }  # fmt: skip
-_EQUIVALENTS = {"[^]": r"[\s\S]", "[]": r"[^\s\S]", "(?<": "(?P<"}
+_EQUIVALENTS = {"[^]": r"[\s\S]", "[]": r"[^\s\S]"}
 _RANGES = {r"\p{ASCII}": r"\x00-\x7f", r"\P{ASCII}": r"\x80-\U0010ffff", r"\p{Any}": r"\x00-\U0010ffff"}
 _ESCAPE = re.compile(
     r"\\(?P<sign>[pP])\{(?:gc=|General_Category=)?(?P<name>\w+)\}"
+    r"|\\u(?P<high>[dD][89abAB][0-9a-fA-F]{2})\\u(?P<low>[dD][c-fC-F][0-9a-fA-F]{2})"
     r"|\\u\{(?P<code>[0-9a-fA-F]{1,8})\}|\\c(?P<control>[a-zA-Z])|\\.",
     re.DOTALL,
 )
-_TOKEN = re.compile(rf"\\k<(?P<group>\w+)>|{_ESCAPE.pattern}|\[(?:\\.|[^\\\]])*\]|\(\?<(?=\w+>)", re.DOTALL)
+_TOKEN = re.compile(rf"\\k<(?P<group>[\w$]+)>|{_ESCAPE.pattern}|\[(?:\\.|[^\\\]])*\]|\(\?<(?P<new>[\w$]+)>", re.DOTALL)
 
 
 class _Translated(str):
@@ -69,18 +71,25 @@ def _translated(pattern: str) -> str:
     with suppress(re.error, OverflowError):
         re.compile(pattern)
         return pattern
-    found = _Translated(_TOKEN.sub(_python_token, pattern))
+    # The patterns of `patternProperties` are the keys of one dict, and the validator joins them into one expression.
+    # The tag keeps both the patterns and the names of their groups distinct.
+    tag = sha256(ascii(pattern).encode()).hexdigest()[:16]
+    found = _Translated(_TOKEN.sub(partial(_python_token, tag), pattern) + f"(?#{tag})")
     found.original = pattern
     return found
 
 
-def _python_token(token: re.Match[str]) -> str:
-    if token["group"]:
-        return f"(?P={token['group']})"
+def _python_token(tag: str, token: re.Match[str]) -> str:
+    if group := token["group"] or token["new"]:
+        name = f"_{tag}{group.encode().hex()}"
+        # In ECMA-262, a reference to a group that has not matched matches the empty string.
+        return f"(?P<{name}>" if token["new"] else f"(?({name})(?P={name}))"
     return _EQUIVALENTS.get(token[0]) or _ESCAPE.sub(_python_escape, f"[{token[0]}]" if token["name"] else token[0])
 
 
 def _python_escape(escape: re.Match[str]) -> str:
+    if escape["high"]:
+        return bytes.fromhex(escape["high"] + escape["low"]).decode("utf-16-be")
     if escape["code"]:
         return rf"\U{escape['code']:0>8}"
     if escape["control"]:
