@@ -14,19 +14,30 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID as Usage
 from prometheus_client import CollectorRegistry
 
+from magnetar.client._transport.contexts import NamedFile
+from magnetar.client._transport.credentials import TlsFiles
 from magnetar.console.http import certificate_renewal
 from magnetar.node.authorization import certificates_only
 from magnetar.node.lifecycle import Stack
 from magnetar.node.server import InternalPort, serve
 from magnetar.node.settings import BrokerSettings
-from magnetar.node.tls import ServerCertificate
+from magnetar.node.tls import RELOAD_S, ServerCertificate
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import RoleError
 from magnetar.rpc.channel import open_channel
 from magnetar.rpc.renewed_roots import without_superseded
 
 
-def signed(name, issuer=None, *, is_ca=False, key=None, days=(-9, 30), usages=(Usage.SERVER_AUTH, Usage.CLIENT_AUTH)):
+def signed(
+    name,
+    issuer=None,
+    *,
+    is_ca=False,
+    key=None,
+    days=(-9, 30),
+    usages=(Usage.SERVER_AUTH, Usage.CLIENT_AUTH),
+    extra=None,
+):
     """Returns a certificate and its key."""
     key, subject = key or ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string(f"CN={name}")
     begins, ends = (datetime.now(UTC) + timedelta(one) for one in days)
@@ -34,6 +45,8 @@ def signed(name, issuer=None, *, is_ca=False, key=None, days=(-9, 30), usages=(U
     builder = x509.CertificateBuilder(issuer_name, subject, key.public_key(), x509.random_serial_number())
     builder = builder.not_valid_before(begins).not_valid_after(ends)
     builder = builder.add_extension(x509.BasicConstraints(is_ca, None), critical=True)
+    if extra:
+        builder = builder.add_extension(extra, critical=False)
     if not is_ca:
         names = [x509.IPAddress(ip_address("127.0.0.1")), x509.UniformResourceIdentifier("spiffe://magnetar/broker")]
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
@@ -194,7 +207,43 @@ async def test_the_expired_certificate_of_a_renewed_ca_may_stay_in_the_file(tmp_
     assert problem == ""
 
 
-def test_only_a_valid_certificate_with_the_same_name_and_key_supersedes_a_ca():
-    others = [("root", None, (-1, 99)), ("renamed", ROOT[1], (-1, 99)), ("root", ROOT[1], (1, 99))]
+def test_only_the_unusable_certificates_of_a_renewed_ca_are_removed():
+    others = [("root", None, (-1, 99)), ("renamed", ROOT[1], (-1, 99)), ("root", ROOT[1], (-1, 99))]
     roots = pem(ROOT, ROOT, *(signed(name, is_ca=True, key=key, days=days) for name, key, days in others))
-    assert without_superseded(roots) == roots
+    future = signed("root", is_ca=True, key=ROOT[1], days=(1, 99))
+    crossed = signed("root", OTHER, is_ca=True, key=ROOT[1], days=(-9, -1))
+    assert without_superseded(pem(crossed, future) + roots).lstrip() == roots
+
+
+def test_servers_and_clients_drop_the_old_certificate_of_a_ca_before_it_expires(tmp_path, monkeypatch):
+    old = signed("root", is_ca=True, key=ROOT[1], days=(-9, 1))
+    (install(tmp_path, [signed("b", ROOT)], ROOT) / "ca.crt").write_bytes(pem(old, ROOT))
+    own, files = ServerCertificate(tmp_path, CollectorRegistry()), TlsFiles(NamedFile(tmp_path / "ca.crt", "ca="), None)
+    server, client = own.channel_tls(), files.current()
+    own.reload()
+    assert (own.channel_tls(), files.current()) == (server, client)
+    with monkeypatch.context() as later:
+        later.setattr("time.time", lambda: old[0].not_valid_after_utc.timestamp() - 2 * RELOAD_S)
+        own.reload()
+        assert own.channel_tls() != server
+        assert files.current() != client
+        assert without_superseded(client.roots).lstrip() == pem(ROOT)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("obstacle", ["serial number", "key identifier", "date"])
+async def test_a_ca_stays_in_use_and_its_expiry_is_reported_if_its_renewal_is_unusable(tmp_path, obstacle, order):
+    old = signed("root", is_ca=True, days=(-99, 2), extra=x509.SubjectKeyIdentifier(b"a"))
+    identifier = x509.SubjectKeyIdentifier(b"b" if obstacle == "key identifier" else b"a")
+    new = signed("root", is_ca=True, key=old[1], days=(1 if obstacle == "date" else -1, 99), extra=identifier)
+    named = ([x509.DirectoryName(old[0].issuer)], old[0].serial_number) if obstacle == "serial number" else (None, None)
+    install(tmp_path, [signed("b", old, extra=x509.AuthorityKeyIdentifier(b"a", *named))], old)
+    (tmp_path / "ca.crt").write_bytes(pem(*[old, new][::order]))
+    own = ServerCertificate(tmp_path, CollectorRegistry())
+    assert "the certificate's CA expires" in "".join(own.notices())
+    server, address = await InternalPort("127.0.0.1:0", "127.0.0.1", own).serve([], certificates_only("magnetar"))
+    async with open_channel(address, tls=own.channel_tls()) as channel:
+        call = channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=60, wait_for_ready=True)
+        problem = await call.details()
+    await server.stop(0)
+    assert problem == ""

@@ -78,17 +78,17 @@ def _facts(certificate: x509.Certificate) -> Facts:
     )
 
 
-def trust_path(chain: bytes, trusted: bytes) -> list[Facts]:
+def trust_path(chain: bytes, trusted: bytes, now: datetime | None = None) -> list[Facts]:
     """Returns the certificates from the first one in `chain` up to a trusted CA, or nothing if it finds no such path.
 
     Only names and signatures are checked, so this does not replace a handshake. If a CA was renewed with the same key,
-    the certificate that expires last counts.
+    the certificate that expires last counts, among those that a handshake at the time `now` can use.
     """
     try:
         first, *others = x509.load_pem_x509_certificates(chain)
         path, authorities = [first], x509.load_pem_x509_certificates(trusted)
         while path[-1] not in authorities:
-            issuer = _issuer(path[-1], authorities) or _issuer(path[-1], others)
+            issuer = _issuer(path[-1], authorities, now) or _issuer(path[-1], others, now)
             if issuer is None or len(path) == CHAIN_LENGTH_MAX:
                 return []
             path.append(issuer)
@@ -106,13 +106,29 @@ def keeps_authorities(before: bytes, after: bytes) -> bool:
     return all(key in new for key in old)
 
 
-def _issuer(certificate: x509.Certificate, candidates: Iterable[x509.Certificate]) -> x509.Certificate | None:
-    for candidate in sorted(candidates, key=lambda one: one.not_valid_after_utc, reverse=True):
+def _issuer(
+    certificate: x509.Certificate, candidates: Iterable[x509.Certificate], now: datetime | None
+) -> x509.Certificate | None:
+    def preference(one: x509.Certificate) -> tuple[bool, bool, datetime]:
+        return _fits_identifier(certificate, one), not now or one.not_valid_before_utc <= now, one.not_valid_after_utc
+
+    for candidate in sorted(candidates, key=preference, reverse=True):
         with suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
             if _folded(certificate.issuer) == _folded(candidate.subject):
                 _check_signature(certificate, candidate)
                 return candidate
     return None
+
+
+def _fits_identifier(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+    """Returns False if the certificate names an issuer with another serial number or key identifier."""
+    with suppress(ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        named = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
+        if named.authority_cert_serial_number not in (None, issuer.serial_number):
+            return False
+        own = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+        return named.key_identifier in (None, own.digest)
+    return True
 
 
 def _folded(name: x509.Name) -> list[set[tuple[x509.ObjectIdentifier, str]]]:

@@ -210,7 +210,7 @@ class ServerCertificate:
         """Switches to the certificate in the files if it is usable."""
         try:
             files = _read(self._folder)
-            if files != self._loaded.files:
+            if files != self._loaded.files or self._loaded.channel_tls.has_expired:
                 new = copy(self)
                 new._loaded = _load(self._folder)
                 self.check(new)
@@ -280,12 +280,13 @@ def _load(folder: Path) -> _Loaded:
     )
     if _read(folder) != files:
         raise TlsError(f"the certificate files changed while they were being read (tls_dir=`{folder}`)")
+    channel_tls = ChannelTls(ca, certificate, key)  # This comes first, so that it expires no later than the rest.
     # gRPC aborts the process if it gets no root certificates.
     configuration = grpc.ssl_server_certificate_configuration(
         [(key, certificate)], without_superseded(ca) or certificate
     )
-    expires_first = min([facts, *trust_path(certificate, ca)], key=lambda one: one.ends)
-    return _Loaded(files, facts, context, configuration, ChannelTls(ca, certificate, key), problems, expires_first)
+    expires_first = min([facts, *trust_path(certificate, ca, _now())], key=lambda one: one.ends)
+    return _Loaded(files, facts, context, configuration, channel_tls, problems, expires_first)
 
 
 def _check_authority(file: Path, ca: bytes) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from codecs import BOM_UTF8
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias
@@ -10,7 +11,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from magnetar.rpc.renewed_roots import without_superseded
+from magnetar.rpc.renewed_roots import next_change, without_superseded
 from magnetar.v1 import common_pb2
 
 Options: TypeAlias = tuple[tuple[str, int | str], ...]
@@ -74,11 +75,20 @@ class ChannelTls:
         roots: The certificates of the authorities that the client trusts.
         certificate: The certificate with which the client authenticates, or empty if it does not.
         key: The private key for `certificate`, or empty.
+        expires: The Unix time at which channels need a new instance, because a renewed CA then changes certificates.
     """
 
     roots: bytes = field(repr=False)
     certificate: bytes = field(default=b"", repr=False)
     key: bytes = field(default=b"", repr=False)
+    expires: float = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "expires", next_change(self.roots))
+
+    @property
+    def has_expired(self) -> bool:
+        return self.expires <= time.time()
 
     def credentials(self) -> grpc.ChannelCredentials:
         roots, key, certificate = map(plain_pem, (self.roots, self.key, self.certificate))

@@ -12,7 +12,7 @@ import re
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeAlias
 
@@ -137,6 +137,8 @@ class TlsFiles:
         if self._has_changed():
             with suppress(InvalidArgument):  # The files are being replaced.
                 self._tls = self._read()
+        if self._tls.has_expired:
+            self._tls = replace(self._tls)
         return self._tls
 
     def _has_changed(self) -> bool:
