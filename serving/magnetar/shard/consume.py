@@ -34,6 +34,7 @@ from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LEASES, LIMITS
 from magnetar.metadata.model.records import SubscriptionType
+from magnetar.metadata.txns.subscriptions import is_from_before_restore
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
 from magnetar.runtime.shielding import shield
@@ -581,7 +582,8 @@ class ConsumeSession:
         if (wrong_role := shard.consumer_refusal(name)) is not None:
             raise wrong_role
         is_local = request.local and GEO in self._broker.features
-        former = request.subscription_id
+        # After a restore from a backup the record may be missing even though nobody deleted the subscription.
+        former = 0 if is_from_before_restore(request.positions, shard.log.record) else request.subscription_id
         subscription = await shard.subscription(name, kind, start, not request.must_exist, former, is_local=is_local)
         key_ordered = await self._key_order(shard, subscription, request)
         if request.positions > subscription.positions:

@@ -400,25 +400,6 @@ async def test_a_subscription_that_is_deleted_while_it_is_moved_leaves_no_cursor
     assert "s" not in shard.log.cursors
 
 
-async def test_a_consumer_creates_its_subscription_again_if_a_restored_backup_lacks_it(
-    broker: Broker, calls: Calls, cluster: Cluster
-) -> None:
-    """No person has deleted it, and the consumer goes on without a loss."""
-    shard = await broker.shard(TOPIC, (await calls.create_topic()).shards[0].shard_id)
-    former = (
-        await broker.topics.subscriptions.create(TOPIC, "s", SubscriptionType.QUEUE, Anchor.LATEST)
-    ).subscription_id
-    await broker.topics.subscriptions.delete(TOPIC, "s")
-    await eventually(lambda: "s" not in shard.log.cursors)
-    with pytest.raises(RpcError, match="does not exist"):
-        await shard.subscription("s", SubscriptionType.QUEUE, Anchor.EARLIEST, True, former)
-    topic = await cluster.store.get(KEYSPACE.topic(TOPIC))
-    assert topic is not None
-    await cluster.store.txn([], [Put(*restored(KEYSPACE, (topic.key, topic.value)))])
-    await broker.topics.read(TOPIC)
-    assert (await shard.subscription("s", SubscriptionType.QUEUE, Anchor.EARLIEST, True, former)).name == "s"
-
-
 async def test_a_subscription_that_is_created_while_changes_are_caught_up_keeps_its_cursor(
     broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,8 +19,8 @@ from magnetar.metadata.model.codec import encode_drained, encode_subscription
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import (
     EPOCHS_SKIPPED,
-    IDS_SKIPPED,
     Drained,
+    ShardRecord,
     StartPosition,
     SubscriptionRecord,
     TopicRecord,
@@ -59,13 +59,12 @@ def sought(
     )
 
 
-def is_from_before_restore(subscription_id: int, topic: TopicRecord) -> bool:
-    """Returns whether the topic was restored from a backup after a subscription received this id.
+def is_from_before_restore(positions: int, shard: ShardRecord) -> bool:
+    """Returns whether the shard was restored from a backup after a consumer received this value of `positions`.
 
-    A restore adds n * EPOCHS_SKIPPED to the layout epoch and n * IDS_SKIPPED to the id counter. The epoch therefore
-    reveals n, and with it the lowest id that can have been allocated after the restore.
+    The value includes the shard's `lost_ends`, to which each restore adds a multiple of EPOCHS_SKIPPED.
     """
-    return subscription_id < topic.layout_epoch // EPOCHS_SKIPPED * IDS_SKIPPED
+    return positions // EPOCHS_SKIPPED < shard.lost_ends // EPOCHS_SKIPPED
 
 
 def seek_txn(keyspace: Keyspace, subscription_revision: int, topic_revision: int, record: SubscriptionRecord) -> Txn:

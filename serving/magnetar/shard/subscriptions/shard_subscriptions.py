@@ -39,7 +39,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.outage import read_or_recall
 from magnetar.metadata.store import MetadataError
-from magnetar.metadata.txns.subscriptions import MARKS_KEPT, is_from_before_restore
+from magnetar.metadata.txns.subscriptions import MARKS_KEPT
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
@@ -254,9 +254,7 @@ class SubscribedShard:
         except RpcError as refused:
             if start is None or refused.reason != common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND:
                 raise
-            # After a restore from a backup the record may be missing even though nobody deleted the subscription.
-            is_known = not is_from_before_restore(former, await self._topics.get(self.topic))
-            if is_known and await subscriptions.is_deleted(self.topic, name, former):
+            if await subscriptions.is_deleted(self.topic, name, former):
                 raise
         return await subscriptions.open(self.topic, name, kind, start, is_local=is_local)
 
