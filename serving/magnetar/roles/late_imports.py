@@ -54,7 +54,9 @@ def _import_alone(name: str) -> ModuleType:
     """Imports a module while no other thread is in this function.
 
     Two threads that enter the client library through different modules each wait for a module that the other is
-    importing. Python resolves that deadlock with a partially initialized module, and both imports fail.
+    importing. Python resolves that deadlock with a partially initialized module, and both imports fail. The console's
+    thread in a standalone server does not take the lock, and enters through the package, so this function does too.
     """
     with _IMPORTING:
+        import_module("magnetar.client")
         return import_module(name)
