@@ -8,13 +8,14 @@
 --    recorded facts with the catalog, so it does not matter which statement caused them.
 -- 3. Each heartbeat is a notice that names the previous one. A restored database breaks that chain.
 --
--- The triggers run in the application's transactions. They turn their errors into warnings, update no shared row, and
--- give up on a lock well before PostgreSQL looks for a deadlock.
+-- The triggers run in the application's transactions. They turn their own errors into warnings, update no shared row,
+-- and give up on a lock well before PostgreSQL looks for a deadlock.
 
 BEGIN;
 SET LOCAL client_min_messages = warning;
 SET LOCAL search_path = pg_catalog, pg_temp;
 DROP EVENT TRIGGER IF EXISTS debezium_migrated;
+DROP EVENT TRIGGER IF EXISTS debezium_dropping_index;
 DROP EVENT TRIGGER IF EXISTS debezium_dropped;
 DROP EVENT TRIGGER IF EXISTS debezium_rewritten;
 CREATE SCHEMA IF NOT EXISTS debezium;
@@ -31,7 +32,8 @@ END $$;
 CREATE TABLE IF NOT EXISTS debezium.tables (name text PRIMARY KEY, token uuid);
 CREATE TABLE IF NOT EXISTS debezium.facts (name text, fact text, cause text);
 CREATE TABLE IF NOT EXISTS debezium.stops (name text, cause text, at timestamptz DEFAULT now());
-CREATE TABLE IF NOT EXISTS debezium.requests (name text, connection text, lsn pg_lsn, confirmations int);
+CREATE TABLE IF NOT EXISTS debezium.requests (name text, connection text, lsn pg_lsn, confirmations int,
+  failures int DEFAULT 0, is_read bool DEFAULT false, id bigint DEFAULT hashtextextended(gen_random_uuid()::text, 0));
 CREATE TABLE IF NOT EXISTS debezium.signals (id text PRIMARY KEY, type text, data text);
 CREATE TABLE IF NOT EXISTS debezium.keyless (id regclass);
 -- Without a replica identity, another program's publication of all tables would block the deletions from these.
@@ -69,6 +71,19 @@ CREATE OR REPLACE FUNCTION debezium.generated_columns() RETURNS text LANGUAGE sq
   SELECT to_jsonb(p) ->> 'pubgencols' FROM pg_publication p WHERE pubname = 'dbz_publication'
 $$;
 
+-- Returns the columns whose values would be missing or wrong. Debezium omits arrays of some types, and sends NULLs for
+-- nested arrays. If an update leaves a long array unchanged, Debezium reads it again only for a few types.
+CREATE OR REPLACE FUNCTION debezium.unsent() RETURNS TABLE (name text, column_name name) LANGUAGE sql STABLE AS $$
+  WITH roots AS (SELECT name, root, bool_and(relreplident = 'f' OR relkind = 'p') AS is_full
+    FROM debezium.parts() JOIN pg_class ON oid = part GROUP BY name, root)
+  SELECT name, attname FROM roots JOIN pg_attribute ON attrelid = root JOIN pg_type t ON t.oid = atttypid,
+    coalesce(nullif(typbasetype, 0), atttypid) base
+  WHERE attgenerated <> '' AND (attgenerated, debezium.generated_columns()) IS DISTINCT FROM ('s', 's')
+    OR greatest(attndims, typndims) > 1 OR base = ANY ('{_interval,_money,_bit,_varbit,_xml,_point,_name}'::regtype[])
+    OR (typcategory = 'A' OR base = 'varbit'::regtype AND atttypmod < 0) AND NOT is_full
+      AND base <> ALL ('{_int4,_int8,_text,_varchar,_bpchar,_json,_jsonb}'::regtype[])
+$$;
+
 -- Returns what holds now. A fact is recorded once it is needed, and stops the copies when it no longer holds.
 CREATE OR REPLACE FUNCTION debezium.current_facts() RETURNS TABLE (name text, fact text, cause text, is_needed bool)
 LANGUAGE sql STABLE AS $$
@@ -83,6 +98,12 @@ LANGUAGE sql STABLE AS $$
     FROM debezium.tables, pg_control_system(), pg_database WHERE datname = current_database()
   UNION ALL
   SELECT name, 'id ' || root, 'the source table was dropped, renamed or replaced', true FROM roots
+  UNION ALL
+  SELECT name, 'immediate', 'the primary key is deferrable, which lets two rows have the same key', true
+    FROM roots WHERE NOT EXISTS (SELECT FROM pg_index WHERE indrelid = root AND indisprimary AND NOT indimmediate)
+  UNION ALL
+  SELECT name, 'inheritance', 'another table inherits from the source table', true FROM parts
+    WHERE part = root AND (relkind = 'p' OR NOT EXISTS (SELECT FROM pg_inherits WHERE inhparent = root))
   UNION ALL
   SELECT name, format('key %s %s %s', attnum, attname, CASE
       WHEN atttypid = ANY ('{int2,int4,int8}'::regtype[]) THEN 'integer'
@@ -257,6 +278,8 @@ BEGIN
     THEN
       RETURN;
     END IF;
+  ELSIF (SELECT bool_and(schema_name IS NOT DISTINCT FROM 'pg_temp') FROM pg_event_trigger_ddl_commands()) THEN
+    RETURN;
   ELSIF tg_tag ~ '^ALTER ' THEN
     INSERT INTO debezium.requests SELECT name FROM debezium.tables
       WHERE tg_tag = 'ALTER TABLE' AND to_regclass(name) IN (
@@ -271,36 +294,99 @@ EXCEPTION WHEN OTHERS THEN
   RAISE WARNING 'Debezium may miss this migration: %', SQLERRM;
 END $$;
 
+-- While DROP INDEX CONCURRENTLY removes a replica identity, PostgreSQL rejects the table's updates, and no trigger can
+-- change the table. So this refuses the statement. Only its text names the index at this point.
+CREATE OR REPLACE FUNCTION debezium.dropping_index() RETURNS event_trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+DECLARE named text[]; source regclass;
+BEGIN
+  BEGIN
+    named := parse_ident(substring(current_query(), E'(?i)drop\\s+index\\s+concurrently\\s*(?:if\\s+exists)?(.*)'), false);
+    SELECT part INTO source FROM debezium.identities() JOIN pg_index ON indrelid = part
+      JOIN pg_class c ON c.oid = indexrelid JOIN pg_namespace n ON n.oid = relnamespace
+      WHERE indisreplident AND named IN (ARRAY[relname::text], ARRAY[nspname::text, relname::text]);
+  EXCEPTION WHEN OTHERS THEN
+    RAISE WARNING 'debezium.sql could not check this statement: %', SQLERRM;
+  END;
+  IF source IS NOT NULL THEN
+    RAISE 'updates of % would fail while this index is dropped: first run ALTER TABLE % REPLICA IDENTITY DEFAULT',
+      source, source;
+  END IF;
+END $$;
+
+-- Returns the tables for which a migration holds or awaits a lock that conflicts with a snapshot.
+CREATE OR REPLACE FUNCTION debezium.migrating() RETURNS SETOF text LANGUAGE sql AS $$
+  SELECT name FROM debezium.parts() JOIN pg_locks ON relation = part JOIN pg_database d ON d.oid = database
+  WHERE locktype = 'relation' AND mode = 'AccessExclusiveLock' AND datname = current_database()
+    AND pid IS DISTINCT FROM pg_backend_pid()
+$$;
+
+-- Ends a snapshot for which a migration waits, because the application's statements wait behind that migration.
+CREATE OR REPLACE FUNCTION debezium.give_way(name text) RETURNS bool LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+BEGIN
+  IF name IN (SELECT debezium.migrating()) THEN
+    RAISE 'the snapshot of % gives way to a migration, and will be repeated', name;
+  END IF;
+  RETURN true;
+END $$;
+
+-- Returns whether a snapshot can have our query. Debezium compiles the query's table as a pattern.
+CREATE OR REPLACE FUNCTION debezium.takes_query(name text) RETURNS bool LANGUAGE sql AS $$
+  SELECT array_to_string(parse_ident(name), '') !~ E'[][(){}*+?"''`\\\\]'
+$$;
+
 -- Signals a snapshot. Debezium reads the table later, perhaps after a migration whose notice it has not published yet.
--- The query then returns no rows. Debezium also compiles the query's table as a pattern, which some names are not.
-CREATE OR REPLACE FUNCTION debezium.signal(name text) RETURNS void LANGUAGE sql AS $$
+-- The query then returns no rows. It looks for a waiting migration about every 2,000 rows. Its transaction is read-only,
+-- so it reports its end with an advisory lock, which Debezium still holds at the heartbeat that follows a snapshot.
+CREATE OR REPLACE FUNCTION debezium.signal(name text, request bigint) RETURNS void LANGUAGE sql AS $$
   INSERT INTO debezium.signals SELECT gen_random_uuid(), 'execute-snapshot', json_build_object('type', 'blocking',
     'data-collections', ARRAY[(SELECT string_agg(CASE WHEN letter ~ '[a-zA-Z0-9_]' OR octet_length(letter) > 1
         THEN letter ELSE chr(92) || 'x' || lpad(to_hex(ascii(letter)), 2, '0') END, '')
       FROM string_to_table(array_to_string(parse_ident(p.name), '.'), NULL) letter)],
     'additional-conditions', ARRAY(SELECT json_build_object('data-collection', p.name, 'filter', format(
-        'SELECT * FROM %s WHERE (SELECT count(*) FROM debezium.stops WHERE name = %L) = %s', p.name, p.name,
-        (SELECT count(*) FROM debezium.stops s WHERE s.name = p.name)))
-      WHERE array_to_string(parse_ident(p.name), '') !~ E'[][(){}*+?"''`\\\\]'))
+        'SELECT * FROM %1$s WHERE (SELECT count(*) FROM debezium.stops WHERE name = %1$L) = %2$s '
+        'AND (random() > 0.0005 OR debezium.give_way(%1$L)) '
+        'UNION ALL SELECT (NULL::%1$s).* WHERE pg_try_advisory_xact_lock_shared(%3$s) IS NULL',
+        p.name, (SELECT count(*) FROM debezium.stops s WHERE s.name = p.name), request))
+      WHERE debezium.takes_query(p.name)))
   FROM debezium.parts() p JOIN debezium.published() USING (root) WHERE p.name = signal.name AND part = root;
   DELETE FROM debezium.signals
 $$;
 
--- Debezium forgets a snapshot when it restarts, so a request is signalled on each new connection until the slot has
--- confirmed two positions: that of the signal, and then one that follows the snapshot's rows.
+-- Debezium only logs a failed snapshot, and forgets one when it restarts. So a request is signalled again:
+--
+-- 1. on each new connection, until its rows were read and the slot has then confirmed two positions;
+-- 2. if the slot has confirmed three positions without the end of any snapshot. The fifth failure stops the copies.
 CREATE OR REPLACE FUNCTION debezium.signal_requests(confirmed pg_lsn) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE own text := pg_backend_pid() || ' ' || pg_postmaster_start_time(); names text[];
+DECLARE own text := pg_backend_pid() || ' ' || pg_postmaster_start_time(); one record; failures_max CONSTANT int := 5;
 BEGIN
+  UPDATE debezium.requests SET is_read = true, lsn = pg_current_wal_insert_lsn(), confirmations = 0
+    WHERE id IN (SELECT classid::bigint << 32 | objid::bigint FROM pg_locks WHERE locktype = 'advisory');
+  IF FOUND THEN  -- The other snapshots may have been waiting for this one.
+    UPDATE debezium.requests SET confirmations = 0 WHERE NOT is_read;
+  END IF;
   UPDATE debezium.requests SET lsn = pg_current_wal_insert_lsn(), confirmations = confirmations + 1
     WHERE connection = own AND lsn < confirmed;
-  DELETE FROM debezium.requests WHERE confirmations = 2;
-  WITH due AS (DELETE FROM debezium.requests WHERE connection IS DISTINCT FROM own RETURNING name)
-    SELECT array_agg(DISTINCT name) INTO names FROM due;
-  PERFORM debezium.signal(name) FROM unnest(names) name;
-  INSERT INTO debezium.requests SELECT unnest(names), own, pg_current_wal_insert_lsn(), 0;
+  DELETE FROM debezium.requests WHERE is_read AND confirmations = 2;
+  UPDATE debezium.requests SET connection = NULL, confirmations = 0, failures = failures + 1 WHERE confirmations = 3;
+  FOR one IN
+    WITH due AS (DELETE FROM debezium.requests WHERE name IN (
+      SELECT name FROM debezium.requests WHERE connection IS DISTINCT FROM own EXCEPT SELECT debezium.migrating())
+      RETURNING *)
+    SELECT DISTINCT ON (name) * FROM due ORDER BY name, lsn NULLS FIRST  -- A new request replaces a signalled one.
+  LOOP
+    IF one.failures = failures_max THEN
+      PERFORM debezium.stop(one.name, 'a snapshot has failed repeatedly (see the log of Kafka Connect)');
+    ELSIF to_regclass(one.name) IN (SELECT root FROM debezium.published()) THEN
+      PERFORM debezium.signal(one.name, one.id);
+      INSERT INTO debezium.requests
+        VALUES (one.name, own, pg_current_wal_insert_lsn(), 0, one.failures, NOT debezium.takes_query(one.name), one.id);
+    END IF;
+  END LOOP;
 END $$;
 
--- The connector calls this at each of its heartbeats. The notice also names the columns that PostgreSQL does not send.
+-- The connector calls this at each of its heartbeats. The notice also names the unsent columns.
 CREATE OR REPLACE FUNCTION debezium.heartbeat(slot text DEFAULT 'debezium') RETURNS void LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
 DECLARE one record; confirmed pg_lsn; received pg_lsn;
@@ -317,12 +403,13 @@ BEGIN
     RAISE WARNING 'the database was restored to before the position of Debezium: rebuild the copies';
   END IF;
   PERFORM debezium.inspect();
-  FOR one IN SELECT *, gen_random_uuid() AS following FROM debezium.tables ORDER BY name FOR UPDATE LOOP
+  FOR one IN SELECT *, gen_random_uuid() AS following FROM debezium.tables LEFT JOIN (
+      SELECT name, string_agg(encode(convert_to(column_name, 'UTF8'), 'hex'), ' ') AS unsent
+      FROM debezium.unsent() GROUP BY name) columns USING (name)
+    ORDER BY name FOR UPDATE OF tables
+  LOOP
     UPDATE debezium.tables SET token = one.following WHERE name = one.name;
-    PERFORM debezium.notify(one.name, concat_ws(' ', 'heartbeat', one.following, one.token, (
-      SELECT string_agg(encode(convert_to(attname, 'UTF8'), 'hex'), ' ') FROM pg_attribute
-      WHERE attrelid = to_regclass(one.name) AND NOT attisdropped AND attgenerated <> ''
-        AND (attgenerated, debezium.generated_columns()) IS DISTINCT FROM ('s', 's'))));
+    PERFORM debezium.notify(one.name, concat_ws(' ', 'heartbeat', one.following, one.token, one.unsent));
   END LOOP;
   PERFORM debezium.signal_requests(confirmed);
 END $$;
@@ -330,6 +417,7 @@ END $$;
 -- Captures a table, or captures it again, and requests all of its rows.
 CREATE OR REPLACE FUNCTION debezium.snapshot(source regclass) RETURNS void LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp SET jit = off SET lock_timeout = 500 AS $$
+DECLARE unsent name;
 BEGIN
   INSERT INTO debezium.tables VALUES (source::text, gen_random_uuid()) ON CONFLICT DO NOTHING;
   IF source NOT IN (SELECT root FROM debezium.published()) THEN
@@ -338,12 +426,19 @@ BEGIN
     EXECUTE format('ALTER PUBLICATION dbz_publication ADD TABLE ONLY %s', source);
   END IF;
   PERFORM debezium.inspect();
-  IF 3 > (SELECT count(*) FROM debezium.current_facts()
-    WHERE name = source::text AND fact ~ '^(logged|published|triggers)')
+  IF 5 > (SELECT count(*) FROM debezium.current_facts()
+    WHERE name = source::text AND fact ~ '^(immediate|inheritance|logged|published|triggers)')
   THEN
-    RAISE 'not all changes of % would be published: give it a key and only logged partitions, remove its row filter '
-      'and column list, and run debezium.sql again', source;
+    RAISE 'not all changes of % would be published: give it a key that is not deferrable and only logged partitions, '
+      'remove its inheriting tables, row filter and column list, and run debezium.sql again', source;
   END IF;
+  IF (SELECT relrowsecurity FROM pg_class WHERE oid = source) THEN
+    RAISE WARNING '% has row-level security: give the role of the connector BYPASSRLS, or its snapshots fail', source;
+  END IF;
+  FOR unsent IN SELECT column_name FROM debezium.unsent() WHERE name = source::text LOOP
+    RAISE WARNING 'Debezium cannot send all values of %.%: leave the column out of copies', source, unsent
+      USING HINT = 'For most arrays, you can give the table REPLICA IDENTITY FULL instead.';
+  END LOOP;
   -- A connector that has no slot yet begins with a snapshot anyway.
   INSERT INTO debezium.requests
     SELECT source::text WHERE EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database());
@@ -366,6 +461,9 @@ GRANT USAGE ON SCHEMA debezium TO PUBLIC;
 GRANT SELECT ON ALL TABLES IN SCHEMA debezium TO PUBLIC;  -- For the connector and for pg_dump.
 REVOKE ALL ON ALL FUNCTIONS IN SCHEMA debezium FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION debezium.truncated TO PUBLIC;  -- For the owner of a partition who restores its dump.
+GRANT EXECUTE ON FUNCTION debezium.give_way TO PUBLIC;  -- For the connector.
+CREATE EVENT TRIGGER debezium_dropping_index ON ddl_command_start WHEN tag IN ('DROP INDEX')
+  EXECUTE FUNCTION debezium.dropping_index();
 CREATE EVENT TRIGGER debezium_migrated ON ddl_command_end EXECUTE FUNCTION debezium.migrated();
 CREATE EVENT TRIGGER debezium_dropped ON sql_drop EXECUTE FUNCTION debezium.migrated();
 CREATE EVENT TRIGGER debezium_rewritten ON table_rewrite EXECUTE FUNCTION debezium.rewritten();

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import json
 import re
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from testing.connect_worker import until
 from testing.postgres_server import NEWEST, PROGRAMS, postgres_server
 
 psycopg = pytest.importorskip("psycopg")
@@ -83,6 +85,7 @@ def source(server):
         ("ALTER TABLE items DROP id, ADD id serial, ADD PRIMARY KEY (id, kind)", "dropped a key column"),
         ("ALTER TABLE items RENAME id TO old", "renamed or dropped a key"),
         ("ALTER TYPE kind RENAME VALUE 'a' TO 'b'", "renamed a key value"),
+        ("ALTER TABLE items DROP CONSTRAINT items_pkey, ADD PRIMARY KEY (id, kind) DEFERRABLE", "deferrable"),
         ("DROP TABLE items", "was dropped"),
         ("ALTER TABLE items RENAME TO old", "renamed"),
         ("ALTER PUBLICATION dbz_publication DROP TABLE items", "no longer sends"),
@@ -126,12 +129,63 @@ def test_other_migrations_request_a_snapshot_and_leave_the_table_writable(source
 def test_a_snapshot_is_signalled_again_until_it_is_confirmed_and_is_empty_after_a_notice(source):
     source.admin.execute("SELECT debezium.snapshot('items')")
     [signal] = source.heartbeat(source.connect("user=postgres"))
-    assert [source.heartbeat() for _ in range(3)] == [[signal], [], []]
-    assert source.heartbeat(source.connect("user=postgres")) == []
+    assert source.heartbeat() == [signal]
     query = signal["additional-conditions"][0]["filter"]
-    assert source.app.execute(query).fetchall() == [(1, "a", None)]
+    with source.app.transaction():
+        assert source.app.execute(query).fetchall() == [(1, "a", None)]
+        assert source.heartbeat() == []
+    assert [source.heartbeat() for _ in range(2)] == [[], []]
+    assert source.heartbeat(source.connect("user=postgres")) == []
     source.app.execute("ALTER TABLE items ALTER id TYPE int USING 2")
     assert source.app.execute(query).fetchall() == []
+
+
+def test_a_failed_snapshot_is_repeated_and_finally_stops_the_copies(source):
+    source.admin.execute("SELECT debezium.snapshot('items')")
+    assert [len(source.heartbeat()) for _ in range(15)] == [1, 0, 0] * 5
+    source.admin.execute("SELECT debezium.heartbeat()")
+    assert "failed repeatedly" in source.stops()[0]
+
+
+def test_a_snapshot_gives_way_to_a_migration(source):
+    source.app.execute("CREATE TABLE big AS SELECT generate_series(1, 60000) id")
+    source.admin.execute("SELECT debezium.snapshot('big')")
+    with source.app.transaction():
+        source.app.execute("LOCK big")
+        assert source.heartbeat() == []
+    [signal] = source.heartbeat()
+    with ThreadPoolExecutor() as pool, source.connect() as snapshot:
+        snapshot.execute(f"BEGIN READ ONLY; DECLARE rows CURSOR FOR {signal['additional-conditions'][0]['filter']}")
+        migration = pool.submit(source.app.execute, "ALTER TABLE big ADD n int")
+        until(lambda: source.admin.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchall())
+        with pytest.raises(psycopg.Error, match="gives way"):
+            snapshot.execute("FETCH ALL rows")
+        migration.result()
+
+
+def test_the_index_of_a_replica_identity_is_not_dropped_concurrently(source):
+    source.app.execute('CREATE UNIQUE INDEX "I" ON part (id); ALTER TABLE part REPLICA IDENTITY USING INDEX "I"')
+    for name in ('"I"', 'IF EXISTS public."I" RESTRICT;'):
+        with pytest.raises(psycopg.Error, match="REPLICA IDENTITY DEFAULT"):
+            source.app.execute(f"DROP INDEX CONCURRENTLY {name}")
+    source.app.execute("ALTER TABLE part REPLICA IDENTITY DEFAULT")
+    source.app.execute('DROP INDEX CONCURRENTLY "I"')
+
+
+def test_a_table_from_which_another_inherits_is_not_captured(source):
+    source.app.execute("CREATE TABLE parent (id int PRIMARY KEY); CREATE TABLE child () INHERITS (parent)")
+    with pytest.raises(psycopg.Error, match="inheriting tables"):
+        source.admin.execute("SELECT debezium.snapshot('parent')")
+
+
+def test_a_heartbeat_names_the_arrays_that_debezium_would_change(source):
+    for migration, names in (
+        ("ALTER TABLE items ADD a text[], ADD b uuid[], ADD c interval[], ADD d int[][]", b"bcd"),
+        ("ALTER TABLE part REPLICA IDENTITY FULL", b"cd"),
+    ):
+        source.admin.execute(f"{migration}; SELECT debezium.heartbeat()")
+        [named] = re.findall(r"heartbeat \S+ \S+ (.*), sz", source.changes())
+        assert set(bytes.fromhex(named)) == set(names)
 
 
 def test_migrations_and_heartbeats_do_not_wait_for_each_other(source):

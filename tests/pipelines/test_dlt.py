@@ -59,6 +59,15 @@ def test_nested_values_stay_nested_in_a_load_of_parquet_files(server, dlt):
     assert stored(server, "files-t") == [(None, {"id": 7, "tags": {"a": [1]}})]
 
 
+def test_the_heartbeats_of_debezium_are_not_rows(server, dlt):
+    from magnetar.pipelines.dlt import rows
+
+    with connect(server) as client, client.producer("captured") as producer:
+        producer.send(b"", key="beat", properties={"__debezium.notice": "magnetar t heartbeat b a"})
+        producer.send(b"", key="deleted")
+    assert [one["_key"] for one in rows("captured", servers=server)] == ["deleted"]
+
+
 def test_a_file_that_is_loaded_again_is_stored_once(server, dlt, monkeypatch):
     """As after a crash. dlt finds out by itself which files are not loaded."""
     from magnetar.pipelines import dlt as module

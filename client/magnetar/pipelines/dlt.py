@@ -28,6 +28,7 @@ from magnetar.client.message import from_microseconds
 from magnetar.client.positions import EARLIEST, EPOCHS_SKIPPED, LATEST, Start
 from magnetar.client.sync import Client, connect
 from magnetar.pipelines._model.json_values import nearest_float
+from magnetar.pipelines._runtime.debezium_history import NOTICE
 from magnetar.pipelines._runtime.rows import row_of
 
 __all__ = ["rows", "topics"]
@@ -101,7 +102,7 @@ def rows(topic: str, *, name: str | None = None, start: Start | None = None, **c
                 while messages := reader.receive_batch(timeout=READ_S):
                     for batch in (message.batch for message in messages):
                         times[batch.shard] = max(times.get(batch.shard, 0), batch.publish_time_us)
-                    yield [_row(message) for message in messages]
+                    yield [_row(message) for message in messages if message.payload or NOTICE not in message.properties]
                 positions = reader.shards()
         # dlt stores the state together with the rows.
         state["next"] = {str(shard): position.next_offset for shard, position in positions.items()}

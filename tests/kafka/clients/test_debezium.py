@@ -238,6 +238,7 @@ STOPPED = {
     "parts_emptied": ("TRUNCATE parts_emptied_1; INSERT INTO parts_emptied VALUES (1, 2)", "was truncated"),
     "parts_dropped": ("DROP TABLE parts_dropped_1", "detached or dropped"),
     "swapped": ("ALTER TABLE swapped RENAME TO old; CREATE TABLE swapped (LIKE old INCLUDING ALL)", "renamed"),
+    "hidden": ("ALTER TABLE hidden ENABLE ROW LEVEL SECURITY, ALTER n TYPE int USING 7", "failed repeatedly"),
     "gone": ("ALTER PUBLICATION dbz_publication DROP TABLE gone; UPDATE gone SET n = 3", "no longer sends"),
 }
 
@@ -264,13 +265,19 @@ async def test_copies_follow_or_stop(bootstrap, native, tmp_path, programs):
         for table, (_, words) in STOPPED.items():
             await copies.stops(table, words)
 
-        # A snapshot waits for a migration, and so reads the new keys before Debezium has seen the notice.
-        with psycopg.connect(database.dsn) as migration:
-            migration.execute("ALTER TABLE raced ALTER id TYPE int USING id + 1")
-            database.execute("SELECT debezium.snapshot('raced')")
-            waiting = "SELECT 1 FROM pg_locks WHERE NOT granted AND relation = 'raced'::regclass"
-            await asyncio.to_thread(until, lambda: bool(database.execute(waiting)))
+        # The signal precedes the notice, so the snapshot would read the new keys before Debezium has seen the notice.
+        database.execute("SELECT debezium.signal('public.raced', 0); ALTER TABLE raced ALTER id TYPE int USING id + 1")
         await copies.stops("raced", "new key values")
+
+        # A snapshot has locked the table and needs a partition, while a migration does the opposite.
+        with psycopg.connect(database.dsn) as migration:
+            migration.execute("LOCK parts_attached_1")
+            database.execute("SELECT debezium.signal('public.parts_attached', 0)")
+            await asyncio.to_thread(
+                until, lambda: 'LOCK TABLE "public"."parts' in (database.folder / "log").read_text()
+            )
+            migration.execute("ALTER TABLE parts_attached ALTER n TYPE int USING 9")
+        await copies.follows("parts_attached")
 
         await delete_pipeline(native, copies.topic("gone").replace(".", "-"))
         await native.admin.topics.delete(copies.topic("gone"))
@@ -290,6 +297,7 @@ async def test_copies_follow_or_stop(bootstrap, native, tmp_path, programs):
         database.start(logical)
         await copies.stops("items", "restored or replaced")
 
+        database.execute("DROP TABLE hidden")
         await copies.add("later")
         database.execute("SELECT debezium.snapshot('later')")
         await copies.follows("later")

@@ -8,10 +8,11 @@ from itertools import count
 import duckdb
 import pytest
 
-from magnetar.client import connect
+from magnetar.client import MagnetarError, connect, sync
 from magnetar.pipelines import DuckDB, Pipeline
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines.reading import read_sql, read_table
 from testing.forked_standalone import standalone
 
 HEADERS = {"__debezium.context.connectorName": "postgresql"}
@@ -42,6 +43,7 @@ async def copy(address, tmp_path, monkeypatch):
             return database.sql("FROM c").fetchall()
 
     async with connect(address) as client:
+        run.client, run.topic = client, name
         yield run
 
 
@@ -121,6 +123,22 @@ async def test_a_copy_continues_past_new_headers_repeated_messages_and_requested
 
 async def test_a_step_that_is_no_copy_passes_all_notices(copy):
     assert await copy(*HISTORY, notice("stop x gone", 30, 4), row(2, 1, 5), key=None) == [(1, 5), (2, 5)]
+
+
+async def test_a_copy_refuses_a_topic_in_which_rows_can_overtake_notices(copy):
+    await copy.client.admin.topics.create(copy.topic, partitions=2)
+    assert await copy(('{"id":1}', ROW)) == [(1, 5)]  # A connector without notices may have several partitions.
+    with pytest.raises(StepFailed, match="one partition"):
+        await copy(*HISTORY)
+
+
+def test_an_ad_hoc_query_skips_heartbeats_and_refuses_a_table_that_is_out_of_date(address):
+    with sync.connect(address) as client, client.producer("adhoc") as producer:
+        for key, payload, headers in [*HISTORY, notice("stop x a partition was truncated", 30, 4)]:
+            producer.send(payload, key=key, properties=headers)
+        assert read_sql("SELECT _deleted FROM adhoc", client=client).to_pydict() == {"_deleted": [False]}
+        with pytest.raises(MagnetarError, match="was truncated"):
+            read_table("adhoc", by_key=True, client=client)
 
 
 async def test_a_generated_column_that_only_snapshots_have_does_not_become_null(copy):

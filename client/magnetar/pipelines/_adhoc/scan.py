@@ -15,6 +15,7 @@ from magnetar.client import EARLIEST, LATEST, MagnetarError, Message, Reader, Sc
 from magnetar.client.positions import ShardPosition, Start, parsed_position
 from magnetar.client.table import LOAD_POLL_S, table_fetcher_of
 from magnetar.pipelines._adhoc.topic_rows import TopicRows
+from magnetar.pipelines._runtime.debezium_history import NOTICE, stop_cause
 from magnetar.pipelines._runtime.rows import ReceivedRows, by_batch
 from magnetar.pipelines._runtime.samples import registered_columns, sample_of
 from magnetar.pipelines._runtime.topic_schemas import TopicSchemas
@@ -63,7 +64,7 @@ class TopicScan:
 
     async def _learn(self) -> None:
         async with self._reader(follows=False) as reader:
-            messages = await reader.receive_batch(SAMPLE_ROWS)
+            messages = self._without_notices(await reader.receive_batch(SAMPLE_ROWS))
         if not messages:
             self.rows.learn(*await sample_of(self._client, self._topic))
         elif self._schemas.changed(messages):
@@ -154,7 +155,19 @@ class TopicScan:
         found, ends = self._run(positions()), {shard: end for shard, (_, end) in self._stored.items()}
         return bool(found) and all(one.at_end or one.next_offset >= ends.get(id, 0) for id, one in found.items())
 
+    def _without_notices(self, messages: Sequence[Message[Any]]) -> Sequence[Message[Any]]:
+        """Leaves out Debezium's notices. Raises MagnetarError if one says that the rows of a table are out of date."""
+        rows = [one for one in messages if one.payload or NOTICE not in one.properties]
+        for one in messages if self.rows.of.by_key and len(rows) < len(messages) else ():
+            if not one.payload and (cause := stop_cause(one.properties)):
+                raise MagnetarError(
+                    f"{cause}, so the table would differ from its source: read the topic as a stream, or delete it "
+                    f"and let Debezium take a new snapshot (topic=`{self._topic}`)"
+                )
+        return rows
+
     def _converted(self, messages: Sequence[Message[Any]]) -> pa.Table:
+        messages = self._without_notices(messages)
         if self._schemas.changed(messages):
             self.rows.use_schema(self._run(self._schemas.newest(self._topic)))
         is_ordered = self.has_partitions and self.rows.of.by_key

@@ -45,10 +45,10 @@ def follow(known: Position | None, headers: Mapping[str, str]) -> Position | str
     """Returns the position after a message, or the reason why a copy cannot continue with that message."""
     if (found := _position(headers)) is None:
         return known
+    if cause := stop_cause(headers):
+        return cause
     token, previous = "", ""
     match headers.get(NOTICE, "").split()[2:]:
-        case ["stop", _, *cause]:
-            return " ".join(cause)
         case ["heartbeat", token, previous, *_]:
             pass
     if known is None:
@@ -64,8 +64,14 @@ def follow(known: Position | None, headers: Mapping[str, str]) -> Position | str
     return found._replace(token=token or known.token)
 
 
+def stop_cause(headers: Mapping[str, str]) -> str:
+    """Returns the cause in a notice that stops copies, or an empty string for any other message."""
+    words = headers.get(NOTICE, "").split()
+    return " ".join(words[4:]) if words[2:3] == ["stop"] else ""
+
+
 def unsent_columns(headers: Mapping[str, str]) -> set[str]:
-    """Returns the generated columns that a heartbeat names. Snapshots have them, but changes do not."""
+    """Returns the columns that a heartbeat names, because Debezium cannot send all of their values."""
     words = headers.get(NOTICE, "").split()
     return {bytes.fromhex(one).decode().lower() for one in words[5:]} if words[2:3] == ["heartbeat"] else set()
 

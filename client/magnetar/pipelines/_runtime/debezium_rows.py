@@ -30,11 +30,16 @@ _KeyColumns = list[str]
 
 
 class DebeziumRows:
-    """The checks for one instance of a pipeline. They ignore the messages of other producers."""
+    """The checks for one instance of a pipeline. They ignore the messages of other producers.
+
+    Attributes:
+        unordered: The topics that have several shards, in which a row can overtake a notice.
+    """
 
     def __init__(self, pipeline: Pipeline, state: PipelineState, columns: ResultColumns) -> None:
         self._pipeline, self._state, self._columns = pipeline, state, columns
         self._topics: set[str] = set()
+        self.unordered: set[str] = set()
 
     def unchanged(self, messages: Sequence[Message], old: int) -> int:
         """Returns how many messages of a batch precede the next one that needs `accept`. The first `old` never do."""
@@ -67,7 +72,7 @@ class DebeziumRows:
 
     def accept_heartbeat(self, message: Message) -> bool:
         """Records a notice that cannot stop any step, whatever the earlier rows are. Returns False for all else."""
-        if not is_notice(message):
+        if not is_notice(message) or (message.topic in self.unordered and self._possible_copies(message.topic)):
             return False
         after, unsent = follow(self._position(message), message.properties), unsent_columns(message.properties)
         if isinstance(after, str) or any(_selected(step, unsent) for step in self._possible_copies(message.topic)):
@@ -79,12 +84,15 @@ class DebeziumRows:
         """Returns an error, or records what a message changes. All earlier messages must have been processed."""
         after = follow(self._position(message), message.properties)
         for step in self._possible_copies(message.topic):
+            if after is not None and message.topic in self.unordered:
+                return self._stale(step, message.topic, "the topic must have one partition but has several")
             if isinstance(after, str):
                 return self._stale(step, message.topic, after)
             if unsent := _selected(step, unsent_columns(message.properties)):
                 return StepFailed(
-                    f"PostgreSQL does not send the generated column {unsent[0]}, so it would be NULL: select only the "
-                    f"other columns (step=`{step.name}` topic=`{message.topic}`)"
+                    f"Debezium cannot send all values of the array or generated column {unsent[0]}: select only the "
+                    "other columns, or, for most arrays, give the table REPLICA IDENTITY FULL and rebuild the copy "
+                    f"(step=`{step.name}` topic=`{message.topic}`)"
                 )
         self._record(message, None if isinstance(after, str) else after)
         return None if is_notice(message) else self._accept_columns(message)

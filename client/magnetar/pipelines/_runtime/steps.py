@@ -401,6 +401,7 @@ class StepsOfRun:
     def layout(self, received: Mapping[str, Mapping[int, ReceivedShard]]) -> None:
         """Sets the shards of each topic. Must be called before `handle` receives messages from new shards."""
         self._received = received
+        self._debezium.unordered = {topic for topic, shards in received.items() if len(shards) > 1}
         for step in self.queries.windows if self.queries else ():
             for topic, shards in received.items():
                 step.layout(topic, {shard: one.parents for shard, one in shards.items()})
