@@ -29,7 +29,7 @@ from magnetar.pipelines._model.steps import (
     Unmatched,
 )
 from magnetar.pipelines.sinks import Sink, can_delete, checked_key, key_columns
-from magnetar.wire.names import TopicName
+from magnetar.wire.names import NAME_LENGTH_MAX, TopicName
 
 if TYPE_CHECKING:
     from magnetar.pipelines._model.sql.python_functions import PythonFunction
@@ -320,7 +320,7 @@ class Pipeline:
         if target is None:
             raise InvalidArgument("a query needs a target: pass to=")
         if name is None:
-            name = re.sub(r"[^\w.-]+", "_", target if target in self.sinks else TopicName.parse(target).topic)
+            name = _name_after(target if target in self.sinks else TopicName.parse(target).topic)
         around = {stream: microseconds("within", duration) for stream, duration in (within or {}).items()}
         step = SqlStep(
             checked_name("step", name), query, target, None, (), (), within_us=around, errors=_errors(errors)
@@ -578,6 +578,12 @@ def _checked_columns(columns: Mapping[str, str] | None) -> Mapping[str, str]:
     from magnetar.pipelines._model.columns import check_type
 
     return {name: check_type(name, type) for name, type in columns.items()}
+
+
+def _name_after(target: str) -> str:
+    """Returns the default name of a query. Letters outside ASCII become their codes, so that names stay distinct."""
+    letters = re.sub(r"[^\w.-]+", "_", target)
+    return "".join(one if one.isascii() else f"u{ord(one):04x}" for one in letters)[:NAME_LENGTH_MAX]
 
 
 def _step_name(name: str | None, function: Function) -> str:

@@ -237,3 +237,10 @@ def test_databases_with_one_name_on_two_servers_are_two_targets_with_a_name_for_
         pipeline.each("a", to=Postgres(american, "orders"), name="us")(lambda row: row)
     pipeline.each("a", to=Postgres(american, "orders", name="shop-us"), name="us")(lambda row: row)
     assert list(pipeline.sinks) == ["postgres:shop/orders", "postgres:shop-us/orders"]
+
+
+def test_queries_get_distinct_names_from_tables_whose_names_are_not_ascii():
+    pipeline = Pipeline("p")
+    for table in ("a b", "ä", "ö"):
+        pipeline.sql("FROM t", to=Postgres("dbname=d", table))
+    assert [one.name for one in pipeline.steps] == ["postgres_d_a_b", "postgres_d_u00e4", "postgres_d_u00f6"]
