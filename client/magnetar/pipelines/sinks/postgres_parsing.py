@@ -69,6 +69,9 @@ _HSTORE_PAIR = re.compile(
     r'\s*("(?:[^"\\]|\\.)*"|(?:[^\s=\\]|\\.)+)\s*=>\s*("(?:[^"\\]|\\.)*"|(?:[^\s,\\]|\\.)+)\s*,?',
     re.DOTALL | re.ASCII,
 )
+_LEXEME = re.compile(r"('(?:[^'\\]|\\.|'')*'|(?:[^\s:\\]|\\.)+)(?::(\S+))?", re.DOTALL)
+_HIGHEST_POSITION = 16383
+_POSITIONS_MAX = 256
 _NUMBER = re.compile(r"(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,3}(?![0-9]))?")
 
 
@@ -105,6 +108,8 @@ def _changed(database: psycopg.Connection[Any], type: int, modifier: int, texts:
         return None
     if name == "jsonb":
         return next(filter(_repeats_json_key, texts), None)
+    if name == "tsvector":
+        return next(filter(_loses_positions, texts), None)
     if name.rpartition(".")[2] == "hstore":
         return next(filter(_repeats_hstore_key, texts), None)
     if name.rpartition(".")[2] in _POSTGIS:
@@ -156,6 +161,14 @@ def _repeats_hstore_key(text: str) -> bool:
             return True
         start = found.end()
     return False
+
+
+def _loses_positions(text: str) -> bool:
+    """Returns whether a lexeme of a tsvector has a higher position, or more positions, than PostgreSQL keeps."""
+    lexemes = dict[str, set[float]]()
+    for lexeme, positions in _LEXEME.findall(text):
+        lexemes.setdefault(lexeme.strip("'"), set()).update(map(float, re.findall("[0-9]+", positions)))
+    return any(len(one) > _POSITIONS_MAX or max(one, default=0) > _HIGHEST_POSITION for one in lexemes.values())
 
 
 def _changed_scalar(database: psycopg.Connection[Any], name: str, declared: str, texts: list[str]) -> str | None:
