@@ -311,7 +311,7 @@ class Pipeline:
             unmatched: What a keyed copy of a stream does with a row that has no result, for example because of WHERE.
                 "delete" deletes its key, and "keep" leaves the key's earlier result. The default keeps and reports it.
             append_only: Whether a running query is meant to ignore the deletions in its streams, and to count each
-                update as a new row. Otherwise it reports that, or stops at a deletion in a mirrored table.
+                update as a new row. Otherwise it reports that.
 
         Raises:
             InvalidArgument: The query or another argument is not valid, or the step conflicts with another step.

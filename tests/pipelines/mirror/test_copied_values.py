@@ -152,13 +152,11 @@ async def test_a_copy_stops_if_a_policy_ignores_its_deletions(shop, action):
 
 
 @pytest.mark.parametrize("remedy", ["table", "append_only"])
-async def test_an_aggregate_of_a_stream_stops_at_a_deletion_in_the_mirrored_table(shop, remedy):
+async def test_an_aggregate_follows_a_mirrored_deletion_only_in_a_table(shop, remedy):
     shop.sql("CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t VALUES (1, 1), (2, 2)")
     await shop.copy(sink := Postgres(shop.dsn, "c", key="id"), query := "SELECT 1 AS id, sum(n) AS n FROM t")
     shop.sql("DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (3, 4)")
-    for _ in range(2):
-        with pytest.raises(MagnetarError, match="keep deleted and replaced rows"):
-            await shop.copy(sink, query)
+    await shop.copy(sink, query)
     if remedy == "table":
         await reset_pipeline(shop.client, shop.name, EARLIEST)
         pipeline = Pipeline(shop.name)

@@ -154,24 +154,17 @@ class RunningStep:
     def check_stream(self, topic: str, rows: RowGroup, deletions: Sequence[int]) -> None:
         """Reports a stream whose messages replace or delete earlier rows, which the query cannot follow.
 
-        Raises:
-            StepFailed: Changing results would keep a row that a mirrored table has deleted. A step that an earlier
-                release has started only reports that, so that an upgrade does not stop it.
+        It does not stop the run, because released programs may aggregate the history of changes on purpose.
         """
-        is_mirrored = self._columns[topic].is_mirrored
-        deleted = next((index for index in deletions if rows.key(index) is not None), None)
-        if self.step.is_append_only or (deleted is None and not is_mirrored):
+        if self.step.is_append_only or topic in self._reported:
             return
-        problem = (
-            "the query reads a changing table as a stream, so its results keep deleted and replaced rows: declare the "
-            "topic with table() and run `magnetar pipelines reset` with an emptied target, or pass append_only=True to "
-            f"sql() if that is intended (step=`{self.step.name}` topic=`{topic}`)"
-        )
-        if deleted is not None and is_mirrored and self.step.is_changing and not self.keeps_spellings:
-            raise StepFailed(problem)
-        if topic not in self._reported:
+        if self._columns[topic].is_mirrored or any(rows.key(index) is not None for index in deletions):
             self._reported.add(topic)
-            self._results.report(problem)
+            self._results.report(
+                "the query reads a changing table as a stream, so its results keep deleted and replaced rows: declare "
+                "the topic with table() and run `magnetar pipelines reset` with an emptied target, or pass "
+                f"append_only=True to sql() if that is intended (step=`{self.step.name}` topic=`{topic}`)"
+            )
 
     def add(
         self, topic: str, table: pa.Table, rows: RowGroup, dead: dict[int, str], keys: Mapping[int, str] | None = None
