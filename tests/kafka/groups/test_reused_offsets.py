@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 from kafka.record import MemoryRecords
 
+from magnetar.kafka.handlers.epoch_ends import OPEN_END
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.records import LostTail
@@ -84,7 +85,36 @@ async def test_a_position_from_before_the_loss_is_reported_as_truncated(reader, 
     assert not await fetch(1, current_leader_epoch=1, last_fetched_epoch=0)
     topics = [{"topic": "orders", "partitions": [{"partition": 0, "leader_epoch": epoch} for epoch in (0, 1, 9)]}]
     [found] = (await client.ask(ApiKey.OFFSET_FOR_LEADER_EPOCH, topics=topics))["topics"]
-    assert [(one["leader_epoch"], one["end_offset"]) for one in found["partitions"]] == [(0, 1), (1, 2), (1, 2)]
+    ends = [(one["leader_epoch"], one["end_offset"]) for one in found["partitions"]]
+    assert ends == [(0, 1), (1, OPEN_END), (1, OPEN_END)]
+
+
+async def test_a_position_in_a_deleted_topic_is_not_moved_to_the_end_of_the_new_one(client, native):
+    """Java's consumer asks this when the new topic has another leader, and moves to an end below its position."""
+    async with native.producer("orders") as producer:
+        await producer.send(b"unread")
+    topics = [{"topic": "orders", "partitions": [{"partition": 0, "leader_epoch": 0, "current_leader_epoch": 0}]}]
+    [found] = (await client.ask(ApiKey.OFFSET_FOR_LEADER_EPOCH, topics=topics))["topics"]
+    assert found["partitions"][0]["end_offset"] == OPEN_END
+
+
+async def test_clients_forget_the_epoch_of_a_deleted_topic_before_they_get_a_lower_one(
+    reader, broker, client, native, monkeypatch
+):
+    async def advertised():
+        operations = {"include_cluster_authorized_operations": False, "include_topic_authorized_operations": False}
+        found = await client.ask(ApiKey.METADATA, topics=[{"name": "orders"}], **operations)
+        return found["topics"][0]["partitions"][0]["leader_epoch"]
+
+    assert await advertised() == 1
+    seen = []
+    broker.topics.on_topic.append(lambda _, record: seen.append(record))
+    await native.admin.topics.delete("orders")
+    await eventually(lambda: None in seen)
+    await native.admin.topics.create("orders", partitions=1)
+    assert await advertised() == -1
+    monkeypatch.setattr("magnetar.kafka.partitions.epochs.FORGET_S", 0)
+    assert await advertised() == 0
 
 
 async def test_the_new_epoch_does_not_depend_on_the_watch(reader, broker):

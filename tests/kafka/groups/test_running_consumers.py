@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from itertools import product
 from unittest.mock import patch
 
@@ -24,6 +24,8 @@ from testing.log_world import come_back
 from testing.ports import free_port
 
 TOPIC = "public/default/orders"
+REJOIN_S = 50.0
+"""Longer than the session timeouts, for which a rebalance can wait if a restart has interrupted a join."""
 
 
 def python_settings(address, name, mode):
@@ -56,7 +58,8 @@ def with_kafka_python(address, name, mode, values, stop):
         else:
             consumer.subscribe(["orders"])
         while not stop.is_set():
-            values += [int(one.value) for records in consumer.poll(100).values() for one in records]
+            with suppress(kafka.errors.KafkaConnectionError):  # A poll can raise this while the broker is down.
+                values += [int(one.value) for records in consumer.poll(100).values() for one in records]
 
 
 def with_aiokafka(address, name, mode, values, stop):
@@ -99,7 +102,8 @@ async def all_receive(received, numbers):
         return {name: values for name, values in received.items() if not set(numbers) <= set(values)}
 
     try:
-        await eventually(lambda: not lacking())
+        with patch("testing.broker_world.PATIENCE_S", REJOIN_S):
+            await eventually(lambda: not lacking())
     finally:
         assert not lacking()
 

@@ -146,6 +146,7 @@ async def test_a_partition_whose_broker_clients_cannot_reach_has_no_leader_for_n
     response = await described(f"127.0.0.1:{one._kafka.port}", "t")
     found = [(partition["error_code"], partition["leader_id"]) for partition in response["topics"][0]["partitions"]]
     assert sorted(found) == [(ErrorCode.NONE, 1), (ErrorCode.LEADER_NOT_AVAILABLE, -1)]
+    assert {one["leader_id"]: one["leader_epoch"] for one in response["topics"][0]["partitions"]} == {1: 0, -1: -1}
 
 
 async def test_a_broker_keeps_its_number_and_creates_nothing_if_that_is_off(cluster):

@@ -20,6 +20,12 @@ from magnetar.shard.shard import ServedShard
 
 REQUEST_S = 5.0
 """The time limit for all partitions of a request. Clients retry the partitions that timed out."""
+OPEN_END = (1 << 63) - 1
+"""The end of an epoch that no later epoch follows.
+
+Such an epoch has lost nothing, so a position beyond the log comes from elsewhere, such as a deleted topic of the same
+name. A consumer would move to the end of the log and skip all of it. Instead, its next fetch gets OFFSET_OUT_OF_RANGE.
+"""
 
 
 class EpochEnds:
@@ -55,5 +61,5 @@ class EpochEnds:
                 await shard.position(Anchor.LATEST)
         except (LogError, RpcError, TimeoutError):
             return {"partition": number, "error_code": ErrorCode.NOT_LEADER_OR_FOLLOWER}
-        end_offset = epochs.surviving(epoch, shard.log.end_offset)
+        end_offset = epochs.surviving(epoch, shard.log.end_offset) if epoch < epochs.current else OPEN_END
         return {"partition": number, "leader_epoch": min(epoch, max(epochs.current, 0)), "end_offset": end_offset}

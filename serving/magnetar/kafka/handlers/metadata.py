@@ -17,13 +17,13 @@ import structlog
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.partitions import Partitions, missing_shards, partition_shards
 from magnetar.kafka.handlers.inapplicable import UNADVERTISED
-from magnetar.kafka.partitions.epochs import has_epochs
+from magnetar.kafka.partitions.epochs import AdvertisedEpochs
 from magnetar.kafka.partitions.topic_ids import NO_ID, TopicIds
 from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.operations import NOT_REQUESTED, cluster_operations, topic_operations
 from magnetar.kafka.protocol.slices import in_slices
-from magnetar.metadata.model.leader_epochs import NO_EPOCH, raised_epochs
+from magnetar.metadata.model.leader_epochs import NO_EPOCH
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.node.authorization import Rule
@@ -80,6 +80,7 @@ class MetadataHandler:
         self.topic_ids = topic_ids
         self._node = node
         self._all = handlers
+        self._epochs = AdvertisedEpochs(broker)
         self._namespace = broker.settings.kafka_namespace
         self._listed: list[TopicRecord] = []
         """The most recent listing of the namespace's topics. It is empty if there are too many to cache."""
@@ -258,7 +259,7 @@ class MetadataHandler:
     async def _topic(self, request: KafkaRequest, record: TopicRecord, nodes: Mapping[str, KafkaNode]) -> Message:
         if missing_shards(record, record.partitions):
             return _absent(record.topic.rpartition("/")[2], ErrorCode.LEADER_NOT_AVAILABLE)
-        epochs, lowest = (raised_epochs(record), 0) if has_epochs(self._broker) else ({}, NO_EPOCH)
+        epochs, lowest = self._epochs.of(record)
         partitions = [
             _partition(number, self.leader(shard_id, nodes), epochs.get(shard_id, lowest))
             for number, shard_id in enumerate(partition_shards(record))
@@ -303,7 +304,8 @@ def _partition(number: int, leader: int, epoch: int) -> Message:
         "error_code": ErrorCode.NONE if replicas else ErrorCode.LEADER_NOT_AVAILABLE,
         "partition_index": number,
         "leader_id": leader,
-        "leader_epoch": epoch,
+        # librdkafka checks its position only if the response that raises the epoch names a leader.
+        "leader_epoch": epoch if replicas else NO_EPOCH,
         "replica_nodes": replicas,
         "isr_nodes": replicas,
     }

@@ -11,7 +11,14 @@ from weakref import WeakKeyDictionary
 
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.metadata.model.leader_epochs import NEVER_TRUNCATED, NO_EPOCH, NO_EPOCHS, LeaderEpochs, leader_epochs
+from magnetar.metadata.model.leader_epochs import (
+    NEVER_TRUNCATED,
+    NO_EPOCH,
+    NO_EPOCHS,
+    LeaderEpochs,
+    leader_epochs,
+    raised_epochs,
+)
 from magnetar.metadata.model.levels import IDENTITY
 from magnetar.metadata.model.records import EPOCHS_SKIPPED, TopicRecord
 from magnetar.metadata.store import MetadataError
@@ -22,10 +29,42 @@ if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
 CONFIRM_S = 1.0
+FORGET_S = 600.0
+"""How long clients get to forget the epochs of a deleted topic. By default, they refresh their metadata every 300 s."""
+DELETED_MAX = 10_000
 
 
 def has_epochs(broker: Broker) -> bool:
     return IDENTITY in broker.features
+
+
+class AdvertisedEpochs:
+    """The epochs in Metadata responses.
+
+    librdkafka ignores a leader whose epoch is below the last one that it saw under the topic's name, even if the topic
+    was deleted and created again. It does accept a leader without an epoch, and then forgets the old epoch. For
+    FORGET_S after the deletion of a topic with raised epochs, epoch 0 is therefore left out for that name.
+    """
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._deleted_s: dict[str, float] = {}
+        broker.topics.on_topic.append(self._topic_changed)
+
+    def of(self, topic: TopicRecord) -> tuple[dict[int, int], int]:
+        """Returns the raised epochs by shard id, and the epoch of all other shards."""
+        if not has_epochs(self._broker):
+            return {}, NO_EPOCH
+        deleted_s = self._deleted_s.get(topic.topic)
+        is_recent = deleted_s is not None and asyncio.get_running_loop().time() < deleted_s + FORGET_S
+        return raised_epochs(topic), NO_EPOCH if is_recent else 0
+
+    def _topic_changed(self, topic: str, record: TopicRecord | None) -> None:
+        if record is not None and record.deleting and raised_epochs(record):
+            self._deleted_s.pop(topic, None)
+            self._deleted_s[topic] = asyncio.get_running_loop().time()
+            if len(self._deleted_s) > DELETED_MAX:
+                del self._deleted_s[next(iter(self._deleted_s))]
 
 
 class ServedEpochs:
