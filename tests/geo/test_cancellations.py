@@ -223,3 +223,25 @@ async def test_a_rewrite_keeps_the_cancellations_that_a_former_peer_lacks(
     assert await rewrite(shard, monkeypatch) == [2]
     await call(west, "EnableGeo", peer="east", merge=True)
     await waits_for(east, 0)
+
+
+async def test_a_report_from_the_peer_does_not_confirm_the_cancellation_of_a_removed_message(
+    linked: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    east, west = linked.east, linked.west
+    ids = await schedule(east, 0, 1, 2)
+    await waits_for(west, 0, 1, 2)
+    await call(east, "DisableGeo")
+    await unlinked(east, west)
+    [shard] = east.broker.served.of_topic(LATER)
+    await eventually(lambda: len(shard.log.cursors) == 1)
+    assert await cancel(east, ids[1])
+    assert await cancel(west, ids[2])
+    assert await rewrite(shard, monkeypatch) == [1]
+    held, held_at_peer = Held(east, "ReportAcks"), Held(west, "ReportAcks")
+    await call(east, "EnableGeo", peer="west", merge=True)
+    await eventually(lambda: bool(held.calls))
+    await held_at_peer.end()
+    await waits_for(east, 0)
+    await held.end()
+    await waits_for(west, 0)

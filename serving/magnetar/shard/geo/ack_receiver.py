@@ -29,6 +29,9 @@ async def apply_report(
     async for named, gaps in reads.find(report, lambda at: min(cursor.next_unacked(at), shadow.next_unacked(at))):
         if not _are_current(shard, cursor, shadow):
             return False
+        if shard.log.removable is not None:
+            # A removed message may have been cancelled while there was no link, so this shard still has to report it.
+            gaps = unacknowledged(cursor, gaps)
         # No consumer passes over the offsets without a message here, and no report names them.
         offsets = named | gaps | shard.log.transactions.aborted
         for one in (cursor, shadow):
