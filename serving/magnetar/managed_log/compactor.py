@@ -416,12 +416,20 @@ class Compactor:
 
     def tick_removal(self, removable: Removable) -> None:
         """Starts a removal in the background if one is due. Call this every few seconds."""
-        floor = self._trimmer.floor
-        if floor is None or self._task is not None or not self._trimmer.may_trim or self._is_pausing():
+        if self._task is not None or not self._trimmer.may_trim or self._is_pausing() or removable.blocker():
             return
-        if removable.is_due(floor, self._trimmer.stable_offset, self._bytes_above(floor)):
+        if self._wants_removal(removable):
             self.is_due = True
             self._task = self._shard.spawn(partial(self._run, partial(self._remove, removable)))
+
+    def removal_problem(self, removable: Removable) -> str:
+        """Returns why a removal that is due cannot start or keeps failing, or ""."""
+        problem = removable.blocker() or (self._problem if self._failures >= FAILURES_REPORTED else "")
+        return problem if problem and self._wants_removal(removable) else ""
+
+    def _wants_removal(self, removable: Removable) -> bool:
+        floor = self._trimmer.floor
+        return floor is not None and removable.is_due(floor, self._trimmer.stable_offset, self._bytes_above(floor))
 
     async def _remove(self, removable: Removable) -> None:
         async with self._parts.turn:

@@ -825,6 +825,11 @@ class ManagedLog:
             return None
         return self._own_compactor()
 
+    @property
+    def removal_problem(self) -> str:
+        """Why the `removable` messages stay although their removal is due, or ""."""
+        return "" if self.removable is None else self._own_compactor().removal_problem(self.removable)
+
     def _own_compactor(self) -> Compactor:
         if self._compactor is None:
             parts = self._chain, self._appender, self._cursors, self._reads, self.trimmer

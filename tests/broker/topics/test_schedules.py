@@ -38,7 +38,7 @@ from magnetar.client._transport.broker_error import BrokerError
 from magnetar.metadata.store import Delete
 from magnetar.placement.shard_table import ServingState
 from magnetar.roles.schedule_client import schedule_client
-from magnetar.shard.scheduling import scheduler_task
+from magnetar.shard.scheduling import finished_messages, scheduler_task
 from magnetar.shard.scheduling.scheduler import ScheduledMessage
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.wire.names import DUE_PROPERTY
@@ -350,6 +350,27 @@ async def test_a_sparse_schedule_frees_its_space_and_keeps_the_ids_and_the_order
             found = [await again.receive() for _ in range(60)][57:]
     assert [(one.payload, one.key, one.properties) for one in found] == [(n, "k", {}) for n in (b"0", b"40", b"60")]
     assert [one.original_id for one in found] == ids
+
+
+@pytest.mark.parametrize("cause", ["cluster level --raise", "bookies did not respond"])
+async def test_the_health_check_reports_a_sparse_schedule_that_cannot_free_its_space(
+    broker: Broker, client: Client, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    async with client.producer("orders") as producer:
+        ids = [await producer.send(b"", deliver_after="1h") for _ in range(2)]
+        assert await producer.cancel(ids[1])
+    log = broker.served.get(ids[0].shard).log
+    monkeypatch.setattr(log.removable, "_is_enabled", lambda: "level" not in cause)
+    monkeypatch.setattr("magnetar.managed_log.compactor.Removal.rewrite_all", AsyncMock(side_effect=TimeoutError))
+    monkeypatch.setattr("magnetar.managed_log.compactor.FAILURES_REPORTED", 1)
+    assert not broker.policy_notices.notices()
+    monkeypatch.setattr(finished_messages, "SPARSE", 1)
+    monkeypatch.setattr(finished_messages, "SPARSE_BYTES_MIN", 0)
+    await log.trim()
+    await eventually(broker.policy_notices.notices)
+    assert any(
+        "orders.later" in one and cause in one for one in (await client.admin.cluster.health(fresh=True)).notices
+    )
 
 
 async def test_a_move_that_an_older_version_has_begun_is_completed(

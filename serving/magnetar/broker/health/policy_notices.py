@@ -59,7 +59,16 @@ class PolicyNotices(ShardFeature):
     def notices(self) -> list[str]:
         """Returns up to NOTICES_MAX notices of each kind, with remedies. A subscription appears in at most one."""
         idle = (notices for shard_id, notices in self._idle.items() if self._served.unused_epoch(shard_id))
-        return [*_notices(self._served, idle), *_compaction_notices(self._served)]
+        return [*_notices(self._served, idle), *_compaction_notices(self._served), *_schedule_notices(self._served)]
+
+
+def _schedule_notices(served: Iterable[ServedShard]) -> list[str]:
+    """Returns a notice for each sparse schedule that cannot free its disk space."""
+    problems = {shard.topic: problem for shard in served if (problem := shard.log.removal_problem)}
+    return [
+        f"topic {topic} cannot free the disk space of its published and cancelled messages: {problem}"
+        for topic, problem in problems.items()
+    ][:NOTICES_MAX]
 
 
 def _compaction_notices(served: Iterable[ServedShard]) -> list[str]:

@@ -38,11 +38,14 @@ class FinishedMessages:
         self._removes_copies = False
 
     def is_due(self, floor: int, end_offset: int, size_bytes: int) -> bool:
-        if size_bytes <= SPARSE_BYTES_MIN or not self._is_enabled():
+        if size_bytes <= SPARSE_BYTES_MIN:
             return False
         finished = self._finished(floor, end_offset)
         needed = end_offset - floor - len(finished)
         return 0 < needed * SPARSE < needed + len(finished - self._removed)
+
+    def blocker(self) -> str:
+        return "" if self._is_enabled() else "the feature level is too low, so run `magnetar cluster level --raise`"
 
     def choose(self, first_offset: int, end_offset: int) -> None:
         self._chosen = self._finished(first_offset, end_offset)
