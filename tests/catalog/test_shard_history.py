@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from magnetar.catalog import layout
+from magnetar.catalog.partitions import with_added_shards
 from magnetar.catalog.shard_history import PLAIN_IDS_END, RANGE_IDS, never_had
 from magnetar.metadata.model.records import EPOCHS_SKIPPED
 
@@ -31,3 +32,10 @@ def test_every_retired_shard_stays_known_and_no_shard_of_another_range_does(firs
 def test_a_restored_topic_may_have_lost_shards_of_its_own_range() -> None:
     topic, _ = layout.new_topic("a/b/c", [1], 1)
     assert never_had(replace(topic, layout_epoch=1 + EPOCHS_SKIPPED), [2, PEER]) == [PEER]
+
+
+def test_added_partitions_leave_the_history_complete() -> None:
+    topic, _ = layout.new_topic("a/b/c", [1], 1)
+    for added in ([2, 3], [4]):
+        topic, _ = with_added_shards(topic, added, added[-1], 1)
+    assert never_had(topic, range(1, 6)) == [5]

@@ -31,6 +31,7 @@ from testing.geo_subscriptions import (
 )
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 from testing.open_transaction import publish_aborted
+from testing.sparse_schedules import rewrite
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
 
@@ -301,3 +302,28 @@ async def test_a_position_from_the_peer_is_refused_in_a_topic_that_was_split(lin
     async with client.stream_consumer(TOPIC, subscription="existing", start=foreign) as consumer:
         with pytest.raises(InvalidArgument, match="shard that this topic does not have"):
             await consumer.seek(foreign)
+        with pytest.raises(InvalidArgument, match="in this cluster"):
+            await consumer.ack(foreign)
+        consumer.ack(foreign)
+        with pytest.raises(InvalidArgument, match="in this cluster"):
+            await consumer.close()
+
+
+async def test_during_an_outage_both_primaries_tell_an_unsent_message_from_a_deleted_one(
+    linked: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    east, west = linked.east, linked.west
+    _, deleted = await schedule(east, 0, 1)
+    await paired(linked, LATER)
+    await has_backlog(west, [0, 1], "schedule", LATER)
+    assert await cancel(east, deleted)
+    await has_backlog(west, [0], "schedule", LATER)
+    [shard] = west.broker.served.of_topic(LATER)
+    assert await rewrite(shard, monkeypatch) == [1]
+    linked.cut()
+    await fail_over(west)
+    assert not await cancel(west, deleted)
+    for site in (east, west):
+        [unsent] = await schedule(site, 2)
+        with pytest.raises(OrderRefused, match="may not have arrived"):
+            await cancel(site.peer, unsent)

@@ -153,6 +153,7 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
                     await EndOf(finish)
                     if finish.error is not None:
                         self._core.request_failed(finish.error)
+                await self._core.shards_checked()
         except TimeoutError:
             self._core.request_failed(
                 ClusterUnavailable(
@@ -346,7 +347,7 @@ class Consumer(Receiver[ValueT_co]):
         if id.offset is None or (fetcher is None and not self._core.may_have_had(id.shard)):
             raise InvalidArgument(f"this is not the id of a message of this topic (topic=`{self.topic}` id=`{id}`)")
         if fetcher is None:
-            return nothing_to_do()  # The shard was fully acknowledged and then deleted.
+            return self._core.ack_retired(id.shard)
         if (
             not fetcher.individual
             and (version := cursor_version_of(id))
@@ -399,7 +400,7 @@ class Consumer(Receiver[ValueT_co]):
                 await self._seek_all(topic_consumer, where)
             return
         fetchers = [fetcher for fetcher in self._core.subscription_fetchers if fetcher.shard_id == shard_id]
-        if not fetchers and not any([await topic.has_had(shard_id) for topic in list(self._core.by_topic)]):
+        if not fetchers and not await self._core.has_had(shard_id):
             raise InvalidArgument(
                 f"the message id refers to a shard that this topic does not have (topic=`{self.topic}` "
                 f"shard=`{shard_id}`)"

@@ -231,17 +231,19 @@ class ActOnShardRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., apply: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ..., flush: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ..., await_link: bool = ..., examine: bool = ..., adopt: bool = ..., check: _Optional[_Union[_geo_pb2.AckReport, _Mapping]] = ..., find_copy: _Optional[_Union[OriginalId, _Mapping]] = ...) -> None: ...
 
 class OriginalId(_message.Message):
-    __slots__ = ("shard_id", "offset", "local_shard_id")
+    __slots__ = ("shard_id", "offset", "local_shard_id", "peer_origin")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     LOCAL_SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    PEER_ORIGIN_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     offset: int
     local_shard_id: int
-    def __init__(self, shard_id: _Optional[int] = ..., offset: _Optional[int] = ..., local_shard_id: _Optional[int] = ...) -> None: ...
+    peer_origin: bytes
+    def __init__(self, shard_id: _Optional[int] = ..., offset: _Optional[int] = ..., local_shard_id: _Optional[int] = ..., peer_origin: _Optional[bytes] = ...) -> None: ...
 
 class ActOnShardResponse(_message.Message):
-    __slots__ = ("is_sealed", "start_offset", "end_offset", "is_confirmed", "is_finished", "copy_offset", "has_finished_copy", "is_local_waiting", "is_local_copy", "has_unidentified_copy")
+    __slots__ = ("is_sealed", "start_offset", "end_offset", "is_confirmed", "is_finished", "copy_offset", "has_finished_copy", "is_local_waiting", "is_local_copy", "has_unidentified_copy", "has_passed_offset")
     IS_SEALED_FIELD_NUMBER: _ClassVar[int]
     START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -252,6 +254,7 @@ class ActOnShardResponse(_message.Message):
     IS_LOCAL_WAITING_FIELD_NUMBER: _ClassVar[int]
     IS_LOCAL_COPY_FIELD_NUMBER: _ClassVar[int]
     HAS_UNIDENTIFIED_COPY_FIELD_NUMBER: _ClassVar[int]
+    HAS_PASSED_OFFSET_FIELD_NUMBER: _ClassVar[int]
     is_sealed: bool
     start_offset: int
     end_offset: int
@@ -262,7 +265,8 @@ class ActOnShardResponse(_message.Message):
     is_local_waiting: bool
     is_local_copy: bool
     has_unidentified_copy: bool
-    def __init__(self, is_sealed: bool = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., is_confirmed: bool = ..., is_finished: bool = ..., copy_offset: _Optional[int] = ..., has_finished_copy: bool = ..., is_local_waiting: bool = ..., is_local_copy: bool = ..., has_unidentified_copy: bool = ...) -> None: ...
+    has_passed_offset: bool
+    def __init__(self, is_sealed: bool = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., is_confirmed: bool = ..., is_finished: bool = ..., copy_offset: _Optional[int] = ..., has_finished_copy: bool = ..., is_local_waiting: bool = ..., is_local_copy: bool = ..., has_unidentified_copy: bool = ..., has_passed_offset: bool = ...) -> None: ...
 
 class ListGeoRequest(_message.Message):
     __slots__ = ()

@@ -36,8 +36,9 @@ def never_had(topic: TopicRecord, ids: Iterable[int]) -> list[int]:
     """Returns the ids that belong to no current or retired shard of the topic."""
     known = shard_ids(topic)
     retired = _parents(topic.cuts) - {shard.shard_id for shard in topic.shards}
-    # Each reshard and each retirement adds one to the epoch. A restore, which can lose shards, adds more.
-    is_complete = topic.layout_epoch == 1 + len(topic.cuts) + len(retired)
+    additions = {shard.born_epoch for shard in topic.shards if shard.added}
+    # Each of these changes adds one to the epoch. A restore, which can lose shards, adds more.
+    is_complete = topic.layout_epoch == 1 + len(topic.cuts) + len(retired) + len(additions)
     forgotten = set() if is_complete else _ranges(known)
     return [one for one in ids if one not in known and forgotten.isdisjoint(_ranges([one]))]
 

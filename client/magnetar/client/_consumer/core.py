@@ -17,16 +17,17 @@ from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
 from magnetar.client._consumer.status import ConsumerStatus
 from magnetar.client._consumer.topic_consumer import TopicConsumer, TopicSettings
 from magnetar.client._consumer.worker import TopicSlot
+from magnetar.client._core.completion import Completion
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._fetcher.assignment_task import AssignmentTask, OnShards
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._fetcher.queue_fetcher import QueueFetcher
 from magnetar.client._fetcher.shard_fetcher import ReaderFetcher, ShardFetcher
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher, nothing_to_do
 from magnetar.client._producer.receipts import EndOf
 from magnetar.client._transport.lookup import Layout
-from magnetar.client.errors import RetriableError
+from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError, RetriableError
 from magnetar.client.message import Message, MessageBatch
 
 T = TypeVar("T")
@@ -94,6 +95,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.assignment = None if on_shards is None else AssignmentTask(on_shards, self._shard_released)
         self.buffer_watch = BufferWatch(receive_queue, self._release_buffered) if releases_old else None
         self._drops_once = self._has_void = False
+        self._shard_checks: dict[int, asyncio.Task[MagnetarError | None]] = {}
 
     # --- lifecycle ---
 
@@ -104,6 +106,8 @@ class ConsumerCore(ConsumerStatus, ABC):
     async def stop(self) -> None:
         if self.buffer_watch is not None:
             self.buffer_watch.stop()
+        for check in self._shard_checks.values():
+            check.cancel()
         await self._stop_topics()
 
     @abstractmethod
@@ -136,6 +140,45 @@ class ConsumerCore(ConsumerStatus, ABC):
 
     def may_have_had(self, shard_id: int) -> bool:
         return any(topic.may_have_had(shard_id) for topic in self.by_topic)
+
+    async def has_had(self, shard_id: int) -> bool:
+        """Like `may_have_had`, but asks a broker about an unknown shard. Raises MagnetarError."""
+        for topic in list(self.by_topic):
+            if await topic.has_had(shard_id):
+                return True
+        return False
+
+    def ack_retired(self, shard_id: int) -> Completion:
+        """Confirms an acknowledgement for a deleted shard, unless the shard belongs to another cluster."""
+        if any(shard_id in topic.retired for topic in self.by_topic):
+            return nothing_to_do()
+        if shard_id not in self._shard_checks:
+            self._shard_checks[shard_id] = asyncio.create_task(self._check_shard(shard_id))
+        done = Completion()
+
+        def end(check: asyncio.Task[MagnetarError | None]) -> None:
+            self._shard_checks.pop(shard_id, None)
+            done.end(ClientClosed("the consumer is closed") if check.cancelled() else check.result())
+            if done.error is not None and not done.listened:
+                self.request_failed(done.error)
+
+        self._shard_checks[shard_id].add_done_callback(end)
+        return done
+
+    async def _check_shard(self, shard_id: int) -> MagnetarError | None:
+        try:
+            if await self.has_had(shard_id):
+                return None
+        except MagnetarError as error:
+            return error
+        return InvalidArgument(
+            f"this is not the id of a message of this topic in this cluster (topic=`{self.topic}` shard=`{shard_id}`)"
+        )
+
+    async def shards_checked(self) -> None:
+        """Waits for the outcomes of `ack_retired`."""
+        if self._shard_checks:
+            await asyncio.wait(self._shard_checks.values())
 
     async def letters_ended(self, timeout_s: float) -> None:
         """Waits until no dead-letter copy is in flight, for at most `timeout_s`."""

@@ -14,6 +14,7 @@ import random
 import secrets
 import socket
 import warnings
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Set
 from contextlib import suppress
 from typing import NamedTuple, Protocol
@@ -39,6 +40,8 @@ from magnetar.client.positions import EARLIEST, LATEST, ReceivedShard, ShardPosi
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import metadata_pb2
+
+RETIRED_MAX = 1_000
 
 BUFFER_BYTES = 32 << 20
 """Receive buffer size of one consumer, in bytes, shared by its shards."""
@@ -138,6 +141,8 @@ class TopicConsumer:
         """
         self.unknown_starts: list[int] = []
         """The shards of a reader's start position that the layout lacks."""
+        self.retired = deque[int](maxlen=RETIRED_MAX)
+        """The deleted shards that are known to have belonged to the topic."""
         self._cluster, self._kind, self._start, self._create, self._prefetch, self.only = settings
         self._layout = Layout(topic, 0, ())
         self._first = self._open = frozenset[int]()
@@ -300,6 +305,7 @@ class TopicConsumer:
                 self._follow(fetcher, is_new=True)
                 fetcher.start()
         retired = self.fetchers.keys() - {shard.shard_id for shard in read}
+        self.retired.extend(retired)
         for shard_id in retired:
             fetcher = self.fetchers.pop(shard_id)
             if may_come_back and isinstance(fetcher, ReaderFetcher):
@@ -359,11 +365,12 @@ class TopicConsumer:
 
     async def has_had(self, shard_id: int) -> bool:
         """Like `may_have_had`, but asks a broker, which recognises the shards of another cluster."""
-        if self._layout.shard(shard_id) is None and self.may_have_had(shard_id):
+        if self._layout.shard(shard_id) is None and self.may_have_had(shard_id) and shard_id not in self.retired:
             try:
                 await self._cluster.layouts.check_retired(self.topic, [shard_id])
             except InvalidArgument:
                 return False
+            self.retired.append(shard_id)
         return self.may_have_had(shard_id)
 
     def _fetcher(self, location: ShardLocation, shards: int) -> ShardFetcher:

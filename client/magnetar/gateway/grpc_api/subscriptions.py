@@ -201,7 +201,8 @@ class SubscribeCall:
         receipts: dict[Receipt, str] = {}
         for start in range(0, len(texts), RECEIPTS_MAX):
             receipts |= parse_receipts(texts[start : start + RECEIPTS_MAX], subscription)[0]
-        current = [receipt for receipt in receipts if _is_current(receipt, consumer)]
+        own = {shard for shard in {one.shard for one in receipts} if await core_of(consumer).has_had(shard)}
+        current = [receipt for receipt in receipts if receipt.shard in own and _is_current(receipt, consumer)]
         for acknowledgement in [
             consumer.ack(received_id(one.shard, one.offset, one.cursor_version)) for one in current
         ]:

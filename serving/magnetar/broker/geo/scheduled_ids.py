@@ -30,7 +30,9 @@ async def find_copy(shard: ServedShard, id: OriginalId) -> ActOnShardResponse:
     cursor, original = shard.log.cursors.get(SCHEDULE_SUBSCRIPTION), (id.shard_id, id.offset)
     if cursor is None:
         return ActOnShardResponse()
-    found = ActOnShardResponse(copy_offset=await _copy_offset(shard, original, cursor.next_unacked))
+    has_passed = _has_passed(shard, id)  # This comes first, because the message can arrive during the search.
+    copy_offset = await _copy_offset(shard, original, cursor.next_unacked)
+    found = ActOnShardResponse(copy_offset=copy_offset, has_passed_offset=has_passed)
     if not id.local_shard_id and not found.HasField("copy_offset"):
         found.has_unidentified_copy = await _copy_offset(shard, (0, id.offset), cursor.next_unacked) is not None
     if not found.HasField("copy_offset"):
@@ -39,6 +41,13 @@ async def find_copy(shard: ServedShard, id: OriginalId) -> ActOnShardResponse:
         found.is_local_waiting = id.offset < shard.log.end_offset and not cursor.is_acked(id.offset)
         found.is_local_copy = found.is_local_waiting and await _source_at(shard, id.offset) is not None
     return found
+
+
+def _has_passed(shard: ServedShard, id: OriginalId) -> bool:
+    if not id.peer_origin or shard.is_sealed:
+        return bool(id.peer_origin)
+    steps = shard.producers.frontiers.of(id.peer_origin).steps(shard.first_slot, shard.last_slot)
+    return all(step.end > id.offset for step in steps)
 
 
 async def _source_at(shard: ServedShard, offset: int) -> Source | None:
@@ -81,14 +90,20 @@ def chosen(topic: str, named: MessageId, found: list[tuple[int, ActOnShardRespon
         raise _not_cancelled("both clusters may have issued this id", topic, named)
     is_known = is_local or bool(copies)
     if not is_known and any(one.has_finished_copy for _, one in found):
-        raise invalid_argument(
-            "the message was already published or cancelled: list the waiting ones with `magnetar subscriptions peek` "
-            f"(topic=`{topic}` id=`{named[0]}:{named[1]}`)"
-        )
+        raise _finished(topic, named)
     if not is_known and any(one.has_unidentified_copy for _, one in found):
         # The copy may come from another shard with the same offset, so cancelling it could hit another message.
         raise _not_cancelled("the message may be waiting as a copy without its original id", topic, named)
+    if not is_known and all(one.has_passed_offset for _, one in found):
+        raise _finished(topic, named)  # The copy was deleted, or the peer has left the message out.
     return candidates.pop()
+
+
+def _finished(topic: str, id: MessageId) -> Exception:
+    return invalid_argument(
+        "the message was already published or cancelled: list the waiting ones with `magnetar subscriptions peek` "
+        f"(topic=`{topic}` id=`{id[0]}:{id[1]}`)"
+    )
 
 
 def _not_cancelled(cause: str, topic: str, id: MessageId) -> Exception:

@@ -260,7 +260,9 @@ class ReplicatedSubscriptions(ShardFeature):
         if not layout.geo.peer_origins or (is_local and (not is_original or id[0] >= identity.PLAIN_IDS_END)):
             return id
         local = id[0] if is_local else 0
-        found = await self._find_copies(layout, OriginalId(shard_id=id[0], offset=id[1], local_shard_id=local))
+        origin = b"" if layout.geo.is_diverged or layout.geo.conflict else layout.geo.peer_origin
+        original = OriginalId(shard_id=id[0], offset=id[1], local_shard_id=local, peer_origin=origin)
+        found = await self._find_copies(layout, original)
         if is_local:
             # An older copy does not name the shard of its original, so any one with this position may be meant.
             found += await self._find_copies(layout, OriginalId(offset=id[1], local_shard_id=local))

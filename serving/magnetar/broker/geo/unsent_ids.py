@@ -38,8 +38,9 @@ async def check_arrived(topics: TopicCatalog, geo: GeoReplication, schedule: str
     elif (copy := await _describe_at_peer(geo, role, schedule)) is not None:
         may_be_missing = any(one.shard_id == shard_id and one.sent_offset <= offset for one in copy.shards)
     else:
-        # A planned switch ends only when the new primary has every message.
-        may_be_missing = role.is_failover or not role.is_primary or role.mode is GeoMode.ACTIVE_ACTIVE
+        # A standby can have unsent messages too, from before a merge or from a failover that this cluster has missed.
+        is_sender = role.is_failover or not role.is_primary or role.mode is GeoMode.ACTIVE_ACTIVE
+        may_be_missing = is_sender or shard_id >= PLAIN_IDS_END
     if may_be_missing:
         raise operation_refused(
             f"the message may not have arrived from {role.peer}, so nothing was cancelled: {remedy} "
