@@ -21,6 +21,7 @@ from testing.geo_subscriptions import (
     pass_hours,
     schedule,
     switch,
+    trim,
 )
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 from testing.sparse_schedules import resume_move, rewrite
@@ -245,3 +246,26 @@ async def test_a_report_from_the_peer_does_not_confirm_the_cancellation_of_a_rem
     await waits_for(east, 0)
     await held.end()
     await waits_for(west, 0)
+
+
+@pytest.mark.parametrize("place", ["standby", "child shard"])
+async def test_trimming_keeps_the_cancellations_that_a_former_peer_lacks(
+    linked: Regions, monkeypatch: pytest.MonkeyPatch, place: str
+) -> None:
+    east, west = linked.east, linked.west
+    site, kept = (west, []) if place == "standby" else (east, [0])
+    if kept:
+        await schedule(east, *kept)
+        await (await east.client()).admin.topics.split(LATER)
+    [id] = await schedule(east, 1)
+    await waits_for(west, *kept, 1)
+    await call(east, "DisableGeo")
+    await unlinked(east, west)
+    [shard] = [one for one in site.broker.served.of_topic(LATER) if site is west or one.shard_id == id.shard]
+    await eventually(lambda: len(shard.log.cursors) == 1)
+    assert await cancel(site, id)
+    assert await rewrite(shard, monkeypatch) == ([id.offset] if kept else [])
+    assert not await shard.log.trim()
+    await call(east, "EnableGeo", peer="west", merge=True)
+    await waits_for(site.peer, *kept)
+    await trim(shard)

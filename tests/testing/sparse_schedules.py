@@ -24,7 +24,7 @@ async def rewrite(shard: ServedShard, monkeypatch: pytest.MonkeyPatch) -> list[i
             while not shard.log.record.compaction.compacted_to:
                 await shard.log.trim()
                 await asyncio.sleep(0.01)
-    entries = [await shard.log.read_entry(offset) for offset in range(shard.log.end_offset)]
+    entries = [await shard.log.read_entry(offset) for offset in range(shard.log.start_offset, shard.log.end_offset)]
     return sorted({offset for gap in gaps_in(entries) for offset in range(*gap)})
 
 

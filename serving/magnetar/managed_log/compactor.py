@@ -428,7 +428,7 @@ class Compactor:
         return problem if problem and self._wants_removal(removable) else ""
 
     def _wants_removal(self, removable: Removable) -> bool:
-        floor = self._trimmer.floor
+        floor = self._chain.start_offset if self._trimmer.is_pinned() else self._trimmer.floor
         return floor is not None and removable.is_due(floor, self._trimmer.stable_offset, self._bytes_above(floor))
 
     async def _remove(self, removable: Removable) -> None:

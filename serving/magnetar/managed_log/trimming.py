@@ -99,6 +99,8 @@ class Trimmer:
         """Only the messages from `_searched_to` up to this offset can be tombstones."""
         self.start_offset = shard.record.log_start
         self.awaited_cursors: set[str] = set()
+        self.is_pinned: Callable[[], bool] = lambda: False
+        """Returns whether the start of the log has to stay, although no cursor needs it. Rewrites continue."""
 
     @property
     def may_trim(self) -> bool:
@@ -131,7 +133,7 @@ class Trimmer:
 
     @property
     def _may_not_begin(self) -> bool:
-        return self._busy or not self.may_trim
+        return self._busy or not self.may_trim or self.is_pinned()
 
     def due(self) -> bool:
         """Cheaply checks whether the cursors have advanced far enough for `trim` to delete something."""
@@ -188,6 +190,8 @@ class Trimmer:
         rules = self.rules
         oldest = await self._oldest()
         boundary = self._with_compaction(oldest, await self._boundary(oldest), rules)
+        if self.is_pinned():
+            return 0
         count = trimmable_below(oldest, boundary)
         if count:
             boundary = await self._with_older_values(oldest[count - 1].end_offset, rules)

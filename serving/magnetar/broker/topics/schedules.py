@@ -20,6 +20,7 @@ from functools import partial
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.layout import shard_of
+from magnetar.catalog.replicated_subscriptions import shadow_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.geo_records import GeoPhase
@@ -92,9 +93,26 @@ class Schedules(ShardFeature):
                 partial(self._ask_ancestors, shard) if shard.log.record.parents else None,
             )
             shard.log.removable = FinishedMessages(lambda: shard.log.cursors, self._may_rewrite)
+            shard.log.trimmer.is_pinned = partial(self._keeps_cancellations, shard)
             shard.work.attach(task)
             shard.on_cursor.append(lambda _name: task.follow_permit())
             task.start()
+
+    def _keeps_cancellations(self, shard: ServedShard) -> bool:
+        """Returns whether trimming would delete cancellations that a former peer needs if replication resumes.
+
+        Only a bound can report trimmed messages (`shard/geo/ack_report.py`). A standby sends no bounds, and neither
+        does a shard whose ancestors have waiting messages.
+        """
+        stored = self._geo.namespaces.get(namespace_of(shard.topic))
+        if stored is None or stored.record.peer not in self._geo.peers or not self._may_rewrite():
+            return False
+        if shadow_of(SCHEDULE_SUBSCRIPTION) in shard.log.cursors:
+            return False
+        if (layout := self._topics.known_layout(shard.topic)) is None:
+            return True
+        has_parents = any(shard_of(layout, parent) is not None for parent in shard.log.record.parents)
+        return bool(layout.geo.peer_origins) and (has_parents or not stored.record.is_primary)
 
     async def _ask_ancestors(self, shard: ServedShard) -> int:
         """Returns a time before which no message of an ancestor is due, which is 0 while one does not respond."""

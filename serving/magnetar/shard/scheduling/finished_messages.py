@@ -42,7 +42,7 @@ class FinishedMessages:
             return False
         finished = self._finished(floor, end_offset)
         needed = end_offset - floor - len(finished)
-        return 0 < needed * SPARSE < needed + len(finished - self._removed)
+        return needed * SPARSE < needed + len(finished - self._removed)
 
     def blocker(self) -> str:
         return "" if self._is_enabled() else "the feature level is too low, so run `magnetar cluster level --raise`"
