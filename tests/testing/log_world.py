@@ -227,6 +227,7 @@ def come_back(cluster: BookieCluster, log: ManagedLog, bookie: str) -> None:
     """The bookie was cut off, and is not any more: it gets the next entry, and never what it missed."""
     writer = log._appender.writer
     assert writer is not None
+    writer._queue._send()  # A resend from this turn of the loop would otherwise arrive after the cut has ended.
     core, now = writer._core, asyncio.get_running_loop().time()
     [member] = [member for member in core._members if member.bookie == bookie]
     if member.state is not MemberState.FAILED:
