@@ -79,7 +79,9 @@ class ArchiveTrimmer:
         async def drop_before(kept: Header | None) -> None:
             offset = archive.end_offset if kept is None else kept.first_offset
             if await self._trimmer.with_ancestors(offset, own_bytes) == offset:
-                await self._trimmer.partition.skip(offset, archive.end_time_us if kept is None else kept.first_time_us)
+                end_bytes = archive.end_bytes if kept is None else kept.bytes_before
+                time_us = archive.end_time_us if kept is None else kept.first_time_us
+                await self._trimmer.partition.prepare_archived(offset, end_bytes - archive.start_bytes, time_us)
                 await self._trimmer.trim_archive(archive, kept, rules)
 
         if may_drop(archive.end_offset, archive.end_bytes, archive.end_time_us):

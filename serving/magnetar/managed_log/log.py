@@ -15,6 +15,7 @@ All metadata changes go through one OwnedShard. An idle log runs no task.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -685,14 +686,14 @@ class ManagedLog:
         """Stores which producers the shard accepts. Durable on return. Raises LogReleased."""
         await self._shard.change(lambda record: ShardChange(replace(record, exclusivity=exclusivity)))
 
-    async def delete_below(self, offset: int) -> None:
+    async def delete_below(self, offset: int, wait_s: float = math.inf) -> None:
         """Marks the messages below the offset for deletion once no subscription needs them. Durable on return.
 
-        The offset must not exceed the end offset. Raises LogReleased.
+        The offset must not exceed the end offset. `wait_s` limits the wait for other partitions. Raises LogReleased.
         """
         assert offset <= self.end_offset
-        if offset > self.kept_from and await self.trimmer.with_partitions(offset) < offset:
-            await self.trimmer.partition.skip(offset)
+        if offset > self.kept_from:
+            await self.trimmer.partition.prepare_hiding(offset, self.trimmer.budgeted_bytes(offset), wait_s)
 
         def build(record: ShardRecord) -> ShardChange | None:
             return ShardChange(replace(record, kept_from=offset)) if offset > record.kept_from else None

@@ -196,14 +196,15 @@ class Trimmer:
         if count:
             boundary = await self._with_older_values(oldest[count - 1].end_offset, rules)
         if count := trimmable_below(oldest, min(boundary, self.stable_offset)):
-            boundary = await self.with_partitions(oldest[count - 1].end_offset)
+            end = oldest[count - 1].end_offset
+            boundary = await self.partition.prepare(end, self.budgeted_bytes(end))
             oldest = await self._oldest()  # Compaction may have replaced segments meanwhile.
         return await self._unlink(oldest, boundary if count else 0, rules, evicts=False)
 
-    async def with_partitions(self, offset: int) -> int:
-        """Returns how far, up to the offset, rule 9 allows messages to be deleted."""
+    def budgeted_bytes(self, offset: int) -> int | None:
+        """Returns the size that rule 9 has to compare below the offset, or None if no budget applies."""
         size_bytes = self.spare_bytes(max(self._chain.start_offset, self._shard.record.kept_from), offset)
-        return await self.partition.prepare(offset, size_bytes if self.rules.compaction is None else None)
+        return size_bytes if self.rules.compaction is None else None
 
     async def _with_older_values(self, offset: int, rules: RetentionRules) -> int:
         """Returns how far, up to the offset, messages may be deleted although they may supersede older values."""

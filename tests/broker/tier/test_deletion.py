@@ -10,6 +10,9 @@ from magnetar.tier.names import parse_name
 from magnetar.tier.store import StoreUnavailable
 from magnetar.v1.tier_pb2 import TIER_STATE_CONFLICT
 from testing.broker_world import KEYSPACE, TOPIC, eventually
+from testing.kafka_log import partition_at
+from testing.kafka_reader import KafkaReader
+from testing.record_batches import KafkaRecord, record_batch
 from testing.tier_world import DAY_US, tiered_cluster
 
 
@@ -34,6 +37,24 @@ async def test_acknowledged_objects_are_deleted_a_day_after_their_marker(tiered)
     await tiered.publish()
     await log.ack("s", floor=12)
     await eventually(lambda: log.is_empty)
+
+
+async def test_an_expired_tombstone_in_the_archive_still_hides_a_value_in_another_partition(tiered):
+    await tiered.client.admin.topics.delete(TOPIC)
+    await tiered.client.admin.topics.create(TOPIC, partitions=2)
+    await tiered.policy(retention="1d", offload_after=0, local_retention=0)
+    logs = [(await partition_at(tiered.broker, number)).log for number in range(2)]
+    kafka = KafkaReader(tiered.broker)
+    await kafka.publish(record_batch([KafkaRecord(b"old", b"ann"), KafkaRecord(b"kept", b"bob")]))
+    await kafka.publish(record_batch([KafkaRecord(None, b"ann")]), partition=1)
+    await tiered.end_segments()
+    await eventually(lambda: all(log.record.start_offset == log.end_offset for log in logs))
+    for log in logs:
+        log._cache.forget(log.shard_id)
+    logs[1].trimmer.time_us = lambda: logs[1].expiry_time_us() + 30 * DAY_US
+    await eventually(lambda: logs[1].start_offset == 1)
+    async with tiered.client.table(TOPIC) as view:
+        assert view.snapshot() == {"bob": b"kept"}
 
 
 async def test_an_unfinished_replacement_is_kept_as_long_as_its_object_would_be(tiered):

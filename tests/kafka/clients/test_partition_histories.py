@@ -18,8 +18,9 @@ from aiokafka import AIOKafkaProducer
 
 from magnetar.broker.compaction import key_listing, other_partitions
 from magnetar.catalog.partitions import partition_shards
-from magnetar.client import LATEST, OrderRefused, sync
+from magnetar.client import LATEST, OrderRefused, connect, sync
 from magnetar.client._fetcher.table_fetcher import TableFetcher
+from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.managed_log import partition_deletions
 from magnetar.managed_log.errors import ReadFailed
 from magnetar.managed_log.segments import superseded
@@ -28,6 +29,8 @@ from magnetar.pipelines import Pipeline, read_sql
 from magnetar.pipelines._runtime.runner import PipelineRun
 from testing.broker_world import eventually
 from testing.geo_admin import until
+from testing.kafka_client import RawKafkaClient
+from testing.kafka_log import partition_at
 
 TOPIC = "public/default/users"
 KEYS = [f"key {number} " * (1 + number % 4) for number in range(8)]
@@ -63,6 +66,11 @@ class Users:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(log.trimmer, "time_us", lambda: log.expiry_time_us() + 30 * 86_400_000_000)
             await until(is_empty)
+
+    def turn(self) -> asyncio.Lock:
+        """Returns the lock that the comparison of another topic would hold."""
+        search = self.logs[0]._shard.compaction.older.partitions
+        return search._turns[search._budget]
 
     def expected(self) -> dict[str, int]:
         last = {key: n if at >= self.logs[partition].kept_from else None for key, n, partition, at in self.written}
@@ -164,6 +172,67 @@ async def test_values_from_before_a_deletion_without_a_comparison_are_uncertain(
         assert json.loads(view["bob"])["n"] == 3
         with pytest.raises(OrderRefused, match=REFUSAL):
             view["ann"]
+
+
+@pytest.mark.parametrize("cause", ["added partition", "empty key", "later move"])
+async def test_a_key_that_moves_for_an_unrelated_reason_makes_nothing_uncertain(users: Users, cause, monkeypatch):
+    monkeypatch.setattr(other_partitions, "BUDGET_BYTES_MAX", 0)
+    moving = "" if cause == "empty key" else "bob"
+    for key, partition in (("ann", 0), (moving, 0), ("cy", 1)):
+        await users.write(key, partition)
+    await users.expire(1)
+    if cause != "later move":
+        await users.write(moving, 2)
+    if cause == "added partition":
+        await users.broker.partitions.add(await users.broker.topics.get(TOPIC), PARTITIONS + 1)
+        users.logs.append((await partition_at(users.broker, PARTITIONS, TOPIC)).log)
+        await users.kafka.client.force_metadata_update()
+        await users.write("dan", PARTITIONS)
+    async with connect(users.broker.address) as client, client.table(TOPIC) as view:
+        await users.write(moving, 2)
+        await users.write("last", 2)
+        await eventually(lambda: "last" in view)
+        assert {key: json.loads(value)["n"] for key, value in view.snapshot().items()} == users.expected()
+
+
+async def test_deleted_records_are_compared_after_the_response_if_the_broker_is_busy(
+    users: Users, bootstrap, monkeypatch
+):
+    for key, partition in (("ann", 0), ("bob", 0), ("cy", 0), ("ann", 1), ("bob", 1)):
+        await users.write(key, partition)
+    monkeypatch.setattr(partition_deletions, "WAIT_S", 0)
+    log = users.logs[1]
+    async with users.turn(), RawKafkaClient(bootstrap) as client:
+        for offset in (1, 2):
+            topics = [{"name": "users", "partitions": [{"partition_index": 1, "offset": offset}]}]
+            await client.ask(ApiKey.DELETE_RECORDS, topics=topics, timeout_ms=0)
+            assert log.kept_from == offset
+        assert log.record.compaction.uncompared_us
+    await eventually(lambda: not log.is_compacting)
+    assert await users.view() == {"cy": 2}
+
+
+async def test_an_open_transaction_does_not_prevent_a_comparison(users: Users, bootstrap) -> None:
+    await users.write("ann", 0)
+    await users.write("bob", 0)
+    await users.write("ann", 1, deletes=True)
+    log = users.logs[1]
+    async with AIOKafkaProducer(bootstrap_servers=bootstrap, transactional_id="open") as kafka, kafka.transaction():
+        await kafka.send_and_wait("users", None, b"bob", 1)
+        await log.delete_below(log.end_offset, wait_s=0)
+        await eventually(lambda: users.logs[0].record.compaction.superseded == (0, 1))
+    await eventually(lambda: not log.is_compacting)
+    assert await users.view() == {}
+
+
+async def test_a_trim_does_not_wait_behind_other_comparisons(users: Users, monkeypatch) -> None:
+    monkeypatch.setattr(other_partitions, "BACKLOG_MIN", 1)
+    await users.write("ann", 0)
+    await users.write("bob", 1)
+    async with users.turn():
+        await users.logs[0].delete_below(1, wait_s=0)
+        assert await users.logs[1].trimmer.partition.prepare(1, 0) == 0
+    await users.expire(1)
 
 
 async def test_a_view_loads_again_if_values_are_marked_while_it_opens_the_partitions(users: Users, monkeypatch):

@@ -5,13 +5,16 @@ whose last stored value is affected is *uncertain*:
 
 1. There were too many such values, so their partition knows only an offset below which they are.
 2. Another partition has deleted messages without comparing their keys. All older values are then uncertain, but only if
-   some key of the topic is found in two partitions.
+   some key of the topic is found in two partitions. A key does not count if it moved after the table was opened, or
+   when partitions were added after the deletion. The empty key, which librdkafka sends to any partition, counts only
+   if its own value is affected.
 
 Pure: this module does no I/O.
 """
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -21,12 +24,16 @@ from magnetar.client.message import Message
 
 KEYS_MAX = 500_000
 """The number of uncertain keys, and of other keys, that are remembered."""
+ADDING_US = 60_000_000
+"""How long before the first message of an added partition other keys may have moved because of it."""
 
 
 class OpenedPartition(NamedTuple):
     """What a partition's broker has reported. See the fields of the same names in SubscriptionOpened."""
 
     next_offset: int
+    end_offset: int
+    is_added: bool
     superseded: Sequence[int]
     uncertain_below: int
     uncompared_us: int
@@ -46,16 +53,34 @@ class PartitionGaps:
         """The time and the shard of the two latest deletions of case 2. One of them is always in another partition."""
         self._certain: dict[str | bytes, tuple[int, int]] = {}
         self._uncertain: dict[str | bytes, tuple[int, int]] = {}
-        self._has_spread_key = self._has_too_many = False
+        self._ends: dict[int, int] = {}
+        self._added_us: dict[int, int] = {}
+        """The time of the first message of each added partition that has deleted none, or 0 until it is read."""
+        self._moved_us = math.inf
+        """The earliest known time at which a key was in two partitions."""
+        self._has_too_many = self._has_spread_empty_key = False
         self.can_leave_out = True
 
     @property
     def affect_values(self) -> bool:
         return bool(self._shards or self._uncompared)
 
+    @property
+    def _has_spread_key(self) -> bool:
+        """Whether there is a sign that keys were in several partitions when the deleted messages were published."""
+        if self._shards or (self._has_spread_empty_key and "" in self._uncertain):
+            return True
+        if self._moved_us == math.inf:
+            return False
+        deleted_us, added = self._uncompared[-1][0], self._added_us.copy().values()
+        return self._moved_us <= deleted_us or not any(deleted_us < at <= self._moved_us + ADDING_US for at in added)
+
     def opened(self, shard_id: int, opened: OpenedPartition) -> None:
+        self._ends[shard_id] = opened.end_offset
+        if opened.is_added and not opened.next_offset:
+            self._added_us[shard_id] = 0
         if max((opened.uncertain_below, *opened.superseded[-1:])) > opened.next_offset:
-            self._shards[shard_id], self._has_spread_key = opened, True
+            self._shards[shard_id] = opened
         if opened.uncompared_us:
             others = (one for one in self._uncompared if one[1] != shard_id)
             self._uncompared = sorted([(opened.uncompared_us, shard_id), *others])[-2:]
@@ -77,7 +102,13 @@ class PartitionGaps:
                 return False
             is_uncertain = is_uncertain or is_superseded or offset < shard.uncertain_below
         known = self._certain.get(key) or self._uncertain.get(key) or stamp
-        self._has_spread_key = self._has_spread_key or known[1] != batch.shard
+        if self._added_us.get(batch.shard) == 0:
+            self._added_us[batch.shard] = stamp[0]
+        if known[1] != batch.shard and batch.offsets[message.index] < self._ends.get(batch.shard, 0):
+            if key:
+                self._moved_us = min(self._moved_us, max(known, stamp)[0])
+            else:
+                self._has_spread_empty_key = True
         if known[1] == batch.shard or known < stamp:
             self._remember(key, max(known, stamp), is_uncertain=is_uncertain and not message.deleted)
         return True

@@ -115,7 +115,9 @@ class TableFetcher(ReaderFetcher):
                 self.gaps.sealed(self.shard_id, opened.end_offset)
         if self._topic_owner.has_partitions and not self._has_delivered and self.caught_up_to is None:
             marks = tuple(opened.superseded), opened.uncertain_below, opened.uncompared_us
-            self.gaps.partitions.opened(self.shard_id, OpenedPartition(opened.next_offset, *marks))
+            is_added = self._first_location.first_slot > self._first_location.last_slot
+            partition = OpenedPartition(opened.next_offset, opened.end_offset, is_added, *marks)
+            self.gaps.partitions.opened(self.shard_id, partition)
         super().opened(opened)
         self._stop_delaying()
         self._check_later_gaps()

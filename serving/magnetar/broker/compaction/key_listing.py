@@ -30,6 +30,7 @@ PAGE_KEYS = 50_000
 """A page ends after the batch with which it reaches this number of keys."""
 RECORDED_BYTES_MIN = 64 << 10
 """Saving a smaller read is not worth a metadata write."""
+MESSAGE_BYTES_MIN = 128
 
 
 class KeyListing:
@@ -64,14 +65,12 @@ async def _page(shard: ServedShard, request: pb.ListKeysRequest) -> pb.ListKeysR
     page = pb.ListKeysResponse(next_offset=end, end_offset=end, followed=followed)
     if offset >= end:
         return page
-    if request.kind == pb.KEY_KIND_VALUES and offset < log.record.start_offset:
-        raise operation_refused(f"the messages are only in the archive (shard=`{shard.shard_id}`)")
     # An open transaction may still commit, so its keys count.
     entries = await log.read(offset, tail=True, uncommitted=True)
     if not entries:
         raise shard.not_owner_error()  # Another owner has reported a later end.
     batches = [(batch, entry) for entry in entries for batch in entry.batches if batch.end_offset > offset]
-    page.next_offset, page.read_bytes = entries[-1].end_offset, sum(len(batch.batch) for batch, _ in batches)
+    page.next_offset, page.read_bytes = entries[-1].end_offset, sum(cost_bytes(batch) for batch, _ in batches)
     if wanted := [one for one in batches if not log.transactions.is_aborted(one[0].first_offset)]:
         await asyncio.to_thread(_add_keys, page, wanted, request)
     if 0 < request.until_us < entries[-1].publish_time_us and page.next_offset == entries[-1].end_offset:
@@ -89,6 +88,7 @@ def _start(log: ManagedLog, request: pb.ListKeysRequest) -> tuple[int, int]:
     state, offset = log.record.compaction, max(request.offset, log.start_offset)
     if request.kind == pb.KEY_KIND_UNSENT:
         return max(offset, state.sent_below(request.peer_origin)), 0
+    offset = max(offset, log.kept_from)
     if request.offset:
         return offset, request.followed
     if state.routed_by & request.unless_following and state.routed_among == request.place.partitions:
@@ -113,6 +113,11 @@ def _add_keys(
         if len(page.keys) >= PAGE_KEYS:
             page.next_offset = batch.end_offset
             return
+
+
+def cost_bytes(batch: EntryBatch) -> int:
+    """Returns the size with which a batch counts toward limits. Small or compressed messages take as long to decode."""
+    return max(len(batch.batch), min(batch.count, len(batch.batch)) * MESSAGE_BYTES_MIN)
 
 
 def changes_in(batch: EntryBatch) -> list[tuple[bytes, int, int]]:

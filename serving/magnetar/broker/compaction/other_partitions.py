@@ -23,7 +23,7 @@ from itertools import chain, islice
 from pyroaring import BitMap64
 
 from magnetar.broker.compaction import partitioners
-from magnetar.broker.compaction.key_listing import KeyListing, changes_in, first_published_us
+from magnetar.broker.compaction.key_listing import KeyListing, changes_in, cost_bytes, first_published_us
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.catalog.topics import TopicCatalog
@@ -33,11 +33,11 @@ from magnetar.managed_log.owned_shard import LogRead
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.key_map import DIGEST_BYTES, short_key
 from magnetar.managed_log.segments.superseded import EDGES_MAX, with_superseded
-from magnetar.metadata.model.records import ShardRecord
+from magnetar.metadata.model.records import ShardRecord, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
-from magnetar.node.rpc import Context, RpcError, invalid_argument
+from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.shard.geo.ack_report import ranges_of
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import common_pb2
@@ -47,6 +47,9 @@ KEYS_MAX = 500_000
 """The other partitions are read once for this many keys."""
 BUDGET_BYTES_PER_S = 1e6
 BUDGET_BYTES_MAX = 512e6
+CALL_BYTES = 16_000
+"""What a call to another partition counts as. The number of calls grows with the square of the partitions."""
+BACKLOG_MIN = 8
 ATTEMPTS_MAX = 8
 RETRY_S = 0.5
 
@@ -90,7 +93,13 @@ class _Budget:
         self._used_bytes = max(0, self._used_bytes - (self._at_s - before_s) * BUDGET_BYTES_PER_S)
         return (BUDGET_BYTES_MAX - self._used_bytes) / 2
 
-    def begin(self) -> None:
+    def check(self, size_bytes: int) -> None:
+        """Refuses work that would use up the budget without finishing. The other partitions need as much again."""
+        if 2 * size_bytes > self.available_bytes():
+            raise operation_refused("the budget for comparing partitions is too small")
+
+    def begin(self, size_bytes: int) -> None:
+        self.check(size_bytes)
         self._allowed_bytes = self.available_bytes()
 
     def spend(self, size_bytes: int) -> None:
@@ -111,6 +120,12 @@ class OtherPartitions:
         self._budget = _Budget()
         self._turns = {None: asyncio.Lock(), self._budget: asyncio.Lock()}
         """One comparison with a budget and one without run at a time, which bounds the memory."""
+        self._unfinished = 0
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether so many comparisons are unfinished that a new one will not end soon."""
+        return self._unfinished >= BACKLOG_MIN
 
     def may_exist(self, record: ShardRecord) -> bool:
         """Returns whether the shard has to ask before it deletes messages."""
@@ -132,14 +147,23 @@ class OtherPartitions:
 
         `size_bytes` is the size of the messages, or None if the budget does not apply.
         """
-        if size_bytes is not None and size_bytes > self._budget.available_bytes():
-            return False
+        self._unfinished += 1
+        try:
+            return await self._supersede(record, read, offsets, size_bytes)
+        finally:
+            self._unfinished -= 1
+
+    async def _supersede(self, record: ShardRecord, read: LogRead, offsets: range, size_bytes: int | None) -> bool:
         budget = None if size_bytes is None else self._budget
         for attempt in range(ATTEMPTS_MAX):
             try:
+                if not _has_several((await self._topics.read(record.topic)).record):
+                    return True
+                if size_bytes is not None:
+                    self._budget.check(size_bytes)
                 async with self._turns[budget]:
-                    if budget is not None:
-                        budget.begin()
+                    if size_bytes is not None:
+                        self._budget.begin(size_bytes)
                     async for shard_id, _, older in self._compare(record, read, offsets, budget):
                         await self._send(record.topic, shard_id, older)
                 return True
@@ -162,7 +186,7 @@ class OtherPartitions:
     ) -> AsyncIterator[tuple[int, BitMap64, BitMap64]]:
         """Yields other shards, each with the offsets of newer messages here and of older values there."""
         topic, offset = (await self._topics.read(record.topic)).record, offsets.start
-        if not topic.partitions or len(topic.shards) == 1:
+        if not _has_several(topic):
             return
         places = partitioners.places_of(topic)
         if (place := places.pop(record.shard_id, None)) is None:
@@ -170,9 +194,11 @@ class OtherPartitions:
         while offset < offsets.stop:
             removed = _Removed(place, only_tombstones)
             while offset < offsets.stop and len(removed.keys) < KEYS_MAX:
-                if offset < record.start_offset or not (entries := await read(offset)):
-                    raise operation_refused("the messages are in the archive, or wait for an open transaction")
-                size_bytes = sum(len(batch.batch) for entry in entries for batch in entry.batches)
+                if not (entries := await read(offset)):
+                    if removed.keys:
+                        break
+                    raise unavailable("the messages wait for an open transaction")
+                size_bytes = sum(cost_bytes(batch) for entry in entries for batch in entry.batches)
                 if budget is not None:
                     budget.spend(size_bytes)
                 offset = await asyncio.to_thread(removed.add, entries, range(offset, offsets.stop))
@@ -190,7 +216,7 @@ class OtherPartitions:
                 newer, older = BitMap64(), BitMap64()
                 async for page in self._listing.pages(shard_id, request):
                     if budget is not None:
-                        budget.spend(page.read_bytes)
+                        budget.spend(CALL_BYTES + page.read_bytes)
                     for key, at, time_us in zip(page.keys, page.offsets, page.times_us, strict=True):
                         if (own := removed.keys.get(key)) and (time_us, shard_id) < (own[0], record.shard_id):
                             newer.add(own[1])
@@ -209,6 +235,10 @@ class OtherPartitions:
     @rpc("SupersedeValues", needs=Rule.BROKERS, changes=Changes.ROUTINE)
     async def respond(self, request: pb.SupersedeValuesRequest, _context: Context) -> pb.SupersedeValuesResponse:
         return await _record(await self._owners.find_here(topic_name(request.topic), request.shard_id), request)
+
+
+def _has_several(topic: TopicRecord) -> bool:
+    return bool(topic.partitions) and len(topic.shards) > 1
 
 
 async def _record(shard: ServedShard, request: pb.SupersedeValuesRequest) -> pb.SupersedeValuesResponse:

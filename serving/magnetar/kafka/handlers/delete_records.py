@@ -7,13 +7,14 @@ still receive the messages that they have not acknowledged. Space is freed in wh
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from magnetar.kafka.partitions.configs import forbids_deletion
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
+from magnetar.managed_log import partition_deletions
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.records import Cleanup, TopicRecord
 from magnetar.runtime.bounded import bounded_map
@@ -31,6 +32,13 @@ REJECTIONS = frozenset({ErrorCode.OFFSET_OUT_OF_RANGE, ErrorCode.POLICY_VIOLATIO
 """After any other error of an open shard, its records may have been deleted."""
 
 
+class _Deadlines(NamedTuple):
+    """The loop times at which a request stops waiting for comparisons of keys, and at which it fails."""
+
+    compared_s: float
+    response_s: float
+
+
 class RecordDeletions:
     """The handler for DeleteRecords requests."""
 
@@ -42,18 +50,19 @@ class RecordDeletions:
         return {ApiKey.DELETE_RECORDS: self._delete_records}
 
     async def _delete_records(self, request: KafkaRequest) -> Response:
-        due_s, topics = request.due_s(DELETE_S), []
+        now_s, due_s, topics = asyncio.get_running_loop().time(), request.due_s(DELETE_S), []
+        due = _Deadlines(now_s + min(partition_deletions.WAIT_S, (due_s - now_s) / 4), due_s)
         async for topic in in_slices(request.body["topics"]):
-            topics.append({"name": topic["name"], "partitions": await self._delete_in(request, topic, due_s)})
+            topics.append({"name": topic["name"], "partitions": await self._delete_in(request, topic, due)})
         return {"topics": topics}
 
-    async def _delete_in(self, request: KafkaRequest, topic: Message, due_s: float) -> list[Message]:
+    async def _delete_in(self, request: KafkaRequest, topic: Message, due: _Deadlines) -> list[Message]:
         asked = {one["partition_index"]: one["offset"] for one in topic["partitions"]}
         shards = await self._partitions.open(request, topic["name"], asked, uses=True)
         outcomes = {number: UNFINISHED for number in asked if isinstance(shards[number], ServedShard)}
 
         async def delete(number: int) -> Message:
-            result = await self._delete(number, shards[number], asked[number], due_s)
+            result = await self._delete(number, shards[number], asked[number], due)
             if number in outcomes:
                 outcomes[number] = result["error_code"]
             return result
@@ -64,21 +73,22 @@ class RecordDeletions:
             if codes := set(outcomes.values()) - REJECTIONS:
                 request.context.audit(topic, ", ".join(code.name for code in sorted(codes) if code))
 
-    async def _delete(self, number: int, shard: ServedShard | ErrorCode, offset: int, due_s: float) -> Message:
+    async def _delete(self, number: int, shard: ServedShard | ErrorCode, offset: int, due: _Deadlines) -> Message:
         """Deletes the records of one partition and returns its part of the response."""
-        error = shard if isinstance(shard, ErrorCode) else await self._delete_below(shard, offset, due_s)
+        error = shard if isinstance(shard, ErrorCode) else await self._delete_below(shard, offset, due)
         begin = NO_OFFSET if error or isinstance(shard, ErrorCode) else shard.log.kept_from
         return {"partition_index": number, "low_watermark": begin, "error_code": error}
 
-    async def _delete_below(self, shard: ServedShard, offset: int, due_s: float) -> ErrorCode:
+    async def _delete_below(self, shard: ServedShard, offset: int, due: _Deadlines) -> ErrorCode:
         end = shard.log.end_offset
         if not TO_THE_END <= offset <= end:
             return ErrorCode.OFFSET_OUT_OF_RANGE
         try:
-            async with asyncio.timeout_at(due_s):
+            async with asyncio.timeout_at(due.response_s):
                 if _forbids_deletion(await self._topics.get(shard.topic)):
                     return ErrorCode.POLICY_VIOLATION
-                await shard.log.delete_below(end if offset == TO_THE_END else offset)
+                wait_s = due.compared_s - asyncio.get_running_loop().time()
+                await shard.log.delete_below(end if offset == TO_THE_END else offset, wait_s)
         except LogReleased:
             return ErrorCode.NOT_LEADER_OR_FOLLOWER
         except TimeoutError:
