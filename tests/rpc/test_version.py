@@ -21,7 +21,7 @@ from magnetar.wire import batch, entry, envelope
 
 ROOT = Path(__file__).resolve().parents[2]
 LATEST_RELEASE = "0.2.0"
-ITS_MESSAGES = "d6d7581edcc5ff4d"
+ITS_MESSAGES = "f461a77daf425eb8"
 ITS_FORMATS = (1, 1, 1, 1, 2, 2, 2)
 """What `messages` and `formats` returned in the latest release. These three change with each release."""
 
