@@ -5,8 +5,24 @@ from __future__ import annotations
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest.mock import patch
 
 from magnetar.client import Client
+from magnetar.client._producer.shard_producer import ShardProducer
+
+
+@contextmanager
+def quotas_reported_early() -> Iterator[None]:
+    """Lets a producer's timeout expire once a broker has refused its messages because of a quota."""
+    check_progress = ShardProducer._check_progress
+
+    def check(producer: ShardProducer) -> None:
+        if producer.quota is not None:
+            producer._progress_at -= producer._cluster.timeout_s
+        check_progress(producer)
+
+    with patch.object(ShardProducer, "_check_progress", check):
+        yield
 
 
 @contextmanager

@@ -44,6 +44,7 @@ from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.wire.names import DUE_PROPERTY
 from testing.broker_world import KEYSPACE, PATIENCE_S, Calls, Cluster, ProduceClient, batch, eventually, sampled
 from testing.sparse_schedules import resume_move, rewrite
+from testing.timeouts import quotas_reported_early
 
 HOUR_US = 3600 * 1_000_000
 
@@ -481,9 +482,12 @@ async def test_a_refused_message_is_not_lost_when_a_later_one_is_stored_and_the_
 @pytest.mark.slow
 async def test_a_schedule_refuses_more_than_it_can_remember(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scheduler_task, "SCHEDULED_MAX", 1)
-    async with connect(broker.address, timeout=1.5) as client, client.producer("orders") as producer:
+    async with connect(broker.address, timeout=PATIENCE_S) as client, client.producer("orders") as producer:
         await producer.send(b"1", deliver_after=timedelta(hours=1))
-        with pytest.raises(QuotaExceeded, match="too many scheduled messages are waiting here"):
+        with (
+            quotas_reported_early(),
+            pytest.raises(QuotaExceeded, match="too many scheduled messages are waiting here"),
+        ):
             await producer.send(b"2", deliver_after=timedelta(hours=1))
 
 
@@ -494,13 +498,13 @@ async def test_a_broker_that_has_too_many_delayed_messages_takes_a_few_more_in_e
     monkeypatch.setattr(delay_limit, "MESSAGES_MAX", 3)
     monkeypatch.setattr(scheduler_task, "DELAYED_FEW", 2)
     broker = await cluster.start_broker("broker1", trim_interval_s=0.02)
-    async with connect(broker.address, timeout=1.5) as client:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
         async with client.producer("orders") as orders, client.producer("bills") as bills:
             hour = timedelta(hours=1)
             for _ in range(3):
                 await orders.send(b"1", deliver_after=hour)
             await eventually(lambda: broker.delay_limit.is_reached)
-            with pytest.raises(QuotaExceeded, match="in this broker: try again later, or add"):
+            with quotas_reported_early(), pytest.raises(QuotaExceeded, match="in this broker: try again later, or add"):
                 await orders.send(b"2", deliver_after=hour)
             await bills.send(b"3", deliver_after=hour)
         await client.admin.topics.delete("orders.later")
