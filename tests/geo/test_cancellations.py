@@ -19,6 +19,7 @@ from testing.geo_subscriptions import (
     fail_over,
     has_backlog,
     pass_hours,
+    retire,
     schedule,
     switch,
     trim,
@@ -269,3 +270,34 @@ async def test_trimming_keeps_the_cancellations_that_a_former_peer_lacks(
     await call(east, "EnableGeo", peer="west", merge=True)
     await waits_for(site.peer, *kept)
     await trim(shard)
+
+
+@pytest.mark.parametrize("is_sealed", [True, False])
+async def test_a_merged_shard_is_retired_only_after_a_former_peer_has_its_cancellations(
+    linked: Regions, is_sealed: bool
+) -> None:
+    east, west = linked.east, linked.west
+    topics = (await east.client()).admin.topics
+    assert await cancel(east, *await schedule(east, 9))
+    await paired(linked, LATER)
+    await topics.split(LATER)
+    await retire(east, shards_left=2)
+    ids = await schedule(east, *range(8))
+    await waits_for(west, *range(8))
+    await call(east, "DisableGeo")
+    await unlinked(east, west)
+    emptied, other = sorted({id.shard for id in ids})
+    if is_sealed:
+        await topics.merge(LATER, [emptied, other])
+    assert all([await cancel(east, id) for id in ids if id.shard == emptied])
+    if (shard := east.broker.served.get(emptied)) is not None:
+        await eventually(lambda: len(shard.log.cursors) == 1)
+        shard.log.trimmer.end_acknowledged()
+        await eventually(lambda: shard.log.record.segments or shard.log.is_empty)
+        await shard.log.trim()
+    if not is_sealed:
+        await topics.merge(LATER, [emptied, other])
+    await east.broker.placement.retirement.retire_empty()
+    await call(east, "EnableGeo", peer="west", merge=True)
+    await waits_for(west, *(number for number, id in enumerate(ids) if id.shard == other))
+    await retire(east, shards_left=2)

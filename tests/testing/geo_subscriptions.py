@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Container
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from magnetar.client import EARLIEST, Message, MessageId, connect
+from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.records import GeoPolicy, ReplicationState, SubscriptionRecord
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
@@ -165,3 +167,16 @@ async def trim(*shards: ServedShard) -> None:
         return all(shard.log.start_offset == shard.log.end_offset for shard in shards)
 
     await until(are_empty)
+
+
+async def retire(site: Site, *, shards_left: int) -> None:
+    """Waits until the schedule's finished sealed shards have left its layout."""
+
+    async def are_retired() -> bool:
+        for shard in list(site.broker.served.of_topic(LATER)):
+            with suppress(LogReleased):
+                await shard.log.trim()
+        await site.broker.placement.retirement.retire_empty()
+        return len((await site.broker.topics.read(LATER)).record.shards) == shards_left
+
+    await until(are_retired)

@@ -102,7 +102,8 @@ class Schedules(ShardFeature):
         """Returns whether trimming would delete cancellations that a former peer needs if replication resumes.
 
         Only a bound can report trimmed messages (`shard/geo/ack_report.py`). A standby sends no bounds, and neither
-        does a shard whose ancestors have waiting messages.
+        does a shard whose ancestors have waiting messages. Any shard can be merged with one that has such messages, and
+        then be retired, so only the primary's sole shard is trimmed.
         """
         stored = self._geo.namespaces.get(namespace_of(shard.topic))
         if stored is None or stored.record.peer not in self._geo.peers or not self._may_rewrite():
@@ -111,8 +112,8 @@ class Schedules(ShardFeature):
             return False
         if (layout := self._topics.known_layout(shard.topic)) is None:
             return True
-        has_parents = any(shard_of(layout, parent) is not None for parent in shard.log.record.parents)
-        return bool(layout.geo.peer_origins) and (has_parents or not stored.record.is_primary)
+        is_alone = not shard.is_sealed and [one.shard_id for one in layout.shards] == [shard.shard_id]
+        return bool(layout.geo.peer_origins) and not (is_alone and stored.record.is_primary)
 
     async def _ask_ancestors(self, shard: ServedShard) -> int:
         """Returns a time before which no message of an ancestor is due, which is 0 while one does not respond."""
