@@ -25,6 +25,7 @@ from testing.geo_subscriptions import (
     has_backlog,
     number_of,
     pass_hours,
+    retire,
     schedule,
     subscribe,
     switch,
@@ -327,3 +328,25 @@ async def test_during_an_outage_both_primaries_tell_an_unsent_message_from_a_del
         [unsent] = await schedule(site, 2)
         with pytest.raises(OrderRefused, match="may not have arrived"):
             await cancel(site.peer, unsent)
+
+
+async def test_the_id_of_a_forgotten_shard_spares_the_peers_message_with_the_same_id(
+    regions: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("magnetar.catalog.layout.RESHARDS_KEPT", 1)
+    east, west = regions.east, regions.west
+    [id], [same] = await schedule(east, 0), await schedule(west, 1)
+    assert id == same
+    assert await cancel(east, id)
+    topics = (await east.client()).admin.topics
+    await topics.split(LATER)
+    await retire(east, shards_left=2)
+    await topics.merge(LATER, [shard.shard_id for shard in (await east.broker.topics.read(LATER)).record.shards])
+    await retire(east, shards_left=1)
+    [own] = await schedule(east, 2)
+    await enable(regions, merge=True)
+    await has_backlog(east, [1, 2], "schedule", LATER)
+    with pytest.raises(OrderRefused, match="both clusters may have issued this id"):
+        await cancel(east, id)
+    assert await cancel(east, own)
+    assert await backlog(east, "schedule", LATER) == [1]

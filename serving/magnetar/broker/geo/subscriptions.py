@@ -22,6 +22,7 @@ from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import RETRY_AFTER_MS, topic_name
 from magnetar.catalog.geo_records import namespace_of
+from magnetar.catalog.shard_history import never_had
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogError
 from magnetar.metadata.model.levels import LEASES
@@ -266,6 +267,8 @@ class ReplicatedSubscriptions(ShardFeature):
         if is_local:
             # An older copy does not name the shard of its original, so any one with this position may be meant.
             found += await self._find_copies(layout, OriginalId(offset=id[1], local_shard_id=local))
+        elif is_original and id[0] < identity.PLAIN_IDS_END and any(one.HasField("copy_offset") for _, one in found):
+            is_local = not never_had(layout, [id[0]])  # A shard that the record no longer names may have issued it.
         is_local = is_local or id[0] in identity.shard_ids(await self._topics.get(layout.source))
         return scheduled_ids.chosen(layout.topic, id, found, is_local=is_local)
 
