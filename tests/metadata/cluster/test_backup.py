@@ -13,6 +13,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.storage.cookies import BookieStartError, establish_identity, repair_identity
+from magnetar.catalog.layout import new_topic
 from magnetar.cli.admin.backup import restore as restore_command
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.cluster.backup import SESSIONS_FROM, SKIP_AGAIN_US, SMALL_IDS_SKIPPED, BackupUnusable, restored
@@ -33,6 +34,7 @@ from magnetar.metadata.model.codec import (
     encode_ledger,
     encode_shard,
     encode_subscription,
+    encode_topic,
 )
 from magnetar.metadata.model.keyspace import COUNTER_LEDGER, COUNTER_SHARD, Keyspace
 from magnetar.metadata.model.levels import NEWEST_LEVEL
@@ -48,6 +50,7 @@ from magnetar.metadata.model.records import (
     ShardState,
     SubscriptionRecord,
     SubscriptionType,
+    TopicPurpose,
 )
 from magnetar.metadata.server.server import MetadataServer
 from magnetar.metadata.store import Delete, MetadataError, MetadataStore, Put
@@ -359,3 +362,21 @@ async def test_a_restore_warns_if_access_control_is_not_enforced(stores, tmp_pat
         await asyncio.to_thread(restore_command, file, dry_run=dry_run)
         notes = " ".join(capsys.readouterr().err.split())
         assert f"access mode `{mode}`" in notes if mode else "access mode" not in notes
+
+
+async def test_a_restore_names_the_schedules_that_can_lose_waiting_messages(stores, tmp_path, monkeypatch, capsys):
+    old, new = stores
+    await fill(old)
+    plain, _ = new_topic("a/b/c", [1], 1)
+    for topic in (plain, replace(plain, topic="a/b/c.later", purpose=TopicPurpose.SCHEDULE, source=plain.topic)):
+        await old.txn([], [Put(KEYS.topic(topic.topic), encode_topic(topic))])
+    file, loop = await copied(old, tmp_path / "backup"), asyncio.get_running_loop()
+    monkeypatch.setattr(
+        "magnetar.roles.metadata_backup._run",
+        lambda url, tls_dir, work: asyncio.run_coroutine_threadsafe(work(new), loop).result(),
+    )
+    for dry_run in (True, False):
+        await asyncio.to_thread(restore_command, file, dry_run=dry_run)
+        notes = " ".join(capsys.readouterr().err.split())
+        assert "can lose waiting messages" in notes
+        assert "(topics=`a/b/c.later` count=`1`)" in notes

@@ -25,6 +25,7 @@ MetadataOption = Annotated[
 TlsOption = Annotated[
     str, typer.Option("--tls-dir", metavar="DIR", help="For etcds://: directory with tls.crt, tls.key and ca.crt.")
 ]
+SCHEDULES_SHOWN_MAX = 20
 KEEP_DELETED_S_MIN = 60
 """The command warns if the bookies' setting `keep_deleted_s` is below this value.
 
@@ -129,6 +130,17 @@ def restore(
             note("magnetar: tiering is paused: unless this is a rehearsal, run `magnetar tier resume --take-over`")
     _warn_of_archives(found)
     _warn_of_access(found)
+    _warn_of_schedules(found)
+
+
+def _warn_of_schedules(found: Backup) -> None:
+    if found.schedules:
+        shown = ", ".join(found.schedules[:SCHEDULES_SHOWN_MAX])
+        note(
+            "magnetar: warning: a schedule that has exceeded 1 GiB can lose waiting messages of any age if the backup "
+            "is older than the bookies' keep_deleted_s: check them with `magnetar subscriptions peek TOPIC schedule` "
+            f"(topics=`{shown}` count=`{len(found.schedules)}`)"
+        )
 
 
 def _warn_of_access(found: Backup) -> None:

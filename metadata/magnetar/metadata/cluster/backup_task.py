@@ -55,7 +55,7 @@ from magnetar.metadata.model.codec import (
     parse_record,
 )
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX, COUNTER_LEDGER, Keyspace, cluster_of
-from magnetar.metadata.model.records import IDS_SKIPPED, JOINED_LATER, Cookie, Restored
+from magnetar.metadata.model.records import IDS_SKIPPED, JOINED_LATER, Cookie, Restored, TopicPurpose
 from magnetar.metadata.store import (
     OPERATIONS_MAX,
     TXN_BYTES_MAX,
@@ -103,6 +103,7 @@ class Backup:
         damaged_archives: The topics for which a restore found missing or damaged objects.
         unknown_archives: The topics with archived shards that the backup does not know.
         unenforced_mode: The access mode, if the file was read and has access control that is set up but not enforced.
+        schedules: The schedule topics, if the file was read. Any of them may have been rewritten since the backup.
     """
 
     header: BackupHeader
@@ -113,6 +114,7 @@ class Backup:
     damaged_archives: tuple[str, ...] = ()
     unknown_archives: tuple[str, ...] = ()
     unenforced_mode: AccessMode | None = None
+    schedules: tuple[str, ...] = ()
 
 
 async def only_cluster(store: MetadataStore) -> str:
@@ -463,6 +465,7 @@ def _read(file: Path, now_us: int = 0, more_skips: int = 0) -> _Contents:
         skipped = skips(header, now_us) + more_skips
         early, count = first_records(keyspace, skipped), 0
         bookies: list[str] = []
+        schedules: list[str] = []
         stored_mode, has_rights = b"", False
         tier, topics, compacted = TierRecord(), dict[tuple[str, int], int](), set[str]()
         for record in parse_records(keyspace, lines):
@@ -477,6 +480,8 @@ def _read(file: Path, now_us: int = 0, more_skips: int = 0) -> _Contents:
                 topics[keyspace.parse_topic(key), topic.created_us] = topic.restore_skips
                 if topic.policy.keeping.compacts and not topic.deleting:
                     compacted.add(topic.topic)
+                if topic.purpose is TopicPurpose.SCHEDULE and not topic.deleting:
+                    schedules.append(topic.topic)
             elif key == keyspace.tier():
                 tier = parse_record(TierRecord, value)
             elif key == keyspace.access_mode():
@@ -485,7 +490,8 @@ def _read(file: Path, now_us: int = 0, more_skips: int = 0) -> _Contents:
                 has_rights = True
     if keyspace.instance() not in early:
         raise BackupUnusable("the backup lacks the id of its cluster: use another backup")
-    backup = Backup(header, count, _size_bytes(file), unenforced_mode=_unenforced(stored_mode, has_rights=has_rights))
+    mode = _unenforced(stored_mode, has_rights=has_rights)
+    backup = Backup(header, count, _size_bytes(file), unenforced_mode=mode, schedules=tuple(schedules))
     return _Contents(backup, early, tuple(bookies), tier, topics, compacted, skipped)
 
 
