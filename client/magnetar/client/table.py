@@ -253,6 +253,7 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
             elif not has_warned and loop.time() >= stalled_at:
                 has_warned = await self._warn_of_transaction()
                 stalled_at = loop.time() + STALLED_S
+        table_fetcher_of(reader).report_assumption(self.topic)
 
     async def _warn_of_transaction(self) -> bool:
         """Logs a warning and returns True if an open transaction holds back messages of the topic."""

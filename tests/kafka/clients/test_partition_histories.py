@@ -174,6 +174,19 @@ async def test_values_from_before_a_deletion_without_a_comparison_are_uncertain(
             view["ann"]
 
 
+@pytest.mark.parametrize("is_compared", [True, False])
+async def test_a_table_warns_if_it_has_to_assume_that_no_key_has_moved(users: Users, is_compared, monkeypatch, caplog):
+    if not is_compared:
+        monkeypatch.setattr(other_partitions, "BUDGET_BYTES_MAX", 0)
+    await users.write(KEYS[0], 0)
+    await users.write(KEYS[1], 1)
+    await users.expire(1)
+    for read in (users.view, users.query, users.pipeline):
+        caplog.clear()
+        assert await read() == {KEYS[0]: 0}
+        assert ("without comparing their keys" in caplog.text) != is_compared
+
+
 @pytest.mark.parametrize("cause", ["added partition", "empty key", "later move"])
 async def test_a_key_that_moves_for_an_unrelated_reason_makes_nothing_uncertain(users: Users, cause, monkeypatch):
     monkeypatch.setattr(other_partitions, "BUDGET_BYTES_MAX", 0)

@@ -66,6 +66,11 @@ class PartitionGaps:
         return bool(self._shards or self._uncompared)
 
     @property
+    def assumes_one_partition(self) -> bool:
+        """Whether some values are accepted only because no key was found in two partitions."""
+        return bool(self._uncertain or self._has_too_many) and not self._has_spread_key
+
+    @property
     def _has_spread_key(self) -> bool:
         """Whether there is a sign that keys were in several partitions when the deleted messages were published."""
         if self._shards or (self._has_spread_empty_key and "" in self._uncertain):

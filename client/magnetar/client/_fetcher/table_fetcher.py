@@ -103,6 +103,18 @@ class TableFetcher(ReaderFetcher):
     def has_begun(self) -> bool:
         return self._read.has_begun
 
+    def report_assumption(self, topic: str) -> None:
+        """Logs a warning if a loaded table is right only if each key has stayed in its partition.
+
+        An error would refuse the tables of ordinary busy topics, which are right.
+        """
+        if self.gaps.partitions.assumes_one_partition:
+            log.warning(
+                "a partition of %s has deleted messages without comparing their keys, so a key that has changed its "
+                "partition may have an older value in this table: use a compacted topic if keys can change partitions",
+                topic,
+            )
+
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
         if self._compacted_to is None:
             self._compacted_to = opened.compacted_to

@@ -129,6 +129,7 @@ class TopicScan:
             # replaces it.
             elif await self._view._has_caught_up(reader):
                 table_fetcher_of(reader).gaps.check_all()
+                table_fetcher_of(reader).report_assumption(self._topic)
                 break
             elif messages := await reader.receive_batch(count, timeout=LOAD_POLL_S):
                 messages = list(table_fetcher_of(reader).gaps.note(messages))

@@ -198,6 +198,7 @@ class PipelineSources:
                 ):
                     if await view._has_caught_up(reader):
                         gaps.check_all()
+                        fetcher.report_assumption(topic)
                         return
                     gaps.note(await reader.receive_batch(GROUP_ROWS_MAX, timeout=LOAD_POLL_S))
 
