@@ -301,3 +301,22 @@ async def test_a_merged_shard_is_retired_only_after_a_former_peer_has_its_cancel
     await call(east, "EnableGeo", peer="west", merge=True)
     await waits_for(west, *(number for number, id in enumerate(ids) if id.shard == other))
     await retire(east, shards_left=2)
+
+
+async def test_the_cancellation_of_a_copy_survives_a_split_while_replication_is_off(linked: Regions) -> None:
+    east, west = linked.east, linked.west
+    [id] = await schedule(east, 0)
+    await waits_for(west, 0)
+    await switch(east)
+    await call(west, "DisableGeo")
+    await unlinked(east, west)
+    [shard] = west.broker.served.of_topic(LATER)
+    await eventually(lambda: len(shard.log.cursors) == 1)
+    assert await cancel(west, id)
+    shard.log.trimmer.end_acknowledged()
+    await eventually(lambda: shard.log.record.segments or shard.log.is_empty)
+    await shard.log.trim()
+    await (await west.client()).admin.topics.split(LATER)
+    await retire(west, shards_left=2)
+    await call(west, "EnableGeo", peer="east", merge=True)
+    await waits_for(east)
