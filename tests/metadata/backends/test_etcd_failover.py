@@ -259,7 +259,7 @@ async def test_answers_of_a_store_that_lost_its_data_are_refused(fake_etcd: Any)
     async with await EtcdMetadata.open(fake_etcd.url) as store:
         assert await store.get("n") is None
         fake_etcd.responses["KV/Range"] = lambda request: response(99)
-        with pytest.raises(MetadataUnavailable, match="reported earlier: if etcd was restored from a backup, restart"):
+        with pytest.raises(MetadataUnavailable, match="reported earlier: if etcd was restored from a snapshot, stop"):
             await store.get("n")
 
 
