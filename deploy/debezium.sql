@@ -36,6 +36,7 @@ CREATE TABLE IF NOT EXISTS debezium.requests (name text, connection text, lsn pg
   failures int DEFAULT 0, is_read bool DEFAULT false, id bigint DEFAULT hashtextextended(gen_random_uuid()::text, 0));
 CREATE TABLE IF NOT EXISTS debezium.signals (id text PRIMARY KEY, type text, data text);
 CREATE TABLE IF NOT EXISTS debezium.keyless (id regclass);
+CREATE TABLE IF NOT EXISTS debezium.changed_columns (name text, number int);
 -- Without a replica identity, another program's publication of all tables would block the deletions from these.
 DO $$ DECLARE one regclass; BEGIN
   FOR one IN SELECT oid FROM pg_class
@@ -71,8 +72,9 @@ CREATE OR REPLACE FUNCTION debezium.generated_columns() RETURNS text LANGUAGE sq
   SELECT to_jsonb(p) ->> 'pubgencols' FROM pg_publication p WHERE pubname = 'dbz_publication'
 $$;
 
--- Returns the columns whose values would be missing or wrong. Debezium omits arrays of some types, and sends NULLs for
--- nested arrays. If an update leaves a long array unchanged, Debezium reads it again only for a few types.
+-- Returns the columns whose values would be missing or wrong. Debezium omits arrays of some types, sends NULLs for
+-- nested arrays, and converts a timetz to UTC. If an update leaves a long array unchanged, Debezium reads it again only
+-- for a few types.
 CREATE OR REPLACE FUNCTION debezium.unsent() RETURNS TABLE (name text, column_name name) LANGUAGE sql STABLE AS $$
   WITH roots AS (SELECT name, root, bool_and(relreplident = 'f' OR relkind = 'p') AS is_full
     FROM debezium.parts() JOIN pg_class ON oid = part GROUP BY name, root)
@@ -80,6 +82,7 @@ CREATE OR REPLACE FUNCTION debezium.unsent() RETURNS TABLE (name text, column_na
     coalesce(nullif(typbasetype, 0), atttypid) base
   WHERE attgenerated <> '' AND (attgenerated, debezium.generated_columns()) IS DISTINCT FROM ('s', 's')
     OR greatest(attndims, typndims) > 1 OR base = ANY ('{_interval,_money,_bit,_varbit,_xml,_point,_name}'::regtype[])
+    OR base = ANY ('{timetz,_timetz}'::regtype[]) OR (name, attnum) IN (TABLE debezium.changed_columns)
     OR (typcategory = 'A' OR base = 'varbit'::regtype AND atttypmod < 0) AND NOT is_full
       AND base <> ALL ('{_int4,_int8,_text,_varchar,_bpchar,_json,_jsonb}'::regtype[])
 $$;
@@ -326,14 +329,16 @@ CREATE OR REPLACE FUNCTION debezium.give_way(name text) RETURNS bool LANGUAGE pl
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
 BEGIN
   IF name IN (SELECT debezium.migrating()) THEN
-    RAISE 'the snapshot of % gives way to a migration, and will be repeated', name;
+    RAISE 'this read of % gives way to a migration: a snapshot is repeated automatically, a check must be run again', name;
   END IF;
   RETURN true;
 END $$;
 
--- Returns whether a snapshot can have our query. Debezium compiles the query's table as a pattern.
+-- Returns whether a snapshot can have our query. Debezium compiles the query's table as a pattern, but then uses its
+-- text as a name. So nothing can be escaped, and this accepts only names that are certain to compile in Java.
 CREATE OR REPLACE FUNCTION debezium.takes_query(name text) RETURNS bool LANGUAGE sql AS $$
-  SELECT array_to_string(parse_ident(name), '') !~ E'[][(){}*+?"''`\\\\]'
+  SELECT name ~ format('^(%1$s|[(](%1$s)*[)]|[[][a-zA-Z0-9_ ]+[]])*$',
+    E'[^][(){*+?|^$\\\\]([*+?][+?]?)?|[|^$]|\\\\[^a-zA-Z0-9]')
 $$;
 
 -- Signals a snapshot. Debezium reads the table later, perhaps after a migration whose notice it has not published yet.
@@ -344,12 +349,12 @@ CREATE OR REPLACE FUNCTION debezium.signal(name text, request bigint) RETURNS vo
     'data-collections', ARRAY[(SELECT string_agg(CASE WHEN letter ~ '[a-zA-Z0-9_]' OR octet_length(letter) > 1
         THEN letter ELSE chr(92) || 'x' || lpad(to_hex(ascii(letter)), 2, '0') END, '')
       FROM string_to_table(array_to_string(parse_ident(p.name), '.'), NULL) letter)],
-    'additional-conditions', ARRAY(SELECT json_build_object('data-collection', p.name, 'filter', format(
+    'additional-conditions', ARRAY[json_build_object(
+      'data-collection', replace(replace(p.name, '''', ''''''), '`', '``'), 'filter', format(
         'SELECT * FROM %1$s WHERE (SELECT count(*) FROM debezium.stops WHERE name = %1$L) = %2$s '
         'AND (random() > 0.0005 OR debezium.give_way(%1$L)) '
         'UNION ALL SELECT (NULL::%1$s).* WHERE pg_try_advisory_xact_lock_shared(%3$s) IS NULL',
-        p.name, (SELECT count(*) FROM debezium.stops s WHERE s.name = p.name), request))
-      WHERE debezium.takes_query(p.name)))
+        p.name, (SELECT count(*) FROM debezium.stops s WHERE s.name = p.name), request))])
   FROM debezium.parts() p JOIN debezium.published() USING (root) WHERE p.name = signal.name AND part = root;
   DELETE FROM debezium.signals
 $$;
@@ -380,8 +385,7 @@ BEGIN
       PERFORM debezium.stop(one.name, 'a snapshot has failed repeatedly (see the log of Kafka Connect)');
     ELSIF to_regclass(one.name) IN (SELECT root FROM debezium.published()) THEN
       PERFORM debezium.signal(one.name, one.id);
-      INSERT INTO debezium.requests
-        VALUES (one.name, own, pg_current_wal_insert_lsn(), 0, one.failures, NOT debezium.takes_query(one.name), one.id);
+      INSERT INTO debezium.requests VALUES (one.name, own, pg_current_wal_insert_lsn(), 0, one.failures, false, one.id);
     END IF;
   END LOOP;
 END $$;
@@ -419,6 +423,10 @@ CREATE OR REPLACE FUNCTION debezium.snapshot(source regclass) RETURNS void LANGU
 SET search_path = pg_catalog, pg_temp SET jit = off SET lock_timeout = 500 AS $$
 DECLARE unsent name;
 BEGIN
+  IF NOT debezium.takes_query(source::text) THEN
+    RAISE 'Debezium reads the name % as a pattern, so its snapshots may fail: rename it without brackets, backslashes, '
+      '*, + and ?, or use magnetar mirror', source;
+  END IF;
   INSERT INTO debezium.tables VALUES (source::text, gen_random_uuid()) ON CONFLICT DO NOTHING;
   IF source NOT IN (SELECT root FROM debezium.published()) THEN
     -- The earlier writes of an open transaction would be neither in the stream nor in the snapshot.
@@ -442,6 +450,29 @@ BEGIN
   -- A connector that has no slot yet begins with a snapshot anyway.
   INSERT INTO debezium.requests
     SELECT source::text WHERE EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database());
+END $$;
+
+-- Records the columns in which Debezium would change a current value, so that the heartbeats name them. A trigger for
+-- this would slow every write. It is not part of debezium.snapshot, whose lock would block writes during the scan.
+CREATE OR REPLACE FUNCTION debezium.check_values(source regclass) RETURNS void LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp SET jit = off SET lock_timeout = 100 SET row_security = off AS $$
+DECLARE checks text; numbers int[]; one record;
+BEGIN
+  SELECT string_agg(format('min(%s) FILTER (WHERE %s)', attnum, format(condition, attname, '24:00')), ', ') INTO checks
+  FROM pg_attribute JOIN pg_type t ON t.oid = atttypid, coalesce(nullif(typbasetype, 0), atttypid) base,
+    LATERAL (VALUES (base = 'time'::regtype, '%I = %L'), (base = '_time'::regtype, '%2$L = ANY (%1$I)'),
+      (typcategory = 'A', 'array_ndims(%1$I) > 1 OR array_lower(%1$I, 1) <> 1')) conditions (applies, condition)
+  WHERE attrelid = source AND applies;
+  IF checks IS NOT NULL THEN
+    EXECUTE format('SELECT ARRAY[%s] FROM %s WHERE random() > 0.0005 OR debezium.give_way(%2$L)', checks, source)
+      INTO numbers;
+  END IF;
+  DELETE FROM debezium.changed_columns WHERE name = source::text;
+  FOR one IN SELECT attnum, attname FROM pg_attribute WHERE attrelid = source AND attnum = ANY (numbers) LOOP
+    INSERT INTO debezium.changed_columns VALUES (source::text, one.attnum);
+    RAISE WARNING 'Debezium changes values of %.%: leave the column out of copies, or use magnetar mirror',
+      source, one.attname USING DETAIL = 'It has the time 24:00, a nested array, or an array that does not start at 1.';
+  END LOOP;
 END $$;
 
 DO $$ BEGIN

@@ -188,6 +188,29 @@ def test_a_heartbeat_names_the_arrays_that_debezium_would_change(source):
         assert set(bytes.fromhex(named)) == set(names)
 
 
+def test_a_heartbeat_names_the_columns_in_which_a_check_has_found_values_that_debezium_changes(source):
+    source.app.execute("ALTER TABLE part REPLICA IDENTITY FULL")
+    source.app.execute('ALTER TABLE items ADD "%" time, ADD b time[], ADD c int[], ADD d int[], ADD z timetz')
+    for values, names in (
+        ("'24:00', '{24:00}', '{{1}}', '[0:0]={1}'", b"%bcdz"),
+        ("'00:00', '{23:00}', '{NULL}', '{}'", b"z"),
+    ):
+        source.app.execute(f'UPDATE items SET ("%", b, c, d) = ({values})')
+        source.admin.execute("SELECT debezium.check_values('items'); SELECT debezium.heartbeat()")
+        [named] = re.findall(r"heartbeat \S+ \S+ (.*), sz", source.changes())
+        assert set(bytes.fromhex(named)) == set(names)
+    assert any("changes values of public.items.c" in one for one in source.warnings)
+
+
+def test_a_name_with_pattern_characters_gets_repeated_snapshots_or_is_refused(source):
+    for name in ("a(b", "a)", "a[]", "a{", "a**", "(?a)", "a|*", r"a\y"):
+        with pytest.raises(psycopg.Error, match="as a pattern"):
+            source.admin.execute(f"""CREATE TABLE "{name}" (); SELECT debezium.snapshot('"{name}"')""")
+    source.app.execute('CREATE TABLE "c++ (a) [1]" (n int)')
+    source.admin.execute("""SELECT debezium.snapshot('"c++ (a) [1]"')""")
+    assert [len(source.heartbeat()) for _ in range(4)] == [1, 0, 0, 1]
+
+
 def test_migrations_and_heartbeats_do_not_wait_for_each_other(source):
     source.app.execute("CREATE TABLE more PARTITION OF items DEFAULT")
     other = source.connect()
@@ -200,14 +223,14 @@ def test_migrations_and_heartbeats_do_not_wait_for_each_other(source):
 
 
 def test_odd_names_stay_text(source):
-    name = 'a\'; "b".%s(\\, ü😀'
+    name = 'a\'; "b".%s(\\,) ü😀'
     quoted = '"' + name.replace('"', '""') + '"'
     source.app.execute(f'ALTER TABLE items RENAME TO {quoted}; ALTER TABLE part RENAME TO {quoted[:-1]}1"')
     source.admin.execute("SELECT debezium.snapshot(%s)", [quoted])
     [signal] = source.heartbeat()
     assert re.fullmatch(signal["data-collections"][0], f"public.{name}")
     source.app.execute(f"ALTER TABLE {quoted} DROP CONSTRAINT items_pkey; DELETE FROM {quoted}; TRUNCATE {quoted}")
-    assert "magnetar public.a____b_._s_______ stop" in source.changes()
+    assert "magnetar public.a____b_._s________ stop" in source.changes()
 
 
 def test_a_dump_can_be_restored_and_is_then_another_database(source):

@@ -183,6 +183,31 @@ async def test_a_pipeline_sees_and_copies_the_rows_that_a_table_has_now(bootstra
         worker.kill()
 
 
+def test_the_jdbc_sink_of_the_manual_copies_a_topic_with_notices(tmp_path):
+    def is_copied() -> bool:
+        return database.execute("TABLE copies ORDER BY id") == database.execute("TABLE items ORDER BY id")
+
+    with (
+        KilledStandalone(tmp_path / "data", kafka=True) as server,
+        postgres_server(free_port(), "-c wal_level=logical") as database,
+        connect_worker(server.bootstrap, "source", tmp_path / "source", CONNECTOR, CONVERTER, ONCE) as reading,
+        connect_worker(server.bootstrap, "sink", tmp_path / "sink", SINK_PACKAGE, CONVERTER) as writing,
+    ):
+        # The sink cannot decode a composite value. Its older Jackson shares our class path, and then fails on a float.
+        database.execute(ITEMS, FULL_ROW.format(1), FULL_ROW.format(2), "ALTER TABLE items DROP size, DROP share")
+        database.execute("CREATE TABLE copies (LIKE items INCLUDING ALL)")
+        schemas = {f"{part}.converter.schemas.enable": "true" for part in ("key", "value")}
+        reading.put("items", SOURCE, prepare(database, "shop") | schemas | {"binary.handling.mode": "bytes"})
+        block = block_of_the_manual(SINK).replace("localhost/reports", f"127.0.0.1:{database.port}/postgres")
+        writing.put("copies", SINK, json.loads(block.split("'")[-2]) | {"connection.username": "postgres"})
+        until(is_copied)
+        database.execute("SELECT debezium.heartbeat()", "UPDATE items SET name = 'b'", "DELETE FROM items WHERE id = 2")
+        database.execute("SELECT debezium.heartbeat()", "INSERT INTO items (id) VALUES (3)")
+        until(is_copied)
+        reading.kill()
+        writing.kill()
+
+
 class Copies:
     """A pipeline for each table of a database, which copies it to another database."""
 
@@ -231,7 +256,7 @@ FOLLOWED = {
     "parts_attached": "CREATE TABLE more (LIKE parts_attached); INSERT INTO more VALUES (2, 2); "
     "ALTER TABLE parts_attached ATTACH PARTITION more DEFAULT",
     ODD: f'ALTER TABLE "{ODD}" ALTER n TYPE int USING 7',
-    "a(b": 'ALTER TABLE "a(b" ALTER n TYPE int USING 7',
+    "a+(b)[c]``": 'ALTER TABLE "a+(b)[c]``" ALTER n TYPE int USING 7',
     "items": "ALTER TABLE items ALTER id TYPE bigint; UPDATE items SET n = 2",
 }
 STOPPED = {
@@ -264,6 +289,9 @@ async def test_copies_follow_or_stop(bootstrap, native, tmp_path, programs):
             await copies.follows(table)
         for table, (_, words) in STOPPED.items():
             await copies.stops(table, words)
+
+        unread = "SELECT name FROM debezium.requests WHERE NOT is_read UNION SELECT name FROM debezium.stops"
+        await asyncio.to_thread(until, lambda: "a+(b)" not in database.execute(unread))
 
         # The signal precedes the notice, so the snapshot would read the new keys before Debezium has seen the notice.
         database.execute("SELECT debezium.signal('public.raced', 0); ALTER TABLE raced ALTER id TYPE int USING id + 1")

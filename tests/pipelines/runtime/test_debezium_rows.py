@@ -36,8 +36,12 @@ async def copy(address, tmp_path, monkeypatch):
             for message_key, payload, *headers in messages:
                 await producer.send(payload, key=message_key, properties=headers[0] if headers else HEADERS)
         pipeline = Pipeline(name)
-        getattr(pipeline, kind)(name, name="t", columns=columns)
-        pipeline.sql(query, to=DuckDB(tmp_path / "copy.duckdb", "c", key=key))
+        target = DuckDB(tmp_path / "copy.duckdb", "c", key=key)
+        if callable(query):
+            pipeline.each(name, to=target, name="copy")(query)
+        else:
+            getattr(pipeline, kind)(name, name="t", columns=columns)
+            pipeline.sql(query, to=target)
         await PipelineRun(client, pipeline, wait=False).run()
         with duckdb.connect(tmp_path / "copy.duckdb") as database:
             return database.sql("FROM c").fetchall()
@@ -145,3 +149,16 @@ async def test_a_generated_column_that_only_snapshots_have_does_not_become_null(
     with pytest.raises(StepFailed, match="generated column n"):
         await copy(notice("heartbeat b a 6e", 10, 1), row(1, 20, 2), query="SELECT * FROM t")
     assert await copy(query="SELECT * EXCLUDE (n) FROM t") == [(1, None)]
+
+
+async def test_a_function_stops_only_if_it_uses_an_unsent_column(copy):
+    def without(row):
+        del row["n"], row["o"]
+        return row
+
+    messages = [notice("heartbeat b a 6e 6f", 10, 1), row(1, 20, 2)]
+    for function in (lambda row: {**row}, lambda row: {"id": 1, "m": row["n"]}, lambda row: {"id": row.get("o")}):
+        with pytest.raises(StepFailed, match=r"cannot send all values .* column [no]:"):
+            await copy(*messages, query=function)
+        messages = []
+    assert await copy(query=without) == [(1,)]

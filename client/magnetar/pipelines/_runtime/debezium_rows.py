@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from magnetar.client import Message
@@ -90,12 +92,27 @@ class DebeziumRows:
                 return self._stale(step, message.topic, after)
             if unsent := _selected(step, unsent_columns(message.properties)):
                 return StepFailed(
-                    f"Debezium cannot send all values of the array or generated column {unsent[0]}: select only the "
-                    "other columns, or, for most arrays, give the table REPLICA IDENTITY FULL and rebuild the copy "
+                    f"{_unsent_error(unsent[0], 'select only the other columns')} "
                     f"(step=`{step.name}` topic=`{message.topic}`)"
                 )
         self._record(message, None if isinstance(after, str) else after)
         return None if is_notice(message) else self._accept_columns(message)
+
+    def guarded(self, steps: Sequence[EachStep]) -> Sequence[EachStep]:
+        """Returns the function steps of a topic, changed so that a copy fails if it uses an unsent column."""
+        if not (unsent := self._unsent(steps[0].topic)):
+            return steps
+        return [
+            replace(one, function=partial(_call_guarded, one.function, unsent))
+            if self._may_copy(one, one.topic)
+            else one
+            for one in steps
+        ]
+
+    def _unsent(self, topic: str) -> set[str]:
+        """Returns the columns that the last heartbeat named."""
+        stored = self._state.rows(DEBEZIUM_COLUMNS).get(f"{topic} unsent")
+        return set() if stored is None else set(json.loads(stored.value))
 
     def _accept_columns(self, message: Message) -> StepFailed | None:
         topic = message.topic
@@ -142,6 +159,8 @@ class DebeziumRows:
         if position != self._position(message):
             row = None if position is None else StateRow(json.dumps(position).encode())
             self._state.put(DEBEZIUM_COLUMNS, _shard_key(message), row)
+        if is_notice(message) and (unsent := unsent_columns(message.properties)) != self._unsent(message.topic):
+            self._state.put(DEBEZIUM_COLUMNS, f"{message.topic} unsent", StateRow(json.dumps(sorted(unsent)).encode()))
 
     def _possible_copies(self, topic: str) -> list[EachStep | SqlStep]:
         """Returns the steps that apply the deletions of a topic, or may do so once they have results."""
@@ -164,6 +183,57 @@ class DebeziumRows:
             f"{self._pipeline.name}`, delete the topic, empty the target, and let Debezium take a new snapshot "
             f"(step=`{step.name}` topic=`{topic}`)"
         )
+
+
+class _GuardedRow(dict[str, Any]):
+    """A row that records which columns a function reads. Raising at once would let the function catch the error."""
+
+    def __init__(self, row: dict[str, Any]) -> None:
+        super().__init__(row)
+        self.used: set[str] = set()
+
+    def __getitem__(self, name: str) -> Any:
+        self.used.add(name)
+        return super().__getitem__(name)
+
+    def get(self, name: str, default: Any = None) -> Any:
+        self.used.add(name)
+        return super().get(name, default)
+
+    def pop(self, name: str, *default: Any) -> Any:
+        self.used.add(name)
+        return super().pop(name, *default)
+
+    def items(self) -> Any:
+        self.used.update(self)
+        return super().items()
+
+    def values(self) -> Any:
+        self.used.update(self)
+        return super().values()
+
+
+def _call_guarded(function: Callable[..., Any], unsent: set[str], columns: dict[str, Any], *state: Any) -> Any:
+    """Calls a step's function, and raises ValueError if it reads or returns an unsent column."""
+    # The columns that Debezium omits are added, so that a function that returns the whole row is noticed too.
+    row = _GuardedRow(columns | dict.fromkeys(unsent - _lowered(columns)))
+    returned = function(row, *state)
+    for result in returned if isinstance(returned, list) else [returned]:
+        row.used.update(result if isinstance(result, dict) else ())
+    if used := unsent & _lowered(row.used):
+        raise ValueError(_unsent_error(min(used), "first remove it from the row with `del`"))
+    return returned
+
+
+def _lowered(names: Iterable[object]) -> set[str]:
+    return {str(name).lower() for name in names}
+
+
+def _unsent_error(column: str, remedy: str) -> str:
+    return (
+        f"Debezium cannot send all values of the time, array or generated column {column}: {remedy}, use `magnetar "
+        "mirror`, or, for most arrays, give the table REPLICA IDENTITY FULL and rebuild the copy"
+    )
 
 
 def is_notice(message: Message) -> bool:

@@ -304,6 +304,7 @@ class StepsOfRun:
         Returns:
             The number of completed messages, and the error if the next message failed.
         """
+        functions = self._debezium.guarded(functions)
         for at in range(old, len(messages)):
             try:
                 self._call_for_row(functions, row_of(messages[at]), results)
