@@ -199,7 +199,7 @@ class TopicAdmin:
                 pb.DescribeShardRequest(topic=topic, shard_id=shard_id, segments=True, open_only=open_only)
             )
             if known is not None:
-                return known.shard
+                return known.shard if known.HasField("shard") else None  # It may have been retired meanwhile.
         described = await describe_shard(metadata, None)
         described.end_unknown = not records_suffice(metadata)
         return described
