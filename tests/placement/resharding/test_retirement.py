@@ -10,6 +10,7 @@ from weakref import ref
 
 import pytest
 
+from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.managed_log.segments.retention import LOOK_AGAIN_US
 from magnetar.metadata.model.codec import encode_drained
 from magnetar.metadata.model.records import Drained
@@ -202,3 +203,23 @@ async def test_a_shard_whose_retirement_has_no_answer_is_there_or_gone_as_a_whol
     if not is_gone:
         await topic.broker.shard(TOPIC, parent)
         assert await topic.retire() == children
+
+
+async def test_a_shard_that_is_retired_while_its_owner_describes_it_is_left_out(
+    topic: Topic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [parent] = (await topic.calls.resolve()).shards
+    await topic.publish(parent.shard_id)
+    children = await topic.split(parent.shard_id)
+    await topic.consume(parent.shard_id)
+    describe = ShardOwners._describe_here
+
+    async def describe_late(owners, shard, request):
+        if request.segments and shard.shard_id == parent.shard_id:
+            assert await topic.retire() == children
+        return await describe(owners, shard, request)
+
+    monkeypatch.setattr(ShardOwners, "_describe_here", describe_late)
+    request = admin_pb2.DescribeTopicRequest(topic=TOPIC)
+    described = await topic.calls.admin("DescribeTopic", request, admin_pb2.DescribeTopicResponse)
+    assert [shard.shard_id for shard in described.topic.shards] == children
