@@ -53,7 +53,7 @@ test-other-python: $(OTHER_VENV)/.ready ## Run the client's tests on the newest 
 	$(OTHER_VENV)/bin/python -m pytest -n 2 --tier unit $(or $(ONLY),tests/client)
 	$(OTHER_VENV)/bin/python tests/simulation/run.py --seeds 3 --first 1
 
-# Old versions of fastavro treat an Avro duration as 12 bytes, so the test that sends a timedelta does not apply.
+# Old versions of fastavro treat an Avro duration as 12 bytes, so the tests of durations do not apply.
 test-lowest: $(LOWEST_VENV)/.ready ## Test with the lowest version of each library; ONLY=tests
 	$(LOWEST_VENV)/bin/python -m pytest -n 2 -m 'not slow and not system' -k 'not durations_of_avro' $(or $(ONLY),$(addprefix tests/, \
 		wire layout/test_commands.py client/schema client/test_testing.py schema_registry http_api pipelines/model pipelines/sql pipelines/sinks \

@@ -200,7 +200,7 @@ async def test_durations_of_avro_keep_their_months_in_steps_and_state(server):
 
 
 @pytest.mark.process
-async def test_a_duration_of_days_never_becomes_null_in_a_cast(server):
+async def test_durations_of_avro_with_days_never_become_null_in_a_cast(server):
     schema = avro(took={"type": "fixed", "name": "Took", "size": 12, "logicalType": "duration"})
     short, long = [await published(server, schema, [struct.pack("<III", 0, days, 0)]) for days in (0, 2)]
     for cast in ("CAST", "TRY_CAST"):
