@@ -27,7 +27,7 @@ from magnetar.client import (
     connect,
 )
 from magnetar.client._schema import deserializer
-from magnetar.client._schema.codecs import JsonValues, WriterSchema, _as_text, values_of
+from magnetar.client._schema.codecs import AvroValues, JsonValues, WriterSchema, _as_text, values_of
 from magnetar.client._schema.deserializer import SchemaReader
 from magnetar.client.schema import prefix_of
 from magnetar.metadata.cluster.feature_level import raise_level
@@ -257,6 +257,31 @@ def test_an_array_has_no_more_items_than_its_payload_has_bytes() -> None:
     for items in ("null", nothing, {"type": "fixed", "name": "F", "size": 0}):
         with pytest.raises(SchemaMismatch, match="any length"):
             decoded({"type": "array", "items": items}, b"\x80\x08\0")
+
+
+def test_a_fixed_type_of_size_0_takes_no_bytes() -> None:
+    empty = {"type": "fixed", "name": "Empty", "size": 0}
+    types = {"a": ["null", {"type": "map", "values": empty}], "b": "Empty", "c": "int"}
+    record = {"type": "record", "name": "R", "fields": [{"name": name, "type": kind} for name, kind in types.items()]}
+    for schema, value, data in ((empty, b"", b""), (record, {"a": {"k": b""}, "b": b"", "c": 3}, b"\2\2\2k\0\6")):
+        own = Schema.avro(json.dumps(schema))
+        assert values_of(own).encoded(value) == data
+        assert decoded(schema, data) == values_of(own).decoded(WriterSchema(own, {}), data) == value
+
+
+@pytest.mark.parametrize(
+    ("schema", "data", "value"),
+    [
+        ("Node", b"\0", {"next": None}),
+        (["null", "Node"], b"\2\0", {"next": None}),
+        ({"type": "array", "items": "Node"}, b"\2\0\0", [{"next": None}]),
+        ({"type": "map", "values": "Node"}, b"\2\2k\0\0", {"k": {"next": None}}),
+    ],
+)
+def test_a_schema_that_is_no_record_can_refer_to_other_schemas(schema, data, value) -> None:
+    own, used = Schema.avro(json.dumps(schema)), {"Node": Schema.avro(json.dumps(NODE))}
+    assert decoded(schema, data, used) == AvroValues(own, used).decoded(WriterSchema(own, used), data) == value
+    assert AvroValues(own, used).encoded(value) == data
 
 
 def test_a_decimal_number_has_a_limit() -> None:

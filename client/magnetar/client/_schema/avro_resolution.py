@@ -41,15 +41,21 @@ def resolved(writer: ParsedAvro, reader: ParsedAvro, readers: dict[str, Any]) ->
     Args:
         readers: fastavro's readers for logical types, to which the conversion is added.
     """
-    if writer == reader:
+    if writer == reader and isinstance(writer.schema, dict) and writer.schema["type"] in _RECORDS:
         return writer.schema
     for kind in ("null", "int", "long", "string", "bytes", "enum", "record"):
         readers.setdefault(f"{kind}-{_CONVERTED}", lambda value, schema, *_: schema["convert"](value))
+    if writer == reader:
+        return _in_record(writer.schema, writer.named)
     resolver = _Resolver(writer, reader, readers)
-    field = {"name": "value", "type": resolver.resolve(writer.schema, reader.schema)}
-    # The outer record carries the marks that keep fastavro from parsing the schema again.
+    return _in_record(resolver.resolve(writer.schema, reader.schema), resolver.records)
+
+
+def _in_record(schema: Any, named: Mapping[str, Any]) -> Any:
+    """Wraps a parsed schema in a record whose marks keep fastavro from parsing it again, without its named types."""
+    field = {"name": "value", "type": schema}
     root = _converted({"type": "record", "name": "root", "fields": [field]}, itemgetter("value"))
-    return {**root, "__fastavro_parsed": True, "__named_schemas": resolver.records}
+    return {**root, "__fastavro_parsed": True, "__named_schemas": named}
 
 
 class _Resolver:

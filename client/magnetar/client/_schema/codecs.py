@@ -17,6 +17,7 @@ from typing import Any
 
 from magnetar.client._schema.avro_encoder import AvroEncoder, zigzag_varint
 from magnetar.client._schema.avro_limits import is_deep, with_limits
+from magnetar.client._schema.avro_parsing import parse_avro
 from magnetar.client._schema.avro_resolution import ParsedAvro, resolved
 from magnetar.client._schema.differences import BadValue, check_unchanged, is_equal, shown
 from magnetar.client._schema.json_numbers import SchemaNumber, may_be_rounded, rounded_numbers, with_exact_decimals
@@ -59,12 +60,10 @@ class WriterSchema:
         """Decodes Avro data, as the reader's schema requires if there is one. fastavro's exceptions propagate."""
         if self._read is None:
             self._parse_avro()
-        if reader is None:
-            return self._read(BytesIO(data), self._parsed, None)
         resolved_for, schema = self._resolved
-        if resolved_for is not reader:
+        if schema is None or resolved_for is not reader:
             writer = ParsedAvro(self._parsed, self._named_types)
-            schema = resolved(writer, reader, _library("fastavro").read.LOGICAL_READERS)
+            schema = resolved(writer, reader or writer, _library("fastavro").read.LOGICAL_READERS)
             self._resolved = reader, schema
         return self._read(BytesIO(data), schema, None)
 
@@ -74,9 +73,7 @@ class WriterSchema:
         for used in (*self._named.values(), self._schema):
             # Some libraries accept a schema in which a field's default has the wrong type. Reading does not need
             # the writer's defaults, so fastavro is told to ignore invalid defaults.
-            self._parsed = fastavro.parse_schema(
-                with_limits(used.text, readers), named_schemas=known, _ignore_default_error=True
-            )
+            self._parsed = parse_avro(fastavro, with_limits(used.text, readers), known, check_defaults=False)
         # For deeply nested values, fastavro's pure-Python reader raises an error, whereas its compiled reader would
         # crash the process.
         module = _library("fastavro._read_py") if is_deep(self._parsed, known) else fastavro
@@ -235,10 +232,10 @@ class AvroValues(Values):
         fastavro, types, reader_types = _library("fastavro"), dict[str, Any](), dict[str, Any]()
         try:
             for used in (*(named or {}).values(), schema):
-                parsed = fastavro.parse_schema(json.loads(used.text), named_schemas=types)
+                parsed = parse_avro(fastavro, json.loads(used.text), types)
                 # Parsed in the same way as a writer's schema, so that equal schemas need no resolution.
                 limited = with_limits(used.text, fastavro.read.LOGICAL_READERS)
-                self._reader = ParsedAvro(fastavro.parse_schema(limited, named_schemas=reader_types), reader_types)
+                self._reader = ParsedAvro(parse_avro(fastavro, limited, reader_types), reader_types)
             self._encoder = AvroEncoder(parsed, types, fastavro, from_json=from_json)
         except Exception as error:  # The library has no common exception class for invalid schemas.
             raise InvalidArgument(f"this is not a valid Avro schema: {_short(error)}") from None
