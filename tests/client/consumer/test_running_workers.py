@@ -564,7 +564,10 @@ async def test_a_returned_task_decides_the_outcome(client, queue, shard, outcome
     assert len(shard.subscriptions["w"].acked) == (outcome == "result")
 
 
-@pytest.mark.parametrize("kind", [list, tuple, set])
+@pytest.mark.parametrize(
+    "kind",
+    [list, tuple, set, dict.fromkeys, lambda tasks: dict(enumerate(tasks)), lambda tasks: [[], {"mail": tasks}]],
+)
 @pytest.mark.parametrize("outcome", ["result", "error", "pending"])
 async def test_several_returned_tasks_decide_the_outcome(client, queue, shard, outcome, kind) -> None:
     await send(client, b"0")
@@ -584,6 +587,20 @@ async def test_several_returned_tasks_decide_the_outcome(client, queue, shard, o
     await queue.run(handle, stop_on=(), grace=0.01 if outcome == "pending" else 3600)
     assert len(shard.subscriptions["w"].acked) == (outcome == "result")
     assert all(task.done() or task.cancelling() for task in tasks)
+
+
+@pytest.mark.parametrize("is_cyclic", [False, True])
+async def test_returned_state_is_not_awaited(client, queue, shard, is_cyclic) -> None:
+    await send(client, b"0")
+    state = {"shutdown": asyncio.get_running_loop().create_future()}
+    state["first"] = state["second"] = state if is_cyclic else 1
+
+    async def handle(message: Message) -> object:
+        queue.stop()
+        return state
+
+    await queue.run(handle, stop_on=(), grace=3600)
+    assert len(shard.subscriptions["w"].acked) == 1
 
 
 async def test_a_returned_future_may_belong_to_another_event_loop(client, queue, shard) -> None:

@@ -30,6 +30,7 @@ from typing import Any
 
 from magnetar.client._consumer.core import ConsumerCore
 from magnetar.client._consumer.receive_queue import is_fresh
+from magnetar.client._consumer.returned_work import work_in
 from magnetar.client._consumer.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, TopicSlot, Workload
 from magnetar.client._core import hooks
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
@@ -253,7 +254,7 @@ class WorkerTask:
         if result is not None:
             result = await self._final_result(result)
             _check_started(result)
-            if parts := _parts_of(result):
+            if parts := work_in(result):
                 await self._wait_for_all(parts)
 
     async def _wait_for_all(self, parts: list[object]) -> None:
@@ -397,15 +398,6 @@ class WorkerTask:
             self._core.release([message for message, _ in self._tasks.values()])
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
-
-
-def _parts_of(result: object) -> list[object]:
-    """Returns the items of a collection that holds only work, such as `[pool.submit(mail, to) for to in users]`."""
-    if isinstance(result, list | tuple | set) and type(result) in (list, tuple, set):  # A subclass may be lazy.
-        parts = list(result)
-        if all(isinstance(part, Future | asyncio.Future | Receipt) or iscoroutine(part) for part in parts):
-            return parts
-    return []
 
 
 def _is_in_other_loop(work: asyncio.Future[Any]) -> bool:
