@@ -496,8 +496,8 @@ async def test_the_length_of_a_group_id_is_limited(client):
     assert joined["error_code"] == ErrorCode.INVALID_GROUP_ID
 
 
-@pytest.mark.parametrize(("epoch", "returned"), [(-1, -1), (0, 0), (2, -1)])
-async def test_a_committed_leader_epoch_is_returned_if_the_partition_has_reached_it(client, epoch, returned):
+@pytest.mark.parametrize("epoch", [-1, 0, 2])
+async def test_a_committed_leader_epoch_is_returned_with_its_offset(client, epoch):
     partition = {"partition_index": 0, "committed_offset": 5, "committed_leader_epoch": epoch}
     topics = [{"name": "orders", "partitions": [partition]}]
     await client.ask(ApiKey.OFFSET_COMMIT, group_id=GROUP, member_id="", topics=topics)
@@ -505,7 +505,7 @@ async def test_a_committed_leader_epoch_is_returned_if_the_partition_has_reached
     (found,) = (await client.ask(ApiKey.OFFSET_FETCH, version=7, group_id=GROUP, topics=asked))["topics"][0][
         "partitions"
     ]
-    assert found.items() >= (partition | {"committed_leader_epoch": returned}).items()
+    assert found.items() >= partition.items()
 
 
 async def test_a_group_is_described_with_its_authorized_operations_on_request(client):

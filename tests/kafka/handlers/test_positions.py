@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 
+import pytest
 from aiokafka import AIOKafkaConsumer, TopicPartition
-from confluent_kafka import Consumer
+from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer
 from confluent_kafka import TopicPartition as ConfluentPartition
+from confluent_kafka.admin import AdminClient
 from kafka.admin import KafkaAdminClient
 
 from magnetar.catalog.partitions import Partitions
@@ -93,3 +96,31 @@ async def test_many_consumers_read_at_once_what_is_only_on_bookies(cluster):
     await asyncio.to_thread(
         read_at_once, bootstrap, "orders", READERS, 4 * BATCHES, lambda offset: b"%d " % (offset // 4) * 10_000
     )
+
+
+@pytest.mark.parametrize("copier_joins", [False, True])
+async def test_a_copied_leader_epoch_is_read_back_and_does_not_stop_commits(broker, bootstrap, copier_joins):
+    await broker.topics.create("public/default/orders", 1, Partitions())
+    server, partitions = {"bootstrap.servers": bootstrap}, [ConfluentPartition("orders", 0)]
+    settings = server | {"group.id": "billing", "enable.auto.commit": False}
+
+    def copy_and_resume():
+        producer, admin = Producer(server), AdminClient(server)
+        for value in (b"old", b"new"):
+            producer.produce("orders", value)
+        assert producer.flush(PATIENCE_S) == 0
+        with closing(Consumer(settings)) as copier, closing(Consumer(settings)) as other:
+            copier.committed(partitions, PATIENCE_S)  # Waits for the coordinator.
+            copier.commit(offsets=[ConfluentPartition("orders", 0, 1, leader_epoch=2)], asynchronous=False)
+            assert copier.committed(partitions, PATIENCE_S)[0].leader_epoch == 2
+            listing = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions("billing")])["billing"]
+            assert listing.result().topic_partitions[0].leader_epoch == 2
+            consumer = copier if copier_joins else other
+            if copier_joins:
+                consumer.subscribe(["orders"])
+            else:
+                consumer.assign(partitions)
+            assert consumer.poll(PATIENCE_S).value() == b"new"
+            assert consumer.commit(asynchronous=False)[0].offset == 2
+
+    await asyncio.to_thread(copy_and_resume)

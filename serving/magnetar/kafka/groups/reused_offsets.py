@@ -54,21 +54,13 @@ async def surviving(broker: Broker, topic: TopicRecord, shard_id: int, stored: G
 
 
 async def resumed(broker: Broker, topic: TopicRecord, offsets: Mapping[int, GroupOffset]) -> dict[int, GroupOffset]:
-    """Returns stored offsets as clients get them. Raises RpcError or MetadataError.
-
-    An epoch that the partition has not reached, such as one from another cluster, is left out. A client would ignore
-    all metadata until the partition reached it.
-    """
+    """Returns stored offsets as clients get them. Raises RpcError or MetadataError."""
 
     async def lowered(shard_id: int) -> tuple[int, GroupOffset]:
         return shard_id, offsets[shard_id]._replace(offset=await surviving(broker, topic, shard_id, offsets[shard_id]))
 
     older = [shard_id for shard_id, one in offsets.items() if one.history < stamped(topic, shard_id, one).history]
-    found, epochs = dict(offsets) | dict(await bounded_map(lowered, older)), raised_epochs(topic)
-    for shard_id, one in found.items():
-        if (one.leader_epoch or 0) > epochs.get(shard_id, 0) and has_epochs(broker):
-            found[shard_id] = one._replace(leader_epoch=None)
-    return found
+    return dict(offsets) | dict(await bounded_map(lowered, older))
 
 
 class StaleMembers:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
+from weakref import WeakSet
 
 from magnetar.catalog.errors import topic_name
 from magnetar.catalog.partitions import partition_shards
@@ -17,12 +18,14 @@ from magnetar.kafka.groups.consumer_protocol import consumed_topics
 from magnetar.kafka.groups.coordinator import Coordinator, loading
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.failover import GroupFailover
+from magnetar.kafka.groups.foreign_epochs import with_foreign_epochs
 from magnetar.kafka.groups.group_shard import GroupShard
 from magnetar.kafka.groups.leftovers import adopt_leftovers, may_have_leftovers
 from magnetar.kafka.groups.reused_offsets import StaleMembers, resumed, stamped
 from magnetar.kafka.handlers.groups import code_of, problem_of_group
 from magnetar.kafka.handlers.transactions import producer_of
-from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
+from magnetar.kafka.partitions.epochs import has_epochs
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.kafka.transactions.admissions import Admissions
@@ -75,6 +78,8 @@ class OffsetHandler:
         self._coordinator = coordinator
         self._namespace = broker.settings.kafka_namespace
         self._stale = stale
+        self._copying: WeakSet[KafkaConnection] = WeakSet()
+        """The connections that have committed a foreign leader epoch (see `foreign_epochs.py`)."""
         self._admissions = Admissions(broker.transactions.join)
         self._proven = ProvenConnections(broker.transactions.metrics.unproven)
 
@@ -173,7 +178,7 @@ class OffsetHandler:
             is_absent = refused.reason == common_pb2.ERROR_REASON_TOPIC_NOT_FOUND
             code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_absent else ErrorCode.INVALID_TOPIC_EXCEPTION
             return [code] * len(partitions)
-        errors = []
+        errors, of_topic = [], dict[int, GroupOffset]()
         for partition in partitions:
             index, metadata = partition["partition_index"], partition["committed_metadata"] or ""
             if not 0 <= index < len(shards):
@@ -185,8 +190,11 @@ class OffsetHandler:
                 taken = GroupOffset(
                     full_name, index, offset, metadata, leader_epoch=None if epoch == NO_EPOCH else epoch
                 )
-                offsets[shards[index]] = stamped(record, shards[index], taken)
+                of_topic[shards[index]] = stamped(record, shards[index], taken)
                 errors.append(ErrorCode.NONE)
+        if with_foreign_epochs(record, of_topic):
+            self._copying.add(request.connection)
+        offsets.update(of_topic)
         return errors
 
     # --- fetching ---
@@ -232,8 +240,12 @@ class OffsetHandler:
                     every = in_slices(_all_partitions(offsets))
                     found = [_with_offsets(await self._fetched(topic, offsets, unstable)) async for topic in every]
                 else:
+                    may_resume = request.connection not in self._copying or bool(known and known.core.members)
                     found = [
-                        await self._asked(request, group, topic, offsets, unstable) async for topic in in_slices(asked)
+                        await self._fetched(topic, offsets, unstable, may_resume=may_resume)
+                        if request.allows(f"{self._namespace}/{topic['name']}", group)
+                        else _without_offsets(topic, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+                        async for topic in in_slices(asked)
                     ]
             except Exception as problem:
                 error = code_of(problem)
@@ -254,22 +266,13 @@ class OffsetHandler:
             names = [topic["name"] for topic in _all_partitions({} if known is None else known.offsets)]
         yield from (name for name in names if request.connection.shows_group(group, f"{self._namespace}/{name}"))
 
-    async def _asked(
-        self,
-        request: KafkaRequest,
-        group: str,
-        topic: Message,
-        offsets: Mapping[int, GroupOffset],
-        unstable: Collection[int],
+    async def _fetched(
+        self, topic: Message, offsets: Mapping[int, GroupOffset], unstable: Collection[int], *, may_resume: bool = False
     ) -> Message:
-        if not request.allows(f"{self._namespace}/{topic['name']}", group):
-            return _without_offsets(topic, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
-        return await self._fetched(topic, offsets, unstable)
-
-    async def _fetched(self, topic: Message, offsets: Mapping[int, GroupOffset], unstable: Collection[int]) -> Message:
         """Returns the offsets for one topic. Raises RpcError if the topic's shards cannot be determined.
 
         For the shards in `unstable`, the client is told to ask again, because a transaction may still commit an offset.
+        A client that may resume from the offsets gets no foreign leader epochs.
         """
         name = topic["name"]
         try:
@@ -284,6 +287,9 @@ class OffsetHandler:
             if stored := {one: offsets[one] for one in asked if one in offsets}:
                 async with loading(shards[0]):
                     offsets = await resumed(self._broker, record, stored)
+                if may_resume and has_epochs(self._broker):
+                    for one in with_foreign_epochs(record, offsets):
+                        offsets[one] = offsets[one]._replace(leader_epoch=None)
         partitions = []
         for index in topic["partition_indexes"]:
             shard_id = shards[index] if 0 <= index < len(shards) else -1
