@@ -89,4 +89,4 @@ async def test_the_state_survives_the_loss_of_the_job_its_disk_and_a_broker(thre
                 await publish()
                 await catch_up(running)
                 running.kill()
-            await asyncio.to_thread(cluster.restart, owner)
+    cluster.restart(owner)  # A process ends with the thread that started it, and the next test needs this broker.

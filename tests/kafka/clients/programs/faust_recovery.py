@@ -17,6 +17,8 @@ app = faust.App(
     web_enabled=False,
     broker_session_timeout=15,
 )
+# Faust resumes its input before the recovery ends, and then clears its queues, which drops the messages in them.
+app.flow_control.clear = lambda: None
 table, output = app.Table("counts"), app.topic(f"{topic}-counts", key_serializer="raw", value_serializer="raw")
 
 
