@@ -39,6 +39,7 @@ def test_a_rolling_restart_of_all_brokers(cluster: Cluster, load: Load, judge: J
     judge(load)
 
 
+@pytest.mark.long
 def test_brokers_are_drained_before_they_stop(cluster: Cluster, load: Load, client: Client, judge: Judge) -> None:
     load.run(QUIET_S)
     for broker in cluster.brokers[:2]:
@@ -69,6 +70,7 @@ def test_shards_are_moved_one_by_one(cluster: Cluster, load: Load, client: Clien
     judge(load)
 
 
+@pytest.mark.long
 def test_a_broker_that_was_restarted_gets_its_part_back(
     cluster: Cluster, load: Load, client: Client, judge: Judge
 ) -> None:

@@ -56,7 +56,7 @@ def check_one_owner_each(cluster: Cluster, client: Client) -> None:
     assert served == sum(brokers.values()) == len(owned)
 
 
-@pytest.mark.parametrize("victim", [SOURCE, TARGET])
+@pytest.mark.parametrize("victim", [SOURCE, pytest.param(TARGET, marks=pytest.mark.long)])
 def test_a_kill_in_the_middle_of_hand_offs(
     cluster: Cluster, load: Load, client: Client, judge: Judge, victim: str
 ) -> None:

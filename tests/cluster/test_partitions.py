@@ -57,6 +57,7 @@ def test_a_broker_that_is_cut_from_metadata_loses_its_shards_and_nothing_else(
 
 @with_both_clients
 @on_its_own(("server", 3), long=[("etcd", 4)])
+@pytest.mark.long
 def test_brokers_that_are_cut_from_bookies_go_on_without_one_and_after_being_without_all(
     cluster: Cluster, load: Load, client: Client, judge: Judge
 ) -> None:

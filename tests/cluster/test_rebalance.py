@@ -67,6 +67,7 @@ def check_copies(client: Client, operation: str) -> None:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_an_empty_bookie_gets_its_share_though_the_runner_is_killed(
     cluster: Cluster, load: Load, client: Client, judge: Judge
 ) -> None:

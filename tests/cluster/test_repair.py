@@ -131,6 +131,7 @@ def test_what_a_killed_bookie_held_is_re_replicated_under_load(cluster: Cluster,
     cluster.restart("bookie0")
 
 
+@pytest.mark.long
 def test_a_bookie_is_drained_while_it_serves_and_then_removed(cluster: Cluster, load: Load, judge: Judge) -> None:
     repair(cluster)
     load.run_until_answered(FILL_MESSAGES // 3)

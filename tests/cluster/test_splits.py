@@ -125,7 +125,8 @@ def killed_during(cluster: Cluster, load: Load, operator: Operator, change: Call
     return f"SIGKILL {victim} {when} it"
 
 
-@pytest.mark.parametrize("rounds", [2, pytest.param(20, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize("rounds", [2, pytest.param(20, marks=pytest.mark.timeout(3600))])
+@pytest.mark.long
 def test_a_kill_in_the_middle_of_a_split_or_merge(
     cluster: Cluster, load: Load, operator: Operator, judge: Judge, rounds: int
 ) -> None:
