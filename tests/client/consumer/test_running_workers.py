@@ -566,7 +566,15 @@ async def test_a_returned_task_decides_the_outcome(client, queue, shard, outcome
 
 @pytest.mark.parametrize(
     "kind",
-    [list, tuple, set, dict.fromkeys, lambda tasks: dict(enumerate(tasks)), lambda tasks: [[], {"mail": tasks}]],
+    [
+        list,
+        tuple,
+        set,
+        dict.fromkeys,
+        lambda tasks: dict(enumerate(tasks)),
+        lambda tasks: [[], {"mail": tasks}],
+        lambda tasks: {tasks[0]: tasks[1:]},
+    ],
 )
 @pytest.mark.parametrize("outcome", ["result", "error", "pending"])
 async def test_several_returned_tasks_decide_the_outcome(client, queue, shard, outcome, kind) -> None:

@@ -50,6 +50,8 @@ class WriterSchema:
         self._schema = schema
         self._named = named
         self._parsed: Any = None
+        self._as_written: Any = None
+        """The schema with which Avro data is decoded if there is no reader's schema."""
         self._named_types: dict[str, Any] = {}
         self._resolved: tuple[ParsedAvro | None, Any] = None, None
         """The most recent Avro reader's schema, and this schema resolved against it."""
@@ -60,10 +62,12 @@ class WriterSchema:
         """Decodes Avro data, as the reader's schema requires if there is one. fastavro's exceptions propagate."""
         if self._read is None:
             self._parse_avro()
+        if reader is None:
+            return self._read(BytesIO(data), self._as_written, None)
         resolved_for, schema = self._resolved
-        if schema is None or resolved_for is not reader:
+        if resolved_for is not reader:
             writer = ParsedAvro(self._parsed, self._named_types)
-            schema = resolved(writer, reader or writer, _library("fastavro").read.LOGICAL_READERS)
+            schema = resolved(writer, reader, _library("fastavro").read.LOGICAL_READERS)
             self._resolved = reader, schema
         return self._read(BytesIO(data), schema, None)
 
@@ -78,6 +82,8 @@ class WriterSchema:
         # crash the process.
         module = _library("fastavro._read_py") if is_deep(self._parsed, known) else fastavro
         self._named_types = known
+        writer = ParsedAvro(self._parsed, known)
+        self._as_written = resolved(writer, writer, readers)
         self._read = module.schemaless_reader
 
     def protobuf_reader(self) -> Any:
