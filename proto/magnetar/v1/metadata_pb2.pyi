@@ -456,24 +456,39 @@ class Drain(_message.Message):
     def __init__(self, bookie_id: _Optional[str] = ..., since_us: _Optional[int] = ..., operation: _Optional[str] = ...) -> None: ...
 
 class Loss(_message.Message):
-    __slots__ = ("bookie_id", "since_us", "given_up")
+    __slots__ = ("bookie_id", "since_us", "given_up", "address", "rack")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     SINCE_US_FIELD_NUMBER: _ClassVar[int]
     GIVEN_UP_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    RACK_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     since_us: int
     given_up: bool
-    def __init__(self, bookie_id: _Optional[str] = ..., since_us: _Optional[int] = ..., given_up: bool = ...) -> None: ...
+    address: str
+    rack: str
+    def __init__(self, bookie_id: _Optional[str] = ..., since_us: _Optional[int] = ..., given_up: bool = ..., address: _Optional[str] = ..., rack: _Optional[str] = ...) -> None: ...
 
 class RepairSettings(_message.Message):
-    __slots__ = ("enabled", "delay_s", "bytes_per_s")
+    __slots__ = ("enabled", "delay_s", "bytes_per_s", "maintenance_until_us", "keep_deleted_s")
+    class MaintenanceUntilUsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     ENABLED_FIELD_NUMBER: _ClassVar[int]
     DELAY_S_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    MAINTENANCE_UNTIL_US_FIELD_NUMBER: _ClassVar[int]
+    KEEP_DELETED_S_FIELD_NUMBER: _ClassVar[int]
     enabled: bool
     delay_s: float
     bytes_per_s: int
-    def __init__(self, enabled: bool = ..., delay_s: _Optional[float] = ..., bytes_per_s: _Optional[int] = ...) -> None: ...
+    maintenance_until_us: _containers.ScalarMap[str, int]
+    keep_deleted_s: int
+    def __init__(self, enabled: bool = ..., delay_s: _Optional[float] = ..., bytes_per_s: _Optional[int] = ..., maintenance_until_us: _Optional[_Mapping[str, int]] = ..., keep_deleted_s: _Optional[int] = ...) -> None: ...
 
 class Operation(_message.Message):
     __slots__ = ("operation_id", "goal", "state", "bytes_per_s", "revision", "moves", "size_bytes", "pages", "mark", "rollback_of", "created_us", "updated_us", "ended_us", "moves_done", "bytes_done", "moves_skipped", "bytes_skipped", "rate", "problems", "trigger")
@@ -888,7 +903,7 @@ class ProducerRecord(_message.Message):
     def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class BookieRegistration(_message.Message):
-    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "keep_deleted_s", "disk_full_in_s", "features", "disk_stored_bytes", "disk_reserve_bytes", "disk_id")
+    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "keep_deleted_s", "disk_full_in_s", "features", "disk_stored_bytes", "disk_reserve_bytes", "disk_id", "unreached_by", "wal_disk_full")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -910,6 +925,8 @@ class BookieRegistration(_message.Message):
     DISK_STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_RESERVE_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_ID_FIELD_NUMBER: _ClassVar[int]
+    UNREACHED_BY_FIELD_NUMBER: _ClassVar[int]
+    WAL_DISK_FULL_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     address: str
     rack: str
@@ -931,7 +948,9 @@ class BookieRegistration(_message.Message):
     disk_stored_bytes: int
     disk_reserve_bytes: int
     disk_id: str
-    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., keep_deleted_s: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., disk_stored_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_id: _Optional[str] = ...) -> None: ...
+    unreached_by: _containers.RepeatedScalarFieldContainer[str]
+    wal_disk_full: bool
+    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., keep_deleted_s: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., disk_stored_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_id: _Optional[str] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ...) -> None: ...
 
 class Restored(_message.Message):
     __slots__ = ("copied_us", "restored_us", "ledgers_below")

@@ -67,19 +67,39 @@ class ForgetDiskResponse(_message.Message):
     ledgers: int
     def __init__(self, ledgers: _Optional[int] = ...) -> None: ...
 
+class SetMaintenanceRequest(_message.Message):
+    __slots__ = ("bookie_id", "duration_s", "dry_run")
+    BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
+    DURATION_S_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    bookie_id: str
+    duration_s: float
+    dry_run: bool
+    def __init__(self, bookie_id: _Optional[str] = ..., duration_s: _Optional[float] = ..., dry_run: bool = ...) -> None: ...
+
+class SetMaintenanceResponse(_message.Message):
+    __slots__ = ("until_us", "warning")
+    UNTIL_US_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
+    until_us: int
+    warning: str
+    def __init__(self, until_us: _Optional[int] = ..., warning: _Optional[str] = ...) -> None: ...
+
 class ConfigureRepairRequest(_message.Message):
-    __slots__ = ("enabled", "delay_s", "bytes_per_s", "dry_run", "forget_unknown")
+    __slots__ = ("enabled", "delay_s", "bytes_per_s", "dry_run", "forget_unknown", "keep_deleted_s")
     ENABLED_FIELD_NUMBER: _ClassVar[int]
     DELAY_S_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     FORGET_UNKNOWN_FIELD_NUMBER: _ClassVar[int]
+    KEEP_DELETED_S_FIELD_NUMBER: _ClassVar[int]
     enabled: bool
     delay_s: float
     bytes_per_s: int
     dry_run: bool
     forget_unknown: bool
-    def __init__(self, enabled: bool = ..., delay_s: _Optional[float] = ..., bytes_per_s: _Optional[int] = ..., dry_run: bool = ..., forget_unknown: bool = ...) -> None: ...
+    keep_deleted_s: int
+    def __init__(self, enabled: bool = ..., delay_s: _Optional[float] = ..., bytes_per_s: _Optional[int] = ..., dry_run: bool = ..., forget_unknown: bool = ..., keep_deleted_s: _Optional[int] = ...) -> None: ...
 
 class ConfigureRepairResponse(_message.Message):
     __slots__ = ("settings", "copies", "problems", "lost", "stalled_bookies", "unknown_copies", "unknown_bytes", "forgets_unknown", "unknown_archives")

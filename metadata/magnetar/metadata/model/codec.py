@@ -392,19 +392,25 @@ def decode_drain(data: bytes) -> Drain:
 
 
 def encode_loss(loss: Loss) -> bytes:
-    message = pb.Loss(bookie_id=loss.bookie_id, since_us=loss.since_us, given_up=loss.given_up)
+    message = pb.Loss(
+        bookie_id=loss.bookie_id, since_us=loss.since_us, given_up=loss.given_up, address=loss.address, rack=loss.rack
+    )
     return message.SerializeToString(deterministic=True)
 
 
 def decode_loss(data: bytes) -> Loss:
     message = parse_record(pb.Loss, data)
     _check(message.bookie_id != "", "Loss", "no bookie")
-    return Loss(message.bookie_id, message.since_us, message.given_up)
+    return Loss(message.bookie_id, message.since_us, message.given_up, message.address, message.rack)
 
 
 def encode_repair(settings: RepairSettings) -> bytes:
     return pb.RepairSettings(
-        enabled=settings.enabled, delay_s=settings.delay_s, bytes_per_s=settings.bytes_per_s
+        enabled=settings.enabled,
+        delay_s=settings.delay_s,
+        bytes_per_s=settings.bytes_per_s,
+        maintenance_until_us=dict(settings.maintenance),
+        keep_deleted_s=settings.keep_deleted_s,
     ).SerializeToString(deterministic=True)
 
 
@@ -412,7 +418,8 @@ def decode_repair(data: bytes) -> RepairSettings:
     message = parse_record(pb.RepairSettings, data)
     _check(0 <= message.delay_s < math.inf, "RepairSettings", "delay")
     _check(message.bytes_per_s > 0, "RepairSettings", "rate")
-    return RepairSettings(message.enabled, message.delay_s, message.bytes_per_s)
+    maintenance = tuple(sorted(message.maintenance_until_us.items()))
+    return RepairSettings(message.enabled, message.delay_s, message.bytes_per_s, maintenance, message.keep_deleted_s)
 
 
 # Rebalancing.
@@ -954,6 +961,8 @@ def encode_bookie(registration: BookieRegistration) -> bytes:
         disk_stored_bytes=registration.disk_stored_bytes,
         disk_reserve_bytes=registration.disk_reserve_bytes,
         disk_id=registration.disk_id,
+        unreached_by=registration.unreached_by,
+        wal_disk_full=registration.wal_disk_full,
         features=registration.features,
     ).SerializeToString(deterministic=True)
 
@@ -982,6 +991,8 @@ def decode_bookie(data: bytes) -> BookieRegistration:
         disk_stored_bytes=message.disk_stored_bytes if message.HasField("disk_stored_bytes") else None,
         disk_reserve_bytes=message.disk_reserve_bytes,
         disk_id=message.disk_id,
+        unreached_by=tuple(message.unreached_by),
+        wal_disk_full=message.wal_disk_full,
         features=tuple(message.features),
     )
 

@@ -909,6 +909,8 @@ class BookieRegistration:
         disk_stored_bytes: The size of the bookie's own files; None if its version does not report that.
         disk_reserve_bytes: The free space that drains and rebalances must leave; 0 if not reported.
         disk_id: Bookies with the same id share a file system; "" if unknown.
+        unreached_by: The brokers whose probes have not reached the bookie for some time.
+        wal_disk_full: Whether the bookie is read-only only because the disk of its write-ahead log is nearly full.
     """
 
     bookie_id: str
@@ -932,6 +934,14 @@ class BookieRegistration:
     disk_stored_bytes: int | None = None
     disk_reserve_bytes: int = 0
     disk_id: str = ""
+    unreached_by: tuple[str, ...] = ()
+    wal_disk_full: bool = False
+
+    @property
+    def host(self) -> str:
+        """The host in the advertised address. Bookies without an address run in one process, and share the host ""."""
+        host = self.address.rpartition(":")[0].lower()
+        return "127.0.0.1" if host in ("localhost", "[::1]") else host
 
     def has_unknown_gaps(self, ledger_id: int) -> bool:
         """Returns whether the bookie may lack entries of this ledger for which there is no copy task."""
@@ -1037,11 +1047,15 @@ class Loss:
 
     Attributes:
         given_up: Whether repair has stopped waiting for the bookie, so that its copies are re-replicated.
+        address: The address in the bookie's last registration; "" if the auditor has not seen that.
+        rack: The rack in that registration.
     """
 
     bookie_id: str
     since_us: int
     given_up: bool = False
+    address: str = ""
+    rack: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -1049,14 +1063,22 @@ class RepairSettings:
     """The settings for automatic repair. The defaults apply until an operator changes them.
 
     Attributes:
-        enabled: Whether new copies may start. Operators turn this off for maintenance.
+        enabled: Whether new copies may start.
         delay_s: How long repair waits for a single lost bookie to return.
         bytes_per_s: The combined rate limit for all copies to one bookie.
+        maintenance: Bookies, sorted by id, each with the time in microseconds at which its maintenance ends or ended.
+        keep_deleted_s: How long bookies keep deleted ledgers, unless their own setting is longer.
     """
 
     enabled: bool = True
     delay_s: float = 60.0
     bytes_per_s: int = 10_000_000
+    maintenance: tuple[tuple[str, int], ...] = ()
+    keep_deleted_s: int = 0
+
+    def in_maintenance(self, now_us: int) -> dict[str, int]:
+        """Returns the bookies that are in maintenance, each with the time at which it ends."""
+        return {bookie: until_us for bookie, until_us in self.maintenance if until_us > now_us}
 
 
 @dataclass(frozen=True, slots=True)
