@@ -125,7 +125,8 @@ def test_iceberg_gets_a_row(install, shell, tmp_path, monkeypatch):
 
 def test_postgres_is_mirrored(install, shell, tmp_path):
     """The page copies the mirrored table to Delta, and so needs that extra too."""
-    blocks = blocks_of(ROOT / "docs/pipelines/postgres.md")
+    *blocks, stop = blocks_of(ROOT / "docs/pipelines/postgres.md")
+    blocks += [*blocks_of(ROOT / "docs/pipelines/postgres-copy.md"), stop]
     text = {kind: "".join(one.text for one in blocks if one.language == kind) for kind in ("python", "sh", "text")}
     (tmp_path / "copy_items.py").write_text(text["python"])
     with postgres_server(options="-c wal_level=logical") as postgres:

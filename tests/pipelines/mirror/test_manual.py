@@ -22,7 +22,9 @@ RUN_S = 240
 @pytest.mark.timeout(RUN_S + 60)
 @pytest.mark.skipif(PROGRAMS is None, reason="needs Debian's `postgresql`")
 def test_the_page_runs_and_prints_what_it_shows(tmp_path, tmp_path_factory):
-    blocks, commands = blocks_of(ROOT / "docs/pipelines/postgres.md"), tmp_path_factory.mktemp("bin")
+    *blocks, stop = blocks_of(ROOT / "docs/pipelines/postgres.md")
+    blocks += [*blocks_of(ROOT / "docs/pipelines/postgres-copy.md"), stop]
+    commands = tmp_path_factory.mktemp("bin")
     for block in (one for one in blocks if one.language == "python"):
         (tmp_path / "copy_items.py").write_text(block.text)
     with postgres_server(options="-c wal_level=logical") as postgres, standalone() as server:
