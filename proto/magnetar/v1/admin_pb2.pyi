@@ -87,22 +87,26 @@ class ShareTopicResponse(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., outdated: bool = ...) -> None: ...
 
 class ListTopicsRequest(_message.Message):
-    __slots__ = ("prefix", "after", "limit")
+    __slots__ = ("prefix", "after", "limit", "with_namespaces")
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
+    WITH_NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     prefix: str
     after: str
     limit: int
-    def __init__(self, prefix: _Optional[str] = ..., after: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
+    with_namespaces: bool
+    def __init__(self, prefix: _Optional[str] = ..., after: _Optional[str] = ..., limit: _Optional[int] = ..., with_namespaces: bool = ...) -> None: ...
 
 class ListTopicsResponse(_message.Message):
-    __slots__ = ("topics", "more")
+    __slots__ = ("topics", "more", "namespaces_with_policy")
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACES_WITH_POLICY_FIELD_NUMBER: _ClassVar[int]
     topics: _containers.RepeatedScalarFieldContainer[str]
     more: bool
-    def __init__(self, topics: _Optional[_Iterable[str]] = ..., more: bool = ...) -> None: ...
+    namespaces_with_policy: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, topics: _Optional[_Iterable[str]] = ..., more: bool = ..., namespaces_with_policy: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeTopicRequest(_message.Message):
     __slots__ = ("topic", "open_only")

@@ -17,7 +17,7 @@ from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.partitions import Partitions, partition_shards
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.model.records import ShardState, TopicRecord
+from magnetar.metadata.model.records import Policy, ShardState, TopicRecord
 from magnetar.node.authorization import Caller, Resource, Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
@@ -131,7 +131,21 @@ class TopicAdmin:
             after = page[-1] if page else after
             # Read full pages from now on. Otherwise each topic that the caller may not see could cost a separate read.
             read = PAGE_MAX
-        return pb.ListTopicsResponse(topics=names[:size], more=more or len(names) > size)
+        return pb.ListTopicsResponse(
+            topics=names[:size],
+            more=more or len(names) > size,
+            namespaces_with_policy=await self._namespaces(prefix, context) if request.with_namespaces else (),
+        )
+
+    async def _namespaces(self, prefix: str, context: Context) -> list[str]:
+        """Returns the namespaces under the prefix that have a policy, and all of whose topics the caller may see."""
+        start = prefix and prefix.removesuffix("/") + "/"
+        return [
+            namespace
+            for namespace, policy in (await self._topics.policies.all()).items()
+            if namespace and policy != Policy() and f"{namespace}/".startswith(start)
+            if context.allows(Rule.DESCRIBE, Resource(f"{namespace}/*"))
+        ]
 
     @rpc("DescribeTopic", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
     async def describe(self, request: pb.DescribeTopicRequest, _context: Context) -> pb.DescribeTopicResponse:
