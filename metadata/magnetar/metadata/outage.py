@@ -7,7 +7,7 @@ must report it as unavailable and never as absent.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -80,6 +80,13 @@ class LastKnownRecords(ForwardingStore):
             return self._records(key).get(key)
         except MetadataUnavailable:
             return None
+
+    def recall_all(self, prefix: str) -> Mapping[str, KeyValue]:
+        """Returns the last known records of a copied prefix, if any. Do not keep the result across an `await`."""
+        try:
+            return self._records(prefix)
+        except MetadataUnavailable:
+            return {}
 
     async def get(self, key: str) -> KeyValue | None:
         return self._records(key).get(key)

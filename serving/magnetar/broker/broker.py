@@ -41,7 +41,7 @@ from magnetar.broker.server.features import EnabledFeatures
 from magnetar.broker.server.handshake import handshake
 from magnetar.broker.server.interceptor import CallGuard
 from magnetar.broker.server.listeners import Listeners
-from magnetar.broker.server.similar_names import SimilarNames
+from magnetar.broker.server.similar_names import KnownTopicNames, SimilarNames
 from magnetar.broker.stats import lag_task, stored_lags
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.lag_task import LagTask
@@ -418,6 +418,7 @@ class Broker:
             self._broker_addresses,
             self.max_message_bytes,
             self.schedules.exists,
+            KnownTopicNames(self.topics.last_known, keyspace),
         )
         self._topic_watches = TopicWatches(self.topics, self.ownership)
         self._similar_names = SimilarNames(store, keyspace)

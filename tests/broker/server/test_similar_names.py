@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from magnetar.broker.server.similar_names import PAGE_NAMES, SimilarNames, nearest, nearest_topic
+from magnetar.broker.server.similar_names import FEW_TOPICS, PAGE_NAMES, SimilarNames, nearest, nearest_topic
 from magnetar.metadata.model.codec import encode_topic
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import Put
 from magnetar.v1 import admin_pb2 as pb
-from testing.broker_world import KEYSPACE, TOPIC, Calls, Cluster, refusal
+from testing.broker_world import KEYSPACE, TOPIC, Calls, Cluster, eventually, refusal
 
 
 @pytest.mark.parametrize(
@@ -54,3 +54,19 @@ async def test_few_of_many_names_are_read(cluster: Cluster) -> None:
     refused = await SimilarNames(cluster.store, KEYSPACE).not_found("public/default/z-sensor-0007")
     assert "did you mean public/default/z-sensor-007?" in refused.message
     assert [limit for _, limit in cluster.store.ranges] == [PAGE_NAMES] * 3
+
+
+async def test_a_lookup_among_many_topics_finds_a_typo_and_lists_nothing(cluster, broker, calls):
+    """Clients look a topic up before they create it."""
+    records = [TopicRecord(f"public/default/sensor-{number}", 1, ()) for number in range(FEW_TOPICS)]
+    records += [TopicRecord(TOPIC, 1, ()), TopicRecord("public/default/refunds", 1, (), deleting=True)]
+    for record in records:
+        await cluster.store.txn([], [Put(KEYSPACE.topic(record.topic), encode_topic(record))])
+    await eventually(lambda: broker.topics.last_known.recall(KEYSPACE.topic(records[-1].topic)))
+    cluster.store.ranges.clear()
+    for typo in ("ordrs", "oredrs", "order", "ordders", "ordets", "ORDERS", "rders"):
+        assert f"did you mean {TOPIC}?" in (await refusal(calls.resolve(typo, create=False))).message
+    for other in ("payments", "refund", "other/tenant/ordrs"):
+        assert "did you mean" not in (await refusal(calls.resolve(other, create=False))).message
+    await calls.resolve("payments")
+    assert (KEYSPACE.topics_prefix(), PAGE_NAMES) not in cluster.store.ranges

@@ -1,19 +1,24 @@
 """Suggests the existing name that a caller probably meant when a name does not exist.
 
-At most three pages of names are read, however many names exist: names that start like the wrong name, the first names
-in its namespace, and the first names in the cluster.
+`SimilarNames` serves administrative calls. It reads at most three pages of names, however many names exist: names that
+start like the wrong name, the first names in its namespace, and the first names in the cluster.
+
+`KnownTopicNames` serves lookups, and reads nothing. Clients look a topic up before they create it, and a program may
+create thousands.
 """
 
 from __future__ import annotations
 
 import difflib
 import heapq
-from collections.abc import Callable, Iterable
+import string
+from collections.abc import Callable, Iterable, Iterator
 from os.path import commonprefix
 
 from magnetar.catalog.errors import NameNotFound
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.outage import LastKnownRecords
 from magnetar.metadata.store import MetadataError, MetadataStore
 from magnetar.wire.names import TopicName, is_hidden
 
@@ -23,6 +28,35 @@ COMPARED_MAX = 20
 """
 ALIKE = 0.7
 """Minimum similarity, from 0 to 1. A name with one wrong letter in four still qualifies."""
+FEW_TOPICS = 100
+"""Up to this number of topics, a lookup compares all names. With more, it finds only names that differ by one typo."""
+TYPED_LENGTHS = range(4, 65)
+"""The lengths of the names that are searched for a typo. Shorter names are too alike, and longer ones are generated."""
+
+_CHARACTERS = string.ascii_lowercase + string.digits + "_.-"
+
+
+class KnownTopicNames:
+    """Suggests topics from the broker's last known records."""
+
+    def __init__(self, known: LastKnownRecords, keyspace: Keyspace) -> None:
+        self._known = known
+        self._keyspace = keyspace
+
+    def similar(self, topic: str, may_see: Callable[[str], bool]) -> str:
+        """Returns a similar topic that the caller may see, or "" if there is none."""
+        root = self._keyspace.topics_prefix()
+        records = self._known.recall_all(root)
+
+        def is_shown(name: str) -> bool:
+            return may_see(name) and not decode_topic(records[root + name].value).is_hidden
+
+        if len(records) <= FEW_TOPICS:
+            return nearest_topic(topic, filter(is_shown, (key.removeprefix(root) for key in records)))
+        namespace, _, name = topic.rpartition("/")
+        prefix = f"{root}{namespace}/"
+        found = (f"{namespace}/{one}" for one in corrections(name) if prefix + one in records and one != name)
+        return next(filter(is_shown, found), "")
 
 
 class SimilarNames:
@@ -60,6 +94,17 @@ class SimilarNames:
             records = [decode_topic(item.value) for item in page.items]
             found |= {record.topic for record in records if not record.is_hidden}
         return found
+
+
+def corrections(name: str) -> Iterator[str]:
+    """Yields the name in lower case, and with one character removed, swapped with the next one, replaced or added."""
+    if len(name) not in TYPED_LENGTHS:
+        return
+    yield name.lower()
+    for at in reversed(range(len(name) + 1)):
+        before, rest, after = name[:at], name[at:], name[at + 1 :]
+        yield from (before + after, before + after[:1] + rest[:1] + after[1:])
+        yield from [before + character + end for character in _CHARACTERS for end in (after, rest)]
 
 
 def nearest(name: str, known: Iterable[str]) -> str:

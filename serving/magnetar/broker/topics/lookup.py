@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 
+from magnetar.broker.server.similar_names import KnownTopicNames
 from magnetar.catalog.companion_topics import Role
-from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
+from magnetar.catalog.errors import RETRY_AFTER_MS, NameNotFound, checked_name, topic_name
 from magnetar.catalog.geo_topics import check_claim
 from magnetar.catalog.policy import rules_of
 from magnetar.catalog.shard_history import why_foreign
@@ -69,7 +71,9 @@ class Resolver:
         brokers: Callable[[], Sequence[str]],
         max_message_bytes: int,
         is_schedule: Callable[[str], bool],
+        names: KnownTopicNames,
     ) -> None:
+        self._names = names
         self._is_schedule = is_schedule
         self._max_message_bytes = max_message_bytes
         self._topics = topics
@@ -106,7 +110,7 @@ class Resolver:
             may_change = partial(context.allows, Rule.ADMIN, Resource(topic))
             record = await self._topics.get_or_create(topic, role, may_change=may_change, caller=context.caller)
         else:
-            record = await self._topics.get(topic)
+            record = await self._existing(topic, context)
         if request.position_shards and why_foreign(record, request.position_shards):
             record = (await self._topics.read(topic)).record  # The cached record may lack the newest shards.
             if problem := why_foreign(record, request.position_shards):
@@ -115,6 +119,13 @@ class Resolver:
         if creates and not is_stale and role is not None and role.purpose is TopicPurpose.DEAD_LETTERS:
             await self._keep_dead_letters(topic, context)
         return self._encode_response(record, context) + (_STALE if is_stale else b"")
+
+    async def _existing(self, topic: str, context: Context) -> TopicRecord:
+        """Returns the topic's record. Never raises NameNotFound, for which `CallGuard` would search the store."""
+        with suppress(NameNotFound):
+            return await self._topics.get(topic)
+        meant = self._names.similar(topic, lambda name: context.allows(Rule.DESCRIBE, Resource(name)))
+        raise RpcError(common_pb2.ERROR_REASON_TOPIC_NOT_FOUND, NameNotFound(topic, meant=meant).message)
 
     async def _keep_dead_letters(self, topic: str, context: Context) -> None:
         """Creates the subscription that retains dead letters, on behalf of a caller that may only publish.
