@@ -38,15 +38,16 @@ class Shop:
             cursor = [connection.execute(one) for one in statements][-1]
             return cursor.fetchall() if cursor.description else None
 
-    def mirror(self, *tables, dsn=""):
-        return PostgresMirror(self.client, self.name, f"{self.dsn} {dsn}", tables or ["t"], report=self.reports.append)
+    def mirror(self, *tables, dsn="", **options):
+        dsn = f"{self.dsn} {dsn}"
+        return PostgresMirror(self.client, self.name, dsn, tables or ["t"], report=self.reports.append, **options)
 
     async def run(self, *tables, **options):
         return await self.mirror(*tables).run(wait=False, **options)
 
     @asynccontextmanager
-    async def running(self):
-        mirror = self.mirror()
+    async def running(self, *tables, **options):
+        mirror = self.mirror(*tables, **options)
         task = asyncio.create_task(mirror.run())
         try:
             await eventually(lambda: mirror._run.confirmed_at or (task.done() and task.result()))

@@ -32,7 +32,9 @@ FILES = {
         "deploy/*",
         "console/test_in_a_browser.py",
         "pipelines/sinks/test_full_sinks.py",
+        "pipelines/mirror/test_giving_way.py",
         "pipelines/mirror/test_m*",
+        "pipelines/mirror/test_selection.py",
         "pipelines/mirror/test_source_database.py",
     ),
     "process": (
