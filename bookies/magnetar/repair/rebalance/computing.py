@@ -68,7 +68,8 @@ def _exchange(child: subprocess.Popen[bytes], parts: list[object]) -> Any:
 
 
 def _main() -> None:
-    os.nice(NICENESS)
+    with suppress(OSError):  # A system call filter may forbid this.
+        os.nice(NICENESS)
     gc.disable()
     with suppress(OSError):  # If memory runs out, Linux should kill this process rather than the server.
         Path("/proc/self/oom_score_adj").write_text("1000")
