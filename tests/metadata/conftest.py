@@ -63,8 +63,10 @@ class Etcd:
     def url(self) -> str:
         return f"etcd://{self.address}"
 
-    def start(self) -> None:
-        self._process = subprocess.Popen(self._command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    def start(self, *options: str) -> None:
+        self._process = subprocess.Popen(
+            [*self._command, *options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        )
 
     def wait_listening(self) -> bool:
         """False if it could not begin."""

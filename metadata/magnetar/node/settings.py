@@ -233,6 +233,8 @@ class Joining(Listening):
     id: Name
     cluster: Name = "magnetar"
     metadata: MetadataUrl = "etcd://127.0.0.1:2379"
+    metadata_user: str = Field(default="", description="The user name for etcd. If empty, no password is sent.")
+    metadata_password_file: str = Field(default="", description="A file with the password of metadata_user.")
     metadata_wait_s: float = Field(
         default=30.0, ge=0, le=3600, description="How long to wait for the metadata store at startup."
     )
@@ -250,6 +252,12 @@ class Joining(Listening):
     def _tls_to_the_store_has_a_certificate(self) -> Self:
         if not self.plain_metadata and not self.tls_dir:
             raise ValueError(f"etcds:// needs a certificate: set tls_dir too (metadata=`{self.metadata}`)")
+        return self
+
+    @model_validator(mode="after")
+    def _user_has_a_password(self) -> Self:
+        if bool(self.metadata_user) != bool(self.metadata_password_file):
+            raise ValueError("etcd needs a user name and a password: set both metadata_user and metadata_password_file")
         return self
 
 

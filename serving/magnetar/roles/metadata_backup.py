@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from magnetar.metadata.backends.etcd import EtcdMetadata
+from magnetar.metadata.backends.etcd_login import EtcdUser
 from magnetar.metadata.cluster import backup_task
 from magnetar.metadata.cluster.backup import BackupUnusable
 from magnetar.metadata.cluster.backup_task import Backup, BackupError
@@ -21,21 +22,21 @@ from magnetar.runtime.clock import wall_clock_us
 from magnetar.runtime.waits import Wait, reporting
 from magnetar.v1.tier_pb2 import TierLocation
 
-__all__ = ["Backup", "BackupFailed", "back_up", "check", "restore"]
+__all__ = ["Backup", "BackupFailed", "EtcdUser", "back_up", "check", "restore"]
 
 
 class BackupFailed(Exception):
     """A backup or restore failed. The message is one line that gives the cause and the remedy."""
 
 
-def back_up(file: Path, url: str, tls_dir: str, cluster: str) -> Backup:
+def back_up(file: Path, url: str, tls_dir: str, cluster: str, user: EtcdUser | None = None) -> Backup:
     """Backs up a cluster's records. An empty `cluster` selects the only one in the store. Raises BackupFailed."""
 
     async def work(store: EtcdMetadata) -> Backup:
         name = cluster or await backup_task.only_cluster(store)
         return await backup_task.back_up(store, name, file, version=VERSION, now_us=wall_clock_us())
 
-    return _run(url, tls_dir, work)
+    return _run(url, tls_dir, user, work)
 
 
 def check(file: Path) -> Backup:
@@ -55,6 +56,7 @@ def restore(
     skip_archives: bool = False,
     accept_loss: bool = False,
     generation: int = 0,
+    user: EtcdUser | None = None,
 ) -> Backup:
     """Restores a backup into an empty store.
 
@@ -78,10 +80,10 @@ def restore(
         if not re.fullmatch(NAME_PATTERN, name):
             raise BackupFailed(f"this is not the id of a bookie; separate ids with commas: id=`{name}`")
     check(file)  # Check the file before waiting for the store.
-    return _run(url, tls_dir, work)
+    return _run(url, tls_dir, user, work)
 
 
-def _run(url: str, tls_dir: str, work: Callable[[EtcdMetadata], Awaitable[Backup]]) -> Backup:
+def _run(url: str, tls_dir: str, user: EtcdUser | None, work: Callable[[EtcdMetadata], Awaitable[Backup]]) -> Backup:
     async def run() -> Backup:
         tls = None
         if tls_dir:
@@ -93,7 +95,7 @@ def _run(url: str, tls_dir: str, work: Callable[[EtcdMetadata], Awaitable[Backup
                 raise BackupFailed(str(refused)) from None
             tls = lambda: found  # noqa: E731 - a function is what the store asks for
         with reporting(lambda: Wait("a connection to the metadata store")):
-            store = await EtcdMetadata.open(url, tls=tls)
+            store = await EtcdMetadata.open(url, tls=tls, user=user)
         async with store:
             return await work(store)
 

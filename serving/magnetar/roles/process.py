@@ -15,6 +15,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_channel import NoMetadataStore
+from magnetar.metadata.backends.etcd_login import EtcdUser
 from magnetar.metadata.cluster.access_mode import read_mode
 from magnetar.metadata.cluster.instance import isolates_tenants_by_default, join_cluster
 from magnetar.metadata.model.access_records import AccessMode
@@ -205,9 +206,12 @@ async def join(
     it holds another cluster.
     """
     keyspace = Keyspace(settings.cluster)
+    user = EtcdUser(settings.metadata_user, Path(settings.metadata_password_file)) if settings.metadata_user else None
     try:
         open_s = max(settings.metadata_wait_s, METADATA_WAIT_S_MIN)
-        store = await EtcdMetadata.open(settings.metadata, open_s=open_s, tls=tls, known_key=keyspace.instance())
+        store = await EtcdMetadata.open(
+            settings.metadata, open_s=open_s, tls=tls, known_key=keyspace.instance(), user=user
+        )
     except MetadataUnavailable as error:
         raise RoleError(f"{error}; start one with `magnetar metadata`, or {NAME_ANOTHER}") from None
     except NoMetadataStore as error:

@@ -61,7 +61,7 @@ PENDING_BYTES = 12 * MIB
 always fits into its queue and the bookie never rejects an add as BUSY.
 """
 
-FIXED_SETTINGS = ("cluster", "metadata", "metadata_wait_s", "new_cluster")
+FIXED_SETTINGS = ("cluster", "metadata", "metadata_user", "metadata_password_file", "metadata_wait_s", "new_cluster")
 """The broker settings that select a metadata store and a cluster. A standalone server sets them itself."""
 
 START_ERRORS = (

@@ -7,7 +7,7 @@ import gc
 import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends.etcd import EtcdMetadata
-from magnetar.metadata.backends.etcd_channel import WATCH, Times
+from magnetar.metadata.backends.etcd_channel import WATCH, Connection, NoResponse, Times
 from magnetar.metadata.store import (
     Changes,
     KeyValue,
@@ -317,14 +317,14 @@ async def test_an_etcd_that_asks_for_credentials_is_refused_with_its_answer(etcd
         ("Auth/AuthEnable", b""),
     ):
         member.call(method, Raw(request), Raw)
-    with pytest.raises(MetadataError, match=r"Magnetar sends no passwords.*user name is empty"):
+    with pytest.raises(MetadataError, match=r"set metadata_user.*user name is empty"):
         await EtcdMetadata.open(member.url)
 
 
 async def test_an_etcd_that_asks_for_credentials_at_once_is_refused_without_waiting(fake_etcd: Any) -> None:
     fake_etcd.responses["Maintenance/Status"] = lambda request: fake_etcd.NO_USER
     async with asyncio.timeout(WAIT_S / 2):
-        with pytest.raises(MetadataError, match=r"Magnetar sends no passwords.*user name is empty"):
+        with pytest.raises(MetadataError, match=r"set metadata_user.*user name is empty"):
             await EtcdMetadata.open(fake_etcd.url, open_s=WAIT_S)
 
 
@@ -428,3 +428,23 @@ async def test_a_range_that_is_compacted_while_it_is_read_is_read_again(fake_etc
         found = await store.range("")
     assert ([item.key for item in found.items], found.revision, found.more) == (["b", "c"], 9, False)
     assert asked == [0, 5, 0, 9]
+
+
+@pytest.mark.slow
+async def test_a_lookup_that_outlasts_an_attempt_is_not_started_again(fake_etcd: Any, monkeypatch: Any) -> None:
+    resolved: dict[Connection, float] = {}
+    send = Connection._send
+
+    async def after_lookup(connection: Connection, method: Any, request: Any, timeout_s: float, headers: Any) -> Any:
+        left_s = resolved.setdefault(connection, time.monotonic() + 3 * QUICK.attempt_s) - time.monotonic()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(connection.disconnected.wait(), max(0, min(left_s, timeout_s)))
+        if left_s > timeout_s:
+            raise NoResponse("no response in time")
+        return await send(connection, method, request, timeout_s, headers)
+
+    monkeypatch.setattr(Connection, "_send", after_lookup)
+    url = f"etcd://localhost:{fake_etcd.port},LOCALHOST:{fake_etcd.port}"
+    async with await EtcdMetadata.open(url, times=QUICK, open_s=WAIT_S) as store:
+        assert await store.get("a") is None
+        assert sorted(connection.disconnected.is_set() for connection in resolved) == [False, True]

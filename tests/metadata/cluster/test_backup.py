@@ -356,7 +356,7 @@ async def test_a_restore_warns_if_access_control_is_not_enforced(stores, tmp_pat
     file, loop = await copied(old, tmp_path / "backup"), asyncio.get_running_loop()
     monkeypatch.setattr(
         "magnetar.roles.metadata_backup._run",
-        lambda url, tls_dir, work: asyncio.run_coroutine_threadsafe(work(new), loop).result(),
+        lambda url, tls_dir, user, work: asyncio.run_coroutine_threadsafe(work(new), loop).result(),
     )
     for dry_run in (True, False):
         await asyncio.to_thread(restore_command, file, dry_run=dry_run)
@@ -373,7 +373,7 @@ async def test_a_restore_names_the_schedules_that_can_lose_waiting_messages(stor
     file, loop = await copied(old, tmp_path / "backup"), asyncio.get_running_loop()
     monkeypatch.setattr(
         "magnetar.roles.metadata_backup._run",
-        lambda url, tls_dir, work: asyncio.run_coroutine_threadsafe(work(new), loop).result(),
+        lambda url, tls_dir, user, work: asyncio.run_coroutine_threadsafe(work(new), loop).result(),
     )
     for dry_run in (True, False):
         await asyncio.to_thread(restore_command, file, dry_run=dry_run)

@@ -16,7 +16,7 @@ from magnetar.cli.servers.role_process import needs_server
 from magnetar.runtime.waits import listening
 
 if TYPE_CHECKING:
-    from magnetar.roles.metadata_backup import Backup
+    from magnetar.roles.metadata_backup import Backup, EtcdUser
 
 FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The compressed backup file.")]
 MetadataOption = Annotated[
@@ -24,6 +24,10 @@ MetadataOption = Annotated[
 ]
 TlsOption = Annotated[
     str, typer.Option("--tls-dir", metavar="DIR", help="For etcds://: directory with tls.crt, tls.key and ca.crt.")
+]
+UserOption = Annotated[str, typer.Option("--metadata-user", metavar="NAME", help="User name for etcd.")]
+PasswordFileOption = Annotated[
+    Path | None, typer.Option("--metadata-password-file", metavar="FILE", help="File with that user's password.")
 ]
 SCHEDULES_SHOWN_MAX = 20
 KEEP_DELETED_S_MIN = 60
@@ -45,13 +49,16 @@ def backup(
     tls_dir: TlsOption = "",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check an existing backup, and write nothing.")] = False,
     output: OutputOption = Output.table,
+    user: UserOption = "",
+    password_file: PasswordFileOption = None,
 ) -> None:
     """Copies the metadata of a running cluster to a file. The backup contains no messages."""
     with needs_server():
         from magnetar.roles import metadata_backup as copies
+    login = _etcd_user(user, password_file)
     try:
         with listening(WaitNotes()):
-            found = copies.check(file) if dry_run else copies.back_up(file, metadata, tls_dir, cluster)
+            found = copies.check(file) if dry_run else copies.back_up(file, metadata, tls_dir, cluster, login)
     except copies.BackupFailed as failed:
         fail(str(failed), EXIT_ERROR)
     _show(found, output)
@@ -93,6 +100,8 @@ def restore(
             "--generation", min=0, max=GENERATION_MAX, help="The number that a bookie asks for after a second restore."
         ),
     ] = 0,
+    user: UserOption = "",
+    password_file: PasswordFileOption = None,
 ) -> None:
     """Restores a backup into an empty metadata store. Stop all brokers and bookies first."""
     with needs_server():
@@ -117,6 +126,7 @@ def restore(
                 skip_archives=skip_archives,
                 accept_loss=accept_loss,
                 generation=generation,
+                user=_etcd_user(user, password_file),
             )
     except copies.BackupFailed as failed:
         fail(str(failed), EXIT_ERROR)
@@ -131,6 +141,16 @@ def restore(
     _warn_of_archives(found)
     _warn_of_access(found)
     _warn_of_schedules(found)
+
+
+def _etcd_user(name: str, password_file: Path | None) -> EtcdUser | None:
+    from magnetar.roles.metadata_backup import EtcdUser
+
+    if bool(name) != (password_file is not None):
+        fail(
+            "etcd needs a user name and a password: give both --metadata-user and --metadata-password-file", EXIT_USAGE
+        )
+    return None if password_file is None else EtcdUser(name, password_file)
 
 
 def _warn_of_schedules(found: Backup) -> None:

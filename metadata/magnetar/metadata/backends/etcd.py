@@ -45,6 +45,7 @@ from magnetar.metadata.backends.etcd_codec import (
 )
 from magnetar.metadata.backends.etcd_endpoints import is_encrypted, parse_endpoints
 from magnetar.metadata.backends.etcd_lease import EtcdLease
+from magnetar.metadata.backends.etcd_login import EtcdUser
 from magnetar.metadata.backends.etcd_watch import EtcdWatch
 from magnetar.metadata.backends.leases import check_ttl
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX
@@ -94,12 +95,14 @@ class EtcdMetadata:
         clock: Callable[[], float] = clock_with_suspensions,
         tls: Callable[[], ChannelTls] | None = None,
         known_key: str = CLUSTERS_PREFIX,
+        user: EtcdUser | None = None,
     ) -> Self:
         """Connects to the first usable endpoint in `etcd://host:port[,host:port]`.
 
         Args:
             tls: Returns the current certificate of this process. Required for `etcds://`.
             known_key: A key that this process may read if etcd has authentication enabled.
+            user: The user as which to log in if etcd requires that.
 
         Raises:
             MetadataUnavailable: No usable endpoint was found within `open_s`.
@@ -115,6 +118,7 @@ class EtcdMetadata:
             clock=clock,
             tls=tls if is_encrypted(url) else None,
             known_key=known_key,
+            user=user,
         )
         store = cls(channel)
         try:

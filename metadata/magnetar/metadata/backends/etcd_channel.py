@@ -5,6 +5,9 @@ have a leader), makes the connection available to calls, and repeats the check e
 check or a call fails. Disconnecting closes the connection's streams, and the watches and leases that used those streams
 reopen them on the next connection. Calls in flight get another `attempt_s` to receive their responses.
 
+Looking up a host name can take longer than `attempt_s`, for example while the first name server is down. The task then
+tries the next endpoint, but lets the lookup continue, and uses the first endpoint that it reaches.
+
 A request that got no response may have been applied, so only requests that are safe to apply twice are retried.
 """
 
@@ -13,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -22,7 +26,15 @@ import structlog
 
 from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends.etcd_codec import BadResponse, EtcdResponse, StoreIdentity, get_request, parse
-from magnetar.metadata.backends.etcd_endpoints import EndpointChoice
+from magnetar.metadata.backends.etcd_endpoints import EndpointChoice, has_host_name
+from magnetar.metadata.backends.etcd_login import (
+    HEADERS,
+    PERMISSIONS_CHANGED,
+    EtcdUser,
+    Headers,
+    Login,
+    LoginRejected,
+)
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX
 from magnetar.metadata.store import LeaseExpired, MetadataError, MetadataUnavailable
 from magnetar.rpc.channel import CONNECTION_OPTIONS, ChannelTls, Options, open_channel, other_protocol
@@ -37,6 +49,8 @@ values grow between two pages.
 SEND_BYTES_MAX = 4 << 20
 REASON_CHARS_MAX = 200
 CALL_S_MIN = 0.001
+LOOKUP_S = 60.0
+"""The time limit for looking up the host name of an endpoint."""
 
 CHANNEL_OPTIONS: Options = (
     *CONNECTION_OPTIONS,
@@ -44,8 +58,6 @@ CHANNEL_OPTIONS: Options = (
     ("grpc.max_send_message_length", SEND_BYTES_MAX),
     ("grpc.service_config_disable_resolution", 1),
 )
-METADATA = (("hasleader", "true"),)
-"""gRPC headers that make an etcd member without a leader reject calls and close streams, instead of hanging."""
 
 log = structlog.get_logger("magnetar.metadata.etcd_channel")
 ResponseT = TypeVar("ResponseT", bound=EtcdResponse)
@@ -65,11 +77,11 @@ LEASE_REVOKE = Method("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeResponse.
 LEASE_KEEP_ALIVE = Method("/etcdserverpb.Lease/LeaseKeepAlive", pb.LeaseKeepAliveResponse.FromString)
 MEMBER_LIST = Method("/etcdserverpb.Cluster/MemberList", pb.MemberListResponse.FromString)
 STATUS = Method("/etcdserverpb.Maintenance/Status", pb.StatusResponse.FromString)
+AUTHENTICATE = Method("/etcdserverpb.Auth/Authenticate", pb.AuthenticateResponse.FromString)
 
 LINEARIZABLE: frozenset[str] = frozenset({RANGE.path, TXN.path})
 LEASE_NOT_FOUND = "lease not found"
-PERMISSIONS_CHANGED = "auth store is old"
-"""Part of etcd's error text for a request that was not applied because users or roles changed concurrently."""
+NO_AUTHENTICATION = "authentication is not enabled"
 REJECTION_CODES = (
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.UNAUTHENTICATED,
@@ -161,11 +173,13 @@ def remedy_of(rejection: NoResponse) -> str:
     if "etcdserver" not in str(rejection):
         return ""
     if rejection.code is grpc.StatusCode.PERMISSION_DENIED:
-        return "grant the etcd user named in the certificate a role for the prefix /magnetar/: "
+        return "grant the etcd user (metadata_user, or the certificate's name) a role for the prefix /magnetar/: "
+    if "authentication failed" in str(rejection):
+        return "check metadata_user and the password in metadata_password_file: "
     if rejection.code is grpc.StatusCode.INVALID_ARGUMENT and "user name" not in str(rejection):
         return ""
     return (
-        "Magnetar sends no passwords: switch authentication off in etcd, or use etcds:// and a certificate whose "
+        "etcd requires a user: set metadata_user and metadata_password_file, or use etcds:// and a certificate whose "
         "common name is a user of etcd: "
     )
 
@@ -173,7 +187,8 @@ def remedy_of(rejection: NoResponse) -> str:
 class EtcdStream(Generic[ResponseT]):
     """A stream of requests and responses on a connection. Only one task at a time may use it."""
 
-    def __init__(self, connection: Connection, method: Method[ResponseT], call: Any) -> None:
+    def __init__(self, connection: Connection, method: Method[ResponseT], call: Any, headers: Headers) -> None:
+        self._headers = headers
         self._connection = connection
         self._method = method
         self._call = call
@@ -205,6 +220,12 @@ class EtcdStream(Generic[ResponseT]):
         self._connection.identity.check(response.header)
         return response
 
+    async def log_in_after(self, error: Exception, timeout_s: float) -> bool:
+        """Logs in if the stream failed for lack of a valid token. Returns whether a new stream has a new token."""
+        with suppress(NoResponse, BadResponse):
+            return await self._connection.log_in_after(error, self._headers, timeout_s)
+        return False
+
     def close(self) -> None:
         # A call that is cancelled before gRPC's task for it has begun stays in a reference cycle. It would keep the
         # socket open, even after the channel is closed, until the next full garbage collection.
@@ -229,21 +250,71 @@ def _closed_or(cancelled: asyncio.CancelledError, cancels_before: int) -> BaseEx
 class Connection:
     """A gRPC channel to one endpoint. It cannot be used again after `disconnect`."""
 
-    def __init__(self, index: int, endpoint: str, identity: StoreIdentity, tls: ChannelTls | None) -> None:
+    def __init__(
+        self, index: int, endpoint: str, identity: StoreIdentity, tls: ChannelTls | None, login: Login
+    ) -> None:
         self.index = index
         self.endpoint = endpoint
         self.identity = identity
         self.disconnected = asyncio.Event()
         self._channel = open_channel(endpoint, CHANNEL_OPTIONS, tls)
+        self._login = login
         self._streams: set[EtcdStream[Any]] = set()
         self._calls: set[Any] = set()
 
     async def ask(self, method: Method[ResponseT], request: Any, timeout_s: float) -> ResponseT:
-        """Sends a request and returns the response. Raises NoResponse or BadResponse."""
+        """Sends a request and returns the response, logging in if needed. Raises NoResponse or BadResponse."""
+        now = asyncio.get_running_loop().time
+        deadline, headers = now() + timeout_s, self._login.headers
+        try:
+            return await self._send(method, request, timeout_s, headers)
+        except NoResponse as error:
+            if not await self.log_in_after(error, headers, deadline - now()):
+                raise
+        return await self._send(method, request, max(CALL_S_MIN, deadline - now()), self._login.headers)
+
+    async def log_in_after(self, error: Exception, sent: Headers, timeout_s: float) -> bool:
+        """Logs in if a request with these headers failed for lack of a valid token, and returns whether it did.
+
+        Raises NoResponse or BadResponse.
+        """
+        if not self._login.may_help(str(error), sent):
+            return False
+
+        async def authenticate(request: pb.AuthenticateRequest) -> str:
+            try:
+                return (await self._send(AUTHENTICATE, request, max(CALL_S_MIN, timeout_s), HEADERS)).token
+            except NoResponse as failure:
+                if NO_AUTHENTICATION in str(failure):
+                    return ""
+                if failure.code in REJECTION_CODES:
+                    raise LoginRejected(str(failure)) from failure
+                raise
+
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._login.renew(sent, authenticate)
+        except LoginRejected as rejection:
+            raise NoResponse(str(rejection), grpc.StatusCode.UNAUTHENTICATED) from rejection
+        except TimeoutError:
+            raise NoResponse("no response in time", grpc.StatusCode.DEADLINE_EXCEEDED) from None
+        return True
+
+    async def look_up(self) -> None:
+        """Returns when the endpoint has responded or failed, so that later calls do not wait for a name server."""
+        if has_host_name(self.endpoint):
+            with suppress(NoResponse, BadResponse):
+                await self._send(STATUS, pb.StatusRequest(), LOOKUP_S, self._login.headers)
+
+    @property
+    def is_established(self) -> bool:
+        return bool(self._channel.get_state() is grpc.ChannelConnectivity.READY)
+
+    async def _send(self, method: Method[ResponseT], request: Any, timeout_s: float, headers: Headers) -> ResponseT:
         call = self._channel.unary_unary(method.path)
         cancels = _cancels()
         try:
-            data: bytes = await call(request.SerializeToString(), timeout=timeout_s, metadata=METADATA)
+            data: bytes = await call(request.SerializeToString(), timeout=timeout_s, metadata=headers)
         except grpc.aio.AioRpcError as error:
             raise no_response_error(error) from error
         except grpc.aio.UsageError as error:
@@ -256,13 +327,14 @@ class Connection:
 
     def stream(self, method: Method[ResponseT]) -> EtcdStream[ResponseT]:
         """Opens a stream. Raises NoResponse if the connection is disconnected."""
+        headers = self._login.headers
         try:
-            call = self._channel.stream_stream(method.path)(metadata=METADATA)
+            call = self._channel.stream_stream(method.path)(metadata=headers)
         except grpc.aio.UsageError as error:
             raise NoResponse("the endpoint was disconnected") from error
         self._calls.add(call)
         call.add_done_callback(self._calls.discard)
-        stream = EtcdStream(self, method, call)
+        stream = EtcdStream(self, method, call, headers)
         self._streams.add(stream)
         return stream
 
@@ -288,6 +360,7 @@ class EtcdChannel:
     Args:
         tls: Returns the current certificate for each new connection. If None, connections use plaintext.
         known_key: A key that the etcd user may read if etcd has authentication enabled.
+        user: The user as which to log in if etcd requires that.
     """
 
     def __init__(
@@ -299,7 +372,9 @@ class EtcdChannel:
         clock: Callable[[], float],
         tls: Callable[[], ChannelTls] | None = None,
         known_key: str = CLUSTERS_PREFIX,
+        user: EtcdUser | None = None,
     ) -> None:
+        self._login = Login(user, clock)
         self.times = times
         self.clock = clock
         self.rng = rng
@@ -437,10 +512,10 @@ class EtcdChannel:
     async def failing_endpoints(self) -> dict[str, str]:
         """Checks all endpoints except the connected one, and returns the reason for each that cannot be used."""
 
-        async def reason(index: int, endpoint: str) -> str:
+        async def reason(index: int) -> str:
             if self._connection is not None and self._connection.index == index:
                 return ""
-            connection = Connection(index, endpoint, self._identity, None if self._tls is None else self._tls())
+            connection = self._new_connection(index)
             try:
                 await self._check(connection)
             except NoResponse as error:
@@ -450,7 +525,7 @@ class EtcdChannel:
             return ""
 
         endpoints = self._choice.endpoints
-        reasons = await asyncio.gather(*(reason(*one) for one in enumerate(endpoints)))
+        reasons = await asyncio.gather(*map(reason, range(len(endpoints))))
         return {endpoint: why for endpoint, why in zip(endpoints, reasons, strict=True) if why}
 
     def is_unusable(self) -> bool:
@@ -484,21 +559,52 @@ class EtcdChannel:
 
     async def _connect(self) -> Connection:
         """Tries the endpoints until one passes the check."""
+        lookups: dict[Connection, asyncio.Task[None]] = {}
+        try:
+            while True:
+                connection = await self._next_looked_up(lookups)
+                try:
+                    await self._check(connection)
+                    del lookups[connection]
+                    return connection
+                except NoResponse as error:
+                    self._failed(connection.index, error)
+                    self._abandon(connection, lookups)
+        finally:
+            for connection in list(lookups):
+                self._abandon(connection, lookups)
+
+    async def _next_looked_up(self, lookups: dict[Connection, asyncio.Task[None]]) -> Connection:
+        """Adds one endpoint after another to `lookups`, and returns the first connection whose lookup has ended."""
         while True:
             index, wait_s = self._choice.next(self.clock())
             await asyncio.sleep(wait_s)
-            tls = None if self._tls is None else self._tls()
-            connection = Connection(index, self._choice.endpoints[index], self._identity, tls)
-            try:
-                await self._check(connection)
-                return connection
-            except NoResponse as error:
-                self._reasons[index] = error
-                self._choice.failed(index, self.clock())
-                self._close_connection(connection, 0.0)
-            except asyncio.CancelledError:
-                self._close_connection(connection, 0.0)
-                raise
+            newest = next((one for one in lookups if one.index == index), None)
+            if newest is None:
+                newest = self._new_connection(index)
+                lookups[newest] = asyncio.create_task(newest.look_up(), name=f"metadata-lookup {newest.endpoint}")
+            await asyncio.wait(lookups.values(), timeout=self.attempt_s, return_when=asyncio.FIRST_COMPLETED)
+            for connection, lookup in lookups.items():
+                if lookup.done():
+                    return connection
+            self._choice.was_slow(self.clock())
+            if newest.is_established:
+                self._failed(index, NoResponse("no response in time"))
+                self._abandon(newest, lookups)
+            else:
+                self._failed(index, NoResponse("no connection in time: check the name servers and the firewall"))
+
+    def _new_connection(self, index: int) -> Connection:
+        tls = None if self._tls is None else self._tls()
+        return Connection(index, self._choice.endpoints[index], self._identity, tls, self._login)
+
+    def _failed(self, index: int, reason: NoResponse) -> None:
+        self._reasons[index] = reason
+        self._choice.failed(index, self.clock())
+
+    def _abandon(self, connection: Connection, lookups: dict[Connection, asyncio.Task[None]]) -> None:
+        self._closing.track(lookups.pop(connection))  # Closing the connection ends the lookup.
+        self._close_connection(connection, 0.0)
 
     async def _ping(self, connection: Connection) -> None:
         """Waits for `ping_s`, then disconnects unless the endpoint passes the check."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from ipaddress import ip_address
 
 from magnetar.metadata.store import MetadataError
 from magnetar.runtime.backoff import ExponentialBackoff
@@ -36,6 +37,15 @@ def parse_endpoints(url: str) -> tuple[str, ...]:
 
 def is_encrypted(url: str) -> bool:
     return url.startswith(ENCRYPTED_SCHEME)
+
+
+def has_host_name(endpoint: str) -> bool:
+    """Returns whether the host of `host:port` must be looked up."""
+    try:
+        ip_address(endpoint.rpartition(":")[0].strip("[]"))
+    except ValueError:
+        return True
+    return False
 
 
 def _parse_endpoint(url: str, part: str) -> str:

@@ -163,7 +163,9 @@ class EtcdLease:
         except TimeoutError:
             self._channel.disconnect(connection, reason, is_timeout=True)
         except (NoResponse, BadResponse) as error:
-            self._channel.disconnect(connection, str(error))
+            # etcd checks the token for every renewal, so a stream ends when its token expires.
+            if stream is None or not await stream.log_in_after(error, self._channel.attempt_s):
+                self._channel.disconnect(connection, str(error))
         finally:
             if stream is not None:
                 stream.close()

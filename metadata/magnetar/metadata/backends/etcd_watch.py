@@ -179,7 +179,8 @@ class EtcdWatch:
             stream = connection.stream(WATCH)
             return await self._read(connection, stream)
         except WatchCanceled as error:
-            log.warning("the metadata store ended a watch: reopening it", prefix=self._prefix, reason=str(error))
+            if stream is None or not await stream.log_in_after(error, self._channel.attempt_s):
+                log.warning("the metadata store ended a watch: reopening it", prefix=self._prefix, reason=str(error))
         except TimeoutError:
             self._channel.disconnect(connection, "a watch was not opened in time", is_timeout=True)
         except (NoResponse, BadResponse) as error:
