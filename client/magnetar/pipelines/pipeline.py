@@ -281,6 +281,7 @@ class Pipeline:
         per: str | Sequence[str] | None = None,
         unmatched: Unmatched | None = None,
         append_only: bool = False,
+        strict: bool = False,
     ) -> None:
         """Adds a step that publishes the results of a query.
 
@@ -312,6 +313,7 @@ class Pipeline:
                 "delete" deletes its key, and "keep" leaves the key's earlier result. The default keeps and reports it.
             append_only: Whether a running query is meant to ignore the deletions in its streams, and to count each
                 update as a new row. Otherwise it reports that.
+            strict: Whether a valid row of a topic with a schema stops the run if it does not fit its column.
 
         Raises:
             InvalidArgument: The query or another argument is not valid, or the step conflicts with another step.
@@ -329,7 +331,9 @@ class Pipeline:
         step = self._with_unmatched(self._with_key(self._with_views(step), key, ttl), unmatched)
         if append_only and not (step.is_running and step.streams):
             raise InvalidArgument("append_only= applies only to a query without windows that combines stream rows")
-        self._add(replace(step, is_append_only=append_only))
+        if strict and errors != "stop":
+            raise InvalidArgument('strict=True stops at the rows that errors="dead-letter" skips: pass only one')
+        self._add(replace(step, is_append_only=append_only, is_strict=strict))
         self._inputs |= {one.name.lower(): one for one in step.inputs}
 
     def _with_inputs(self, step: SqlStep) -> SqlStep:

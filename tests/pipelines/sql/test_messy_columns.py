@@ -210,7 +210,8 @@ def rows_of(values):
     [
         ("JSON", "a > b", ["2025-01-09", "2025-01-10"], 100),
         ("JSON", """a > '"Ann"'""", ["Ann", "é"], "Ann Lee"),
-        ("JSON", "a LIKE '%red%'", [{"x": 1}, ["red"]], "red"),
+        ("JSON", "a LIKE '%red%'", [{"x": 1}, "red"], "\red"),
+        ("JSON", "a LIKE '__red%'", [{"x": 1}, ["red"]], "red"),
         ("JSON", "length(a -> 0) = 2", [[1], [22]], ["22"]),
         ("jsonb", "(a -> 'x') > (b -> 'x')", ['{"n": 1, "x": "a"}', '{"x": "b"}'], '{"x": 9}'),
         ("citext", "a <> b", ["ann", "bob"], "Ann"),
@@ -222,6 +223,47 @@ def test_a_query_on_the_text_of_a_defined_field_runs_until_a_value_would_go_wron
     assert outcome(query, rows_of(values), *definition) == ({(1,): 1}, {})
     with pytest.raises(InvalidArgument, match="a has the type"):
         outcome(query, rows_of([*values, wrong]), *definition, sample=2)
+
+
+LOGS = ["db timeout", {"error": "timeout"}, 'a "fine"\nday', "TIMEOUT\tof é", 7, None, ["time", "out"], ""]
+SEARCHES = [
+    "{} LIKE '%timeout%'", "{} NOT LIKE '%time%o_t%'", "{} ILIKE '%Timeout%'", "lower({}) LIKE '%timeout%'",
+    "contains({}, 'é')", "regexp_matches({}, 'timeout|fine')",
+]  # fmt: skip
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("condition", SEARCHES)
+def test_a_search_in_a_field_of_several_types_finds_what_it_finds_in_the_text(condition):
+    found, of_text = (
+        outcome(f"SELECT id FROM t WHERE {condition.format(one)}", rows_of(LOGS)) for one in ("a", "(a ->> '$')")
+    )
+    assert found == of_text
+    assert 0 < len(found[0]) < len(LOGS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("condition", ["a LIKE '%nday%'", "a LIKE '%\"fine\"%'", "a LIKE 'db%'", "'%db%' LIKE a"])
+def test_a_pattern_that_quotes_or_escapes_affect_is_refused(condition):
+    with pytest.raises(InvalidArgument, match=r"write \(a ->> '\$'\) for its text"):
+        outcome(f"SELECT id FROM t WHERE {condition}", rows_of(LOGS))
+
+
+@pytest.mark.parametrize("seen", ["", "2026-01-01T00:00:00.123456789Z"])
+def test_a_valid_row_that_does_not_fit_is_a_dead_letter_unless_the_step_is_strict(seen):
+    rows, schema = rows_of(["2026-01-01T00:00:00Z", seen]), {"type": "string", "format": "date-time"}
+
+    def dead(**options):
+        pipeline = Pipeline("p")
+        pipeline.sql("SELECT id, a FROM t", to="out", **options)
+        valid = [InputRow(json.dumps(row).encode(), publish_time_us=0, value=row) for row in rows]
+        return list(dict(started(pipeline, rows[:1], schema).handle(TOPIC, valid).dead))
+
+    assert dead() == dead(errors="stop") == [1]
+    with pytest.raises(StepFailed, match="leave out strict=True"):
+        dead(strict=True)
+    with pytest.raises(InvalidArgument, match="only one"):
+        dead(strict=True, errors="dead-letter")
 
 
 @pytest.mark.parametrize("condition", ["a > '2025'", "upper((a::STRUCT(x JSON)).x) = 'A'"])

@@ -1,4 +1,4 @@
-"""A row that is valid under its topic's schema is read, or stops the run. It is no dead letter by default."""
+"""A column follows its schema to another type, or the run stops. The new rows are no dead letters by default."""
 
 from __future__ import annotations
 

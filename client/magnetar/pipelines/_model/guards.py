@@ -27,6 +27,8 @@ class RequiredText(NamedTuple):
         is_json: Whether the query reads the value as JSON.
         has_items: Whether the query may read the items of a list instead of the list.
         calls: The functions that the query applies to a padded value before the operation.
+        is_search: Whether `pattern` is instead what the query searches for. It must then have the same result in a
+            string as in that string's JSON text.
     """
 
     pattern: str
@@ -34,8 +36,12 @@ class RequiredText(NamedTuple):
     is_json: bool
     has_items: bool
     calls: tuple[Callable[[str], str], ...] = ()
+    is_search: bool = False
 
     def accepts(self, value: Any, keys: Sequence[str | None]) -> bool:
+        if self.is_search:
+            strings = (one for one in self._parts(value, keys) if isinstance(one, str))
+            return all(self._is_found(one) == self._is_found(json_text(one)) for one in strings)
         if self.calls:
             unpadded = value.rstrip(" ")
             for call in self.calls:
@@ -46,6 +52,9 @@ class RequiredText(NamedTuple):
                 return False
         texts = map(json_text, self._parts(value, keys)) if self.is_json else [value]
         return all(re.fullmatch(self.pattern, one, re.DOTALL) for one in texts)
+
+    def _is_found(self, text: str) -> bool:
+        return re.match(self.pattern, text) is not None
 
     def _parts(self, value: Any, keys: Sequence[str | None]) -> Iterator[Any]:
         if not keys:

@@ -109,6 +109,7 @@ class SqlStep:
         ttl_us: How long a running query keeps the state of a key that gets no more rows, or None for no limit.
         unmatched: What happens to the key of a row that has no result, or None if the program has not chosen.
         is_append_only: Whether the program has chosen that a running query ignores the deletions in its streams.
+        is_strict: Whether a row that is valid under its topic's schema but does not fit its column stops the run.
     """
 
     name: str
@@ -128,6 +129,7 @@ class SqlStep:
     session: Session | None = None
     unmatched: Unmatched | None = None
     is_append_only: bool = False
+    is_strict: bool = False
 
     @property
     def every_us(self) -> int | None:

@@ -83,7 +83,7 @@ class GrowingColumns:
         self._verdicts: dict[tuple[tuple[str, str], ...], bool] = {}
 
     def parts(self, columns: TopicColumns, rows: RowGroup) -> Iterator[Part]:
-        """Converts the rows, starting with these columns. Raises StepFailed if a valid row does not fit."""
+        """Converts the rows, starting with these columns. Raises StepFailed for a row that may not be skipped."""
         start, size = 0, len(rows)
         while start < len(rows):
             some = rows if size == len(rows) and not start else RowGroup(rows[start : start + size])
@@ -144,9 +144,11 @@ class GrowingColumns:
         return columns if to_rows(wider, [row])[1] else wider
 
     def _check_unfit(self, columns: TopicColumns, rows: RowGroup, unfit: Sequence[tuple[int, str]]) -> None:
-        """Raises StepFailed for a row that is valid under the topic's schema, unless the user has chosen to skip it.
+        """Raises StepFailed for a row that is valid under the topic's schema and must not become a dead letter.
 
-        Declaring a type is such a choice, except for a mirrored table, whose copy would be left with an outdated row.
+        That applies to a strict step, to a mirrored table, and to a column that cannot follow its schema to another
+        type, where all later rows would be skipped too. Declaring a type allows dead letters, except for a mirrored
+        table, whose copy would be left with an outdated row.
         """
         stopping = [step for step in self._steps if step.errors == "stop"] if columns.schema.types else []
         for index, _ in unfit if stopping else ():
@@ -157,13 +159,18 @@ class GrowingColumns:
             for name, reason in (_misfits(wider, row) or _misfits(columns, row)).items():
                 if name in columns.fixed and (has_windows_only or not columns.is_mirrored):
                     continue
+                must_stop = columns.is_mirrored or _lags_behind_schema(columns, name)
+                if not must_stop and not any(step.is_strict for step in stopping):
+                    continue
                 type = (
                     "JSON"
                     if pa.types.is_nested(arrow_type(wider.types[name])) or not columns.is_mirrored
                     else "VARCHAR"
                 )
                 remedies = [f"declare a type that holds all values, such as columns={json.dumps({name: type})}"]
-                if not has_windows_only:
+                if not must_stop:
+                    remedies.append("leave out strict=True to skip such rows")
+                elif not has_windows_only:
                     remedies.append('skip such rows with errors="dead-letter"')
                 raise StepFailed(f"{reason}; {', or '.join(remedies)} ({row.described})")
 
@@ -287,6 +294,11 @@ def _is_valid_row(columns: TopicColumns, row: InputRow) -> bool:
         with suppress(ValueError):
             return bool(object_of(row.payload))
     return row.value is not None and (accepts is None or accepts(row.value))
+
+
+def _lags_behind_schema(columns: TopicColumns, name: str) -> bool:
+    """Returns whether the schema has given a column a type that cannot be merged with the one that queries see."""
+    return replaces(arrow_type(columns.types[name]), columns.schema.types[name])
 
 
 def _misfits(columns: TopicColumns, row: InputRow) -> dict[str, str]:

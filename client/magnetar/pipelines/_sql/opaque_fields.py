@@ -3,7 +3,8 @@
 Such a field is *opaque*. It has the type JSON, or it is a VARCHAR whose schema names another original type, such as an
 interval. A query may pass it on, extract from it and cast it. Any other operation is refused unless it gives the same
 result for the text as for the value. A `Guard` ensures that for the remaining operations. If that depends on the
-values of a field with a declaration or a schema, the refusal waits for the first value that would go wrong.
+values of a field with a declaration or a schema, or on those that a text function gets, the refusal waits for the first
+value that would go wrong.
 """
 
 from __future__ import annotations
@@ -95,6 +96,7 @@ def checked_guards(
             if (pattern := _harmless_text(one, use, fields)) is None:
                 raise InvalidArgument(refusal)
             required = RequiredText(pattern, refusal, use.origin.is_json, use.origin.is_part, use.origin.calls or ())
+            required = required._replace(is_search=use.kind == "search")
             found[one.input.topic].add(Guard(path_text(one.field.path), use.origin.keys, required=required))
         elif use.origin.is_json and (places := _places(use)) is not None:
             bounds = use.bounds if one.is_declared or use.origin.is_part else ()
@@ -143,6 +145,8 @@ def _json_fault(one: _Opaque, use: Use) -> str | None:
         case "call" if use.detail in function_names() and not _DIGESTS.fullmatch(use.detail):
             name = "LIKE" if "~~" in use.detail else use.detail
             return f"apply {name} to its JSON text, in which strings have quotes"
+        case "search":
+            return "search its JSON text, in which strings have quotes and escapes"
     return None
 
 
@@ -218,7 +222,10 @@ def _harmless_text(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | N
         return _harmless_padding(one, use, fields)
     if _parses_duration(one, use):
         return "[^,]*"
-    if one.field.is_inferred or one.may_be_decimal or None in use.origin.keys or not _is_alike(one, use, fields):
+    if use.kind == "search" and None not in use.origin.keys:
+        return use.detail
+    is_mixed = one.field.is_inferred and not (use.kind == "call" and use.origin.is_json)
+    if is_mixed or one.may_be_decimal or None in use.origin.keys or not _is_alike(one, use, fields):
         return None
     if use.origin.is_json:  # Only a string has a text of its own, which differs from its JSON text.
         return {"order": f"{ORDERED_STRING}|true|false", "call": '[^"].*'}.get(use.kind)
@@ -263,6 +270,8 @@ def _explained(one: _Opaque, use: Use, fault: str, *, is_step: bool) -> str:
     if use.origin.is_json:
         number = declaration(with_types(one.input.columns.types, {path: DOUBLE})[column])
         remedy = f"write TRY_CAST({name} AS DOUBLE) for numbers or ({name} ->> '$') for text, or declare {number}"
+        if use.kind in ("call", "search"):
+            remedy = f"write ({name} ->> '$') for its text, or TRY_CAST({name} AS DOUBLE) for numbers"
         return f"{name} has the type JSON, which holds values of several types, and the query would {fault}: {remedy}"
     casts = {"interval": f"{name}::INTERVAL", "numeric": f"{name}::DECIMAL(38,9)", "decimal": f"{name}::DECIMAL(38,9)"}
     casts |= {"character": f"rtrim({name})", "duration": f"replace({name}, ',', '')::INTERVAL"}

@@ -16,6 +16,7 @@ from decimal import Decimal
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from magnetar.pipelines._model.sql.padding import TextCall, have_one_width, text_call
+from magnetar.pipelines._model.sql.searches import search_pattern
 from magnetar.pipelines._model.sql.syntax import Node, column_path, expression, named, nodes
 
 ORDERED_STRING = r'"[^\x00-"\\]*"'
@@ -69,7 +70,7 @@ class Origin(NamedTuple):
 
 
 Value: TypeAlias = frozenset[Origin]
-Kind: TypeAlias = Literal["order", "equality", "literal", "mix", "cast", "call", "argument", "result"]
+Kind: TypeAlias = Literal["order", "equality", "literal", "mix", "cast", "call", "search", "argument", "result"]
 
 _NONE: Value = frozenset()
 _PARSED = Origin(-1, None, is_json=False)
@@ -81,9 +82,10 @@ class Use(NamedTuple):
 
     Attributes:
         kind: `literal` is an equality with constant text, `mix` combines JSON with text that is parsed for the purpose,
-            `cast` is an implicit cast, and `call` is any other function. A padded field also has `cast` for an explicit
-            cast, `argument` where it is not the first operand of a call, and `result` in a computed result column.
-        detail: The text of a literal, the serialised type of a cast, or the name of a function.
+            `cast` is an implicit cast, `search` looks for constant text anywhere in JSON, and `call` is any other
+            function. A padded field also has `cast` for an explicit cast, `argument` where it is not the first operand
+            of a call, and `result` in a computed result column.
+        detail: The text of a literal, the serialised type of a cast, the pattern of a search, or a function's name.
         others: The fields in all operands of an equality, with None for an operand that has no field. An ordering has
             only that None, for which a constant JSON string does not count, and the padded fields. A call on a padded
             field has None unless all other operands are constant text.
@@ -243,6 +245,8 @@ class _Tracer:
         if _name(node) in ("array_extract", "list_extract") and _name(children[0]) == "string_split":
             operands = [*children[0]["children"], children[1]]  # The macro split_part expands to this.
             return self._apply("split_part", operands, [self._value(one, row) for one in operands])
+        if len(children) == 2 and self._is_search(_name(node), children[0], _literal(children[1]), row):
+            return _NONE
         others = [one for one in children if _number(one) is None]
         if _COMPARING.fullmatch(_name(node)) and [*map(_name, others)] == ["__cast"] and len(children) > 1:
             bounds = tuple(number for one in children if (number := _number(one)) is not None)
@@ -255,6 +259,18 @@ class _Tracer:
         if _name(node) == "__cast":
             return self._implicit_cast(node, values[0])
         return self._call(node, children, values) if any(values) else _NONE
+
+    def _is_search(self, function: str, operand: Node, text: str | None, row: Sequence[Value]) -> bool:
+        """Records the use if the call searches a JSON value, which may have been converted to one case first."""
+        if text is None or operand.get("return_type", {}).get("id") != "VARCHAR":
+            return False
+        ignores_case = _name(operand) in ("lower", "upper", "lcase", "ucase")
+        if (pattern := search_pattern(function, text, ignores_case=ignores_case)) is None:
+            return False
+        value = self._value(operand["children"][0] if ignores_case else operand, row)
+        if is_json := all(one.is_json for one in value):
+            self._use(value, "search", pattern)
+        return is_json
 
     def _case(self, node: Node, row: Sequence[Value]) -> Value:
         checks = node["case_checks"]
