@@ -60,15 +60,6 @@ def is_only_requested(record: TopicRecord) -> bool:
     return record.policy.keeping.cleanup is None and requested_cleanup(dict(record.kafka_settings)) is not None
 
 
-def needs_active_segment(record: TopicRecord) -> bool:
-    """Returns whether the topic is a changelog of Quix Streams.
-
-    After a crash, such a job ignores the values that it wrote since its last commit, and needs those before them. Faust
-    and Kafka Streams restore the last value of each key.
-    """
-    return bool(record.partitions) and record.topic.rpartition("/")[2].startswith("changelog__")
-
-
 def compaction_after(policy: RetentionPolicy, settings: Mapping[str, str], changed: Collection[str]) -> RetentionPolicy:
     """Returns the topic's policy after a Kafka client has changed these validated settings.
 

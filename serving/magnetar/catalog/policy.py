@@ -181,11 +181,22 @@ def rules_of(record: TopicRecord, policies: Mapping[str, Policy]) -> RetentionRu
     return retention_rules(applied, record.exact_retention, active)
 
 
+def needs_active_segment(record: TopicRecord) -> bool:
+    """Returns whether the topic is a changelog of Quix Streams.
+
+    After a crash, such a job ignores the values that it wrote since its last commit, and needs those before them. Faust
+    and Kafka Streams restore the last value of each key.
+    """
+    return bool(record.partitions) and record.topic.rpartition("/")[2].startswith("changelog__")
+
+
 def _segment_limits(record: TopicRecord, keeping: RetentionPolicy) -> SegmentLimits:
     settings, default = dict(record.kafka_settings), SegmentLimits()
     span_us = int(settings.get("segment.ms", 0)) * 1_000 or default.span_us
     size_bytes = int(settings.get("segment.bytes", default.size_bytes))
-    return SegmentLimits(min(span_us, keeping.compaction_max_lag_us or TIME_MAX_US), size_bytes)
+    max_lag_us = keeping.compaction_max_lag_us or None
+    age_us = None if needs_active_segment(record) else max_lag_us
+    return SegmentLimits(min(span_us, max_lag_us or TIME_MAX_US), size_bytes, age_us)
 
 
 @lru_cache(CACHED_MAX)

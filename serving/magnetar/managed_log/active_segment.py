@@ -4,8 +4,9 @@ Kafka never compacts the file to which it appends, and frameworks depend on that
 end of a changelog after a crash, and needs the values that the ignored messages would supersede.
 
 The active segment is unrelated to the log's ledgers, which also end when a shard moves or becomes idle. As in Kafka, it
-ends only at an append: before the first batch that was published too long after the segment's first batch, or that
-makes the segment too large.
+ends at an append: before the first batch that was published too long after the segment's first batch, or that makes the
+segment too large. Unlike in Kafka, an explicit maximum compaction lag also ends it in an idle partition, because that
+setting is a deadline for erasing deleted values.
 
 Nothing is stored. Compaction stops at the end of a segment unless something delays it, so the next owner finds the
 same segments by starting at the first dirty message.
@@ -43,12 +44,18 @@ class ActiveSegment:
     def may_have_ended(self, limits: SegmentLimits, now_us: int) -> bool:
         """Returns whether `advance` might find a later segment. It reads nothing."""
         if self._searched == (self._appender.end_offset, limits):
-            return False
+            return (ends_us := self.ends_us(limits)) is not None and now_us >= ends_us
         is_old = now_us - self._first_time_us > limits.span_us
         is_measured = limits.size_bytes <= MEASURED_BYTES_MAX
         return is_old or is_measured or self._bytes_above(self.first_offset) > limits.size_bytes
 
-    async def advance(self, limits: SegmentLimits, first_dirty: int) -> None:
+    def ends_us(self, limits: SegmentLimits) -> int | None:
+        """Returns when the segment that `advance` found ends without a further append, or None if it does not."""
+        if limits.age_us is None or self.first_offset >= self._appender.end_offset:
+            return None
+        return self._first_time_us + limits.age_us
+
+    async def advance(self, limits: SegmentLimits, first_dirty: int, now_us: int) -> None:
         """Moves `first_offset` past the segments that have ended. Raises OffsetTrimmed or ReadFailed."""
         first, end = max(self.first_offset, first_dirty), self._appender.end_offset
         if first < end:
@@ -65,6 +72,8 @@ class ActiveSegment:
             elif (excess_bytes := self._bytes_above(self.first_offset) - limits.size_bytes) > 0:
                 first = min(first, self._first_with_less_after(excess_bytes, self.first_offset, end))
             first = max(first, batch_end)
+        if (ends_us := self.ends_us(limits)) is not None and now_us >= ends_us:
+            self.first_offset = end
         self._searched = end, limits
 
     async def _measure(self, size_bytes_max: int, end: int) -> int:

@@ -216,6 +216,8 @@ class Compactor:
         times_us = [mark.time_us + rules.tombstone_retention_us for mark in marks]
         if self._may_have_rolled(rules):
             times_us.append(now_us)
+        elif rules.active and self._compacted_to < end and (ends_us := self._active.ends_us(rules.active)):
+            times_us.append(ends_us)
         if (since_us := self._dirty_since_us()) and (floor is None or floor > self._compacted_to):
             times_us.append(since_us + rules.max_lag_us)
             if self._wants_round(rules, self._acknowledged_end):
@@ -237,7 +239,8 @@ class Compactor:
         """Returns the first offset of the active segment, or 0 if there is none. Raises OffsetTrimmed or ReadFailed."""
         active = ActiveSegment(self._appender, self._reads, self._bytes_above)  # A round may be using `_active`.
         if (rules := self._trimmer.rules.compaction) is not None and rules.active is not None:
-            await active.advance(rules.active, max(self._active.first_offset, self._compacted_to))
+            first = max(self._active.first_offset, self._compacted_to)
+            await active.advance(rules.active, first, self._trimmer.time_us())
         return active.first_offset
 
     def tick(self) -> None:
@@ -372,7 +375,7 @@ class Compactor:
     async def _find_horizon(self, rules: CompactionRules) -> int:
         """Returns the end of the last batch that the active segment, subscriptions and the lag allow to compact."""
         if rules.active is not None:
-            await self._active.advance(rules.active, self._compacted_to)
+            await self._active.advance(rules.active, self._compacted_to, self._trimmer.time_us())
         end, offset = self._appender.end_offset, self._compacted_to
         horizon = min(self._acknowledged_end, self._trimmer.stable_offset)
         if rules.lag_us and horizon > offset:

@@ -86,8 +86,7 @@ async def test_every_setting_that_kafka_accepts_is_accepted(players):
     assert [one for one in accepted if await magnetar.create(one, validate_only=True)] == []
 
 
-@pytest.mark.parametrize("setting", ["segment.ms", "max.compaction.lag.ms"])
-async def test_compaction_leaves_the_same_messages(players, setting):
+async def test_compaction_leaves_the_same_messages(players):
     """Both keep the active segment, and from the earlier segments the last committed value of each key."""
 
     async def play(player: Player) -> None:
@@ -103,7 +102,7 @@ async def test_compaction_leaves_the_same_messages(players, setting):
             await player.end("x", rng.random() < 0.5)
         earlier, _ = await player.fetch(0, 1)
         span_s = int(time.time()) - time_ms // 1_000 + 1
-        await player.alter(setting, 0, f"{span_s}000")
+        await player.alter("segment.ms", 0, f"{span_s}000")
         await asyncio.sleep(span_s + 1)
         await player.produce(0, "", active := records(int(time.time() * 1_000)), 0)
         expected = [*sorted({one[1].key: one for one in earlier}.values()), *enumerate(active, 144)]

@@ -7,6 +7,7 @@ import math
 
 import pytest
 
+from magnetar.catalog.policy import rules_of
 from magnetar.kafka.protocol.apis import ApiKey
 from testing.kafka_client import RawKafkaClient
 from testing.kafka_reader import KafkaReader
@@ -65,9 +66,7 @@ def partition(cluster, broker) -> Partition:
     return Partition(cluster, broker)
 
 
-@pytest.mark.parametrize(
-    ("settings", "hours"), [({}, 7 * 24), ({"segment.ms": 3_600_000}, 1), ({"max.compaction.lag.ms": 7_200_000}, 2)]
-)
+@pytest.mark.parametrize(("settings", "hours"), [({}, 7 * 24), ({"segment.ms": 3_600_000}, 1)])
 async def test_the_active_segment_ends_only_at_an_append_after_its_time(partition, settings, hours):
     await partition.create(settings)
     await partition.publish("aab", 400_000)
@@ -77,6 +76,27 @@ async def test_the_active_segment_ends_only_at_an_append_after_its_time(partitio
     assert partition.log.compactor.look_again_us(partition.log.keeping.compaction) is None
     await partition.publish("aaB")
     assert await partition.left() == ".a.baaB"
+
+
+@pytest.mark.parametrize("settings", [{}, {"segment.ms": 60_000}])
+async def test_a_maximum_lag_erases_a_deleted_value_in_an_idle_partition(partition, settings):
+    await partition.create({"max.compaction.lag.ms": 2 * 3_600_000, **settings})
+    await partition.publish("abA")
+    assert await partition.left(after_hours=1.9) == "abA"
+    again_us = partition.log.compactor.look_again_us(partition.log.keeping.compaction)
+    assert 0 < again_us - partition.cluster.now_us() <= 0.1 * HOUR_US
+    assert await partition.left(after_hours=0.2) == ".bA"
+    await partition.publish("cc")
+    assert await partition.left(after_hours=1.9) == ".bAcc"
+    assert await partition.left(after_hours=0.2) == ".bA.c"
+
+
+@pytest.mark.parametrize(("topic", "age_us"), [("users", HOUR_US), ("changelog__shop--clicks--default", None)])
+async def test_a_maximum_lag_does_not_end_the_idle_segment_of_quix_streams(broker, bootstrap, topic, age_us):
+    settings = {"cleanup.policy": "compact", "max.compaction.lag.ms": 3_600_000}
+    await asyncio.to_thread(KafkaUser(bootstrap).create, topic, settings)
+    active = rules_of((await broker.topics.read(f"public/default/{topic}")).record, {}).compaction.active
+    assert (active.span_us, active.age_us) == (HOUR_US, age_us)
 
 
 async def test_a_small_segment_ends_at_the_right_batch_although_the_sizes_differ(partition):

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners
-from magnetar.catalog.compaction import CLEANUP, is_only_requested, needs_active_segment, with_kafka_settings
+from magnetar.catalog.compaction import CLEANUP, is_only_requested, with_kafka_settings
 from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.catalog.layout import shard_of
-from magnetar.catalog.policy import InvalidPolicy
+from magnetar.catalog.policy import InvalidPolicy, needs_active_segment
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed
 from magnetar.metadata.cluster.feature_level import feature_blocker

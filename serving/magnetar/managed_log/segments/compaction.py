@@ -32,10 +32,15 @@ JOINED_MAX = 8
 
 @dataclass(frozen=True, slots=True)
 class SegmentLimits:
-    """When the active segment of a partition ends (`active_segment.py`). The defaults are those of Kafka."""
+    """When the active segment of a partition ends (`active_segment.py`). The defaults are those of Kafka.
+
+    Attributes:
+        age_us: The age of its first batch at which the segment ends without an append, or None if it never does.
+    """
 
     span_us: int = 7 * DAY_US
     size_bytes: int = 1 << 30
+    age_us: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
