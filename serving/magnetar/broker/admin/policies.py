@@ -202,11 +202,6 @@ class PolicyAdmin:
             check_compactable(replace(record, policy=own))
             if own.keeping.compacts and not record.policy.keeping.compacts:
                 await self._check_unarchived(record)
-                if _offloads(own.tiering):
-                    raise operation_refused(
-                        "a compacted topic is never offloaded, but this topic's policy asks for that: also set "
-                        f"--offload-after never (topic=`{record.topic}`)"
-                    )
         if applied.cleanup is Cleanup.COMPACT_DELETE and not (applied.retention_us or applied.retention_bytes):
             raise InvalidPolicy("compact,delete needs a retention limit: set retention or retention_bytes")
 
