@@ -149,3 +149,21 @@ async def test_the_first_event_for_an_event_source_has_data(gateway):
     await gateway.publish(b"{}")
     async with gateway.events({"accept": "text/event-stream"}) as events:
         assert {"id", "event", "data"} <= (await anext(events)).keys()
+
+
+async def test_the_first_line_with_data_is_a_message(gateway):
+    await gateway.publish(b"2 tickets")
+    url, headers = f"{gateway.path}/events?start=earliest", {"accept": "text/event-stream"}
+    async with gateway.http.stream("GET", url, headers=headers) as response:
+        async for line in response.aiter_lines():
+            if line.startswith("data:"):
+                break
+    assert '"payload":"2 tickets"' in line
+
+
+@pytest.mark.parametrize(("value", "fields"), [("true", {"event": "position", "data": {}}), ("false", {})])
+async def test_a_caller_chooses_the_first_event(gateway, value, fields):
+    await gateway.publish(b"{}")
+    async with gateway.events({"accept": "text/event-stream"}, position_event=value) as events:
+        first = await anext(events)
+    assert first == {"retry": "1000", "id": first["id"], **fields}

@@ -70,7 +70,7 @@ class Caller:
                 *complete, rest = (rest + piece).split(b"\n\n")
                 for event in complete:
                     fields = dict(line.partition(": ")[::2] for line in event.decode().split("\n"))
-                    yield {name: json.loads(text) if name == "data" else text for name, text in fields.items()}
+                    yield {name: json.loads(text) if name == "data" and text else text for name, text in fields.items()}
 
         async with self.http.stream("GET", f"{self.path}/events", headers=headers, params=query) as response:
             assert response.status_code == 200, await response.aread()
