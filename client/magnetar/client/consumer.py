@@ -522,11 +522,12 @@ class QueueConsumer(Consumer[ValueT_co]):
         concurrency: int = 8,
         grace: float = 30.0,
         stop_on: Sequence[signal.Signals] = STOP_SIGNALS,
+        await_returned: bool = True,
     ) -> None:
         """Calls `handle(message)` for each message, until `stop` is called or the process receives a stop signal.
 
         A message is acknowledged when the handler returns. If the handler raises, the exception is logged and the
-        message is redelivered. If it returns a `concurrent.futures.Future`, the outcome of that future counts.
+        message is redelivered. If it returns a task or a future, the outcome of that work counts.
 
         When this method returns, the acknowledgements are durable. If the cluster does not confirm them within the
         client's timeout, closing the consumer waits for them again and then raises an error.
@@ -539,13 +540,15 @@ class QueueConsumer(Consumer[ValueT_co]):
                 cancelled and their messages go to other consumers. A thread cannot be cancelled.
             stop_on: The stop signals. Handlers that the program installed earlier are called too, and are restored on
                 return. Only the main thread receives signals.
+            await_returned: Whether a message waits for the tasks and futures that its handler returns. With False, it
+                is acknowledged at once, so it is not redelivered if that work fails.
 
         Raises:
             InvalidArgument: An argument is invalid.
             MagnetarError: The consumer is unusable.
         """
         self._core.check_usable()
-        worker = WorkerTask(self._core, handle, concurrency, grace)
+        worker = WorkerTask(self._core, handle, concurrency, grace, awaits_returned=await_returned)
         loop = asyncio.get_running_loop()
         with calling_on(stop_on, lambda: loop.call_soon_threadsafe(worker.signalled)):
             await worker.run()

@@ -767,6 +767,7 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
         concurrency: int = 8,
         grace: float = 30.0,
         stop_on: Sequence[signal.Signals] = STOP_SIGNALS,
+        await_returned: bool = True,
     ) -> None:
         """Calls `handle(message)` in threads, until `stop` is called or the process receives a `stop_on` signal.
 
@@ -774,7 +775,7 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
         """
         self._raise_unseen()
         portal = self._portal()
-        worker = WorkerTask(self._core, handle, concurrency, grace)
+        worker = WorkerTask(self._core, handle, concurrency, grace, awaits_returned=await_returned)
         if fetched := self._queue.take_fetched():
             portal.post(lambda: self._core.release(fetched))
         with calling_on(stop_on, lambda: portal.post(worker.signalled)):

@@ -48,6 +48,8 @@ NESTED_FUTURES_MAX = 100
 CANCEL_S = 5.0
 """How long a cancelled handler has to finish. Its message is released in any case."""
 
+RETURNED_WORK_S = 10.0
+"""How long a worker waits for the work that a handler has returned before it logs what it is waiting for."""
 
 Handler = Callable[[Message], object]
 """A message handler. An `async def` runs as a task, and a plain `def` runs in a thread."""
@@ -58,7 +60,9 @@ log = logging.getLogger("magnetar.client")
 class WorkerTask:
     """Carries out one call of `QueueConsumer.run`."""
 
-    def __init__(self, core: ConsumerCore, handle: Handler, concurrency: int, grace_s: float) -> None:
+    def __init__(
+        self, core: ConsumerCore, handle: Handler, concurrency: int, grace_s: float, *, awaits_returned: bool = True
+    ) -> None:
         """Validates the arguments of `run`. Raises InvalidArgument."""
         if not callable(handle):
             raise InvalidArgument(f"run() takes a function that handles a message (type=`{type(handle).__name__}`)")
@@ -72,6 +76,8 @@ class WorkerTask:
         self._handle = handle
         self._is_async = iscoroutinefunction(handle) or iscoroutinefunction(getattr(handle, "__call__", None))  # noqa: B004
         self._grace_s = grace_s
+        self._awaits_returned = awaits_returned
+        self._has_reported_returned = False
         self._workload: Workload[Message] = Workload(concurrency)
         self._threads = (
             None if self._is_async else ThreadPoolExecutor(concurrency + LEFT_RUNNING_MAX, "magnetar-worker")
@@ -251,11 +257,31 @@ class WorkerTask:
             result = await self._call_in_thread(message)
         if isawaitable(result):
             result = await self._in_order(result)
-        if result is not None:
+        if result is None:
+            return
+        if self._awaits_returned and (isinstance(result, Future | asyncio.Future | Receipt) or work_in(result)):
+            await self._wait_for_returned(message, result)
+        else:
+            _check_started(result)
+
+    async def _wait_for_returned(self, message: Message, result: object) -> None:
+        report = asyncio.get_running_loop().call_later(RETURNED_WORK_S, self._report_returned, message)
+        try:
             result = await self._final_result(result)
             _check_started(result)
             if parts := work_in(result):
                 await self._wait_for_all(parts)
+        finally:
+            report.cancel()
+
+    def _report_returned(self, message: Message) -> None:
+        if not self._has_reported_returned:
+            self._has_reported_returned = True
+            log.warning(
+                "a handler returned a task or future %g s ago, and its message waits for that work and counts towards "
+                "the concurrency: if the work should outlive the message, return None or pass await_returned=False to "
+                "run() (subscription=`%s` message=`%s`)", RETURNED_WORK_S, self._core.subscription, message.id,
+            )  # fmt: skip
 
     async def _wait_for_all(self, parts: list[object]) -> None:
         """Raises the first failure only after every part has ended, so that a retry does not overlap with them."""
