@@ -1,4 +1,4 @@
-"""Selects the I/O engine of gRPC's client connections, which gRPC chooses once per process, when it starts.
+"""Selects the I/O engine and the log level of gRPC, which reads both once per process, when it starts.
 
 With gRPC's older engine, the thread that waits on a connection also reads from it. The default engine reads in other
 threads, which makes a round trip 25% longer.
@@ -48,3 +48,18 @@ def older_engine() -> Iterator[None]:
     finally:
         if is_selected:
             os.environ.pop("GRPC_EXPERIMENTS", None)
+
+
+@contextmanager
+def without_notices() -> Iterator[None]:
+    """Makes gRPC log only errors if it starts within the block, and leaves the environment as it was.
+
+    Otherwise gRPC writes a line to stderr for each fork beside an open client, and for some lost connections.
+    """
+    is_chosen = "GRPC_VERBOSITY" in os.environ
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+    try:
+        yield
+    finally:
+        if not is_chosen:
+            os.environ.pop("GRPC_VERBOSITY", None)

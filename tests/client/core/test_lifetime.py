@@ -546,6 +546,25 @@ async def test_the_client_harms_neither_forked_workers_nor_the_environment(
     assert await process.wait() == 0
 
 
+FORKS_BESIDE_A_CLIENT = """
+import subprocess, sys
+from magnetar.client.sync import connect
+
+with connect(sys.argv[1]) as client, client.producer("clicks") as producer:
+    for _ in range(5):
+        producer.send(b"x")
+        subprocess.run(["true"], preexec_fn=lambda: None, check=True)
+"""
+
+
+@pytest.mark.process
+async def test_a_fork_beside_an_open_client_prints_nothing(broker: ScriptedBroker) -> None:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", FORKS_BESIDE_A_CLIENT, broker.address, env=without_grpc_settings(), stderr=subprocess.PIPE
+    )
+    assert ((await process.communicate())[1], process.returncode) == (b"", 0)
+
+
 FORK_BESIDE_A_THREAD = """
 import os, sys, threading, time
 from pathlib import Path

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, nullcontext, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
 from typing import Any, Protocol, TypeAlias
 
@@ -28,7 +28,7 @@ from magnetar.rpc.channel import Channel, error_of, open_channel, other_protocol
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.tasks import is_cancelled
 from magnetar.v1 import common_pb2
-from magnetar.wire.grpc_experiments import older_engine
+from magnetar.wire.grpc_experiments import older_engine, without_notices
 
 CLOSE_S_MAX = 1.0
 """How long to wait for gRPC to finish a call that the client has cancelled."""
@@ -188,7 +188,11 @@ class GrpcRpc:
         return channel
 
     def _open(self, address: str) -> Channel:
-        with forks.starting_poller(), nullcontext() if GrpcRpc._has_started_grpc else older_engine():
+        with ExitStack() as settings:
+            settings.enter_context(forks.starting_poller())
+            if not GrpcRpc._has_started_grpc:
+                settings.enter_context(older_engine())
+                settings.enter_context(without_notices())
             channel: Channel = open_channel(address, tls=self._credentials.tls)
         GrpcRpc._has_started_grpc = True
         return channel
