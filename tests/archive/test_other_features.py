@@ -25,7 +25,7 @@ class Price:
 
 
 def kafka(cluster: ArchivedCluster) -> dict[str, str]:
-    return {"bootstrap_servers": f"127.0.0.1:{cluster.broker._kafka.port}"}
+    return {"bootstrap_servers": f"127.0.0.1:{cluster.broker.protocols[0].port}"}
 
 
 async def use_features(cluster: ArchivedCluster) -> None:

@@ -38,7 +38,7 @@ class Side:
 
     @property
     def kafka(self) -> str:
-        return self.site.broker._kafka.address
+        return self.site.broker.protocols[0].address
 
     async def publish(self, *numbers: int) -> None:
         async with self.client.producer(TOPIC) as producer:
@@ -478,7 +478,7 @@ async def test_a_group_switches_back_to_a_reseeded_topic(
     await west.geo.switch(NAMESPACE, "east")
     await east.settle()
     if forgets:
-        await (await east.site.broker._kafka._coordinator.groups(GROUP))._forget_deleted()
+        await (await east.site.broker.protocols[0]._coordinator.groups(GROUP))._forget_deleted()
         await east.settle()
     assert await east.committed() == 9
 
@@ -628,7 +628,7 @@ async def test_a_subscription_that_replication_has_left_revives_no_group(
     for side in sides:
         assert await side.committed() == 7
         if ending == "expires":
-            groups = await side.site.broker._kafka._coordinator.groups(GROUP)
+            groups = await side.site.broker.protocols[0]._coordinator.groups(GROUP)
             await groups._forget_deleted()
             await groups.delete(GROUP)
         else:

@@ -324,7 +324,7 @@ async def test_a_message_of_the_largest_size_is_copied(regions: Regions) -> None
     await link_topic(regions)
     regions.cut()
     for number in range(2):
-        await publish(regions.east, [number], size_bytes=regions.east.broker.max_message_bytes - 100)
+        await publish(regions.east, [number], size_bytes=regions.east.broker.api.publishing.max_message_bytes - 100)
     regions.cut(False)
     await drained(regions.east)
     assert await numbers(regions.west) == [0, 1]

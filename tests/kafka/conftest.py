@@ -31,7 +31,7 @@ async def broker(cluster: Cluster) -> Broker:
 @pytest.fixture
 def bootstrap(broker: Broker) -> str:
     """What Kafka clients have as `bootstrap.servers`."""
-    return f"127.0.0.1:{broker._kafka.port}"
+    return f"127.0.0.1:{broker.protocols[0].port}"
 
 
 @pytest.fixture

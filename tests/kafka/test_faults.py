@@ -71,7 +71,7 @@ async def test_connections_that_break_before_the_answer_double_nothing(broker: B
         nonlocal due
         if end_offset >= due and due <= CUTS * BETWEEN_CUTS:
             due += BETWEEN_CUTS
-            for link in list(broker._kafka._connections):
+            for link in list(broker.protocols[0]._connections):
                 link.disconnect("the test breaks it")
         return persisted(table, batches, end_offset, now_us)
 
@@ -175,7 +175,7 @@ async def test_crashes_of_brokers_double_nothing_and_keep_the_epoch(cluster, bro
     publishing = asyncio.create_task(asyncio.to_thread(publisher.publish))
     for crash in range(1, 3):
         crashed, broker = broker, await cluster.start_broker(f"broker{crash}", kafka_listen="127.0.0.1:0")
-        await asyncio.to_thread(publisher.find, broker._kafka.port)
+        await asyncio.to_thread(publisher.find, broker.protocols[0].port)
         await eventually(lambda due=crash * RECORDS // 4: publisher.reported >= due)
         await cluster.kill(crashed)
         await cluster.end_session(crashed)

@@ -6,9 +6,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from magnetar.broker.transactions import participants
-from magnetar.broker.transactions.id_shard import IdShard
-from magnetar.broker.transactions.settling import Settler
 from magnetar.client._fetcher.transaction_acks import StreamClaim
 from magnetar.client._transactions.coordinator import Coordinator
 from magnetar.client.errors import TransactionAborted, TransactionUnknown
@@ -17,6 +14,9 @@ from magnetar.managed_log.cursors.cursor import CursorTable
 from magnetar.managed_log.cursors.transactions import PieceKind, TransactionTable
 from magnetar.managed_log.log import ManagedLog
 from magnetar.shard.subscriptions import queue_subscription, stream_subscription
+from magnetar.transactions import participants
+from magnetar.transactions.id_shard import IdShard
+from magnetar.transactions.settling import Settler
 
 
 def reads_pass_the_stable_offset() -> None:

@@ -454,7 +454,7 @@ class World:
                 lacking_rack_s=LACKING_RACK_S,
             ),
             tier_settings=self.tier_settings(process),
-            kafka=self.kafka(metadata),
+            protocols=[kafka] if (kafka := self.kafka(metadata)) else [],
             peer_transport=self.peer_transport(process),
             schedule_target=lambda *_: ScheduleClient(self.client(process, SCHEDULE_TIMEOUT_S)),
         )

@@ -81,9 +81,9 @@ class Cluster(BookieCluster):
             tier_settings=tier_settings,
             peer_transport=self.peer_transport,
             encrypted=encrypted,
-            kafka=KafkaServer(self.store, KEYSPACE, None, encrypted and encrypted.context)
+            protocols=[KafkaServer(self.store, KEYSPACE, None, encrypted and encrypted.context)]
             if "kafka_listen" in settings
-            else None,
+            else [],
         )
         self.brokers.append(broker)
         return broker
@@ -110,8 +110,8 @@ class Cluster(BookieCluster):
         }
         for task in tasks:
             task.cancel()
-        if broker._kafka is not None:
-            await broker._kafka.stop()
+        for protocol in broker.protocols:
+            await protocol.stop()
         await broker.placement.takeovers.stop()
         await broker.transactions.stop()
         await broker.geo.stop()

@@ -29,11 +29,11 @@ class KafkaReader:
         self.connection = KafkaConnection()
         self.converted = ConvertedBatches()
         self.unread = UnreadResponses()
-        readable = ReadablePartitions(broker)
+        readable = ReadablePartitions(broker.api)
         topic_ids = TopicIds(broker.topics, broker.topics._store, KEYSPACE, broker.settings.kafka_namespace)
         self._handlers = {
-            **ProduceRequests(broker).handlers(),
-            **FetchRequests(broker, readable, topic_ids, self.converted, self.unread).handlers(),
+            **ProduceRequests(broker.api).handlers(),
+            **FetchRequests(broker.api, readable, topic_ids, self.converted, self.unread).handlers(),
             **OffsetRequests(readable).handlers(),
         }
 

@@ -8,7 +8,6 @@ from prometheus_client import CollectorRegistry
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.broker.geo.links.metrics import LinkMetrics
 from magnetar.broker.health.clock_task import ClockMetrics
-from magnetar.broker.transactions.metrics import TransactionMetrics
 from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.ledger.metrics import LedgerMetrics
@@ -21,6 +20,7 @@ from magnetar.node.tokens import JwtRules
 from magnetar.node.tokens_task import JwtTokens
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.shard.metrics import BrokerMetrics
+from magnetar.transactions.metrics import TransactionMetrics
 from testing.certificate_files import write_certificate
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from magnetar.shard.outbox import Outbox
+from magnetar.native.outbox import Outbox
 from magnetar.v1 import broker_pb2
 
 

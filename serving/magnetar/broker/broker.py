@@ -5,18 +5,17 @@ its session and starts serving. Until then it rejects every request with a retry
 to the requests that it has accepted and hands off each shard before it ends its session, so that the new owners have
 nothing to recover.
 
-The components are in three packages. `shard` serves producers and consumers, `placement` decides which broker serves a
-shard, and this package handles admin requests and follows metadata changes (`changes.py`).
+`shard` serves producers and consumers, `placement` decides which broker serves a shard, and this package handles admin
+requests and follows metadata changes (`changes.py`). The wire protocols reach all this through `broker_api`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Protocol, Self
+from typing import Self
 
 import structlog
 from prometheus_client import CollectorRegistry
@@ -24,6 +23,7 @@ from prometheus_client import CollectorRegistry
 from magnetar.auth.authorizer import STREAMS_CHECKED_S, AccessView
 from magnetar.broker.admin.access import AccessAdmin
 from magnetar.broker.admin.archives import ArchiveAdmin
+from magnetar.broker.admin.limits import LimitAdmin
 from magnetar.broker.admin.reshard import ReshardAdmin
 from magnetar.broker.admin.schemas import SchemaCalls
 from magnetar.broker.admin.service import admin_parts
@@ -37,8 +37,6 @@ from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.stall_watch import StallWatch
-from magnetar.broker.server.features import EnabledFeatures
-from magnetar.broker.server.handshake import handshake
 from magnetar.broker.server.interceptor import CallGuard
 from magnetar.broker.server.listeners import Listeners
 from magnetar.broker.server.similar_names import KnownTopicNames, SimilarNames
@@ -56,9 +54,12 @@ from magnetar.broker.topics.deletion import TopicDeletions
 from magnetar.broker.topics.lookup import Resolver
 from magnetar.broker.topics.schedules import Schedules
 from magnetar.broker.topics.watches import TopicWatches
-from magnetar.broker.transactions.service import Transactions
-from magnetar.catalog.errors import is_operational, not_owner
-from magnetar.catalog.layout import shard_of
+from magnetar.broker_api.api import Administration, BrokerApi, ProtocolHandler
+from magnetar.broker_api.consuming import Consuming
+from magnetar.broker_api.groups import GroupHooks, GroupServices
+from magnetar.broker_api.lookup import Lookup
+from magnetar.broker_api.publishing import Publishing
+from magnetar.catalog.errors import is_operational
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.client import LedgerClient, LedgerSettings
@@ -68,8 +69,8 @@ from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.settings import LogSettings
 from magnetar.managed_log.tier_access import TierSettings
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.cluster.ids import IdBlocks
-from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import (
@@ -83,10 +84,11 @@ from magnetar.metadata.model.levels import (
 )
 from magnetar.metadata.model.records import BrokerRegistration, Owner
 from magnetar.metadata.store import MetadataStore
+from magnetar.native.service import NativeStreams
 from magnetar.node.audit import AuditLog
-from magnetar.node.authorization import Authenticate, Authorizer, Caller, Rule
-from magnetar.node.declarations import Changes, rpc, services_of
-from magnetar.node.rpc import Serve, ServerStream, Service
+from magnetar.node.authorization import Authenticate, Authorizer
+from magnetar.node.declarations import services_of
+from magnetar.node.rpc import Serve, Service
 from magnetar.node.server import PortCertificate, serve
 from magnetar.node.settings import BrokerSettings
 from magnetar.placement.balancing.balance_task import ELECTION, SAMPLE_S
@@ -108,20 +110,17 @@ from magnetar.runtime.clock import wall_clock_us
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.schema_registry.outage import Registries
 from magnetar.schema_registry.registry import SchemaRegistry
-from magnetar.shard.consume import consume
 from magnetar.shard.geo.peer import OpenTransport
 from magnetar.shard.limits.accounts import Accounts
-from magnetar.shard.limits.fair_share import FairShares
 from magnetar.shard.metrics import BrokerMetrics
-from magnetar.shard.produce import ProduceSession
 from magnetar.shard.producers.budget import ByteBudget
-from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, SchedulerTask, ScheduleTarget
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask, ScheduleTarget
 from magnetar.shard.shard import ServedShard
+from magnetar.transactions.service import Transactions
 from magnetar.v1 import (
     access_pb2,
     admin_pb2,
     broker_pb2,
-    common_pb2,
     detection_pb2,
     geo_admin_pb2,
     geo_pb2,
@@ -135,19 +134,6 @@ REPLACED_INTERVAL_S = 2.0
 STOP_GRACE_S = 0.5
 
 log = structlog.get_logger("magnetar.broker")
-
-
-class ProtocolHandler(Protocol):
-    """A server for an additional client protocol, backed by the same shards."""
-
-    async def listen(self, broker: Broker) -> tuple[str, int]:
-        """Starts listening, and returns the address and node id by which clients know this broker. Raises
-        ListenError."""
-
-    async def serve(self) -> None:
-        """Starts responding to clients. Called once the broker is ready."""
-
-    async def stop(self) -> None: ...
 
 
 class Broker:
@@ -175,7 +161,7 @@ class Broker:
         schedule_target: Callable[[BrokerLinks], ScheduleTarget] | None = None,
         encrypted: PortCertificate | None = None,
         authorizer: Authorizer | None = None,
-        kafka: ProtocolHandler | None = None,
+        protocols: Sequence[ProtocolHandler] = (),
         identity_provider: Authenticate | None = None,
         tier_settings: TierSettings | None = None,
         peer_transport: OpenTransport | None = None,
@@ -189,7 +175,7 @@ class Broker:
                 they are due.
             encrypted: The certificate that `tls_listen` needs.
             authorizer: Replaces the default authorizer, which admits callers that have a grant.
-            kafka: The protocol handler for Kafka clients.
+            protocols: The servers of the wire protocols other than the native one.
             identity_provider: Authenticates users whose tokens were not created in this cluster.
             peer_transport: Connects to other clusters for geo-replication.
 
@@ -207,7 +193,7 @@ class Broker:
             peers=peers,
             log_settings=log_settings or _log_settings(settings),
             encrypted=encrypted,
-            kafka=kafka,
+            protocols=protocols,
             authorizer=authorizer,
             identity_provider=identity_provider,
             tier_settings=tier_settings,
@@ -234,15 +220,15 @@ class Broker:
         peers: Peers | None,
         log_settings: LogSettings,
         encrypted: PortCertificate | None,
-        kafka: ProtocolHandler | None,
+        protocols: Sequence[ProtocolHandler],
         authorizer: Authorizer | None,
         identity_provider: Authenticate | None,
         tier_settings: TierSettings | None,
         peer_transport: OpenTransport | None,
     ) -> None:
         self.settings = settings
-        self.max_message_bytes = settings.max_message_bytes
-        self._serving, self._kafka = False, kafka
+        self._serving, self.protocols = False, protocols
+        self._groups = next((one.groups for one in protocols if one.groups is not None), GroupHooks())
         self.metrics = BrokerMetrics(registry)
         self.budget = ByteBudget(settings.pending_bytes)
         self.view = ClusterView(store, keyspace)
@@ -286,9 +272,10 @@ class Broker:
         self._make_placement_and_admin(store, keyspace, bookies, now_us, rng)
         self._make_failure_detection(store, keyspace, bookies)
         geo = GeoParts(self, settings, store, keyspace, self.topics, self._owners, self.tasks, registry, now_us, rng)
-        self.geo = GeoReplication(geo, peer_transport)
+        self.geo = GeoReplication(geo, peer_transport, self._groups)
         self.changes: ChangeFanOut = self._change_fan_out()
-        self._openings = itertools.count(1)
+        self.api = self._api(store, keyspace)
+        self._native: NativeStreams = NativeStreams(self.api)
 
     def _clock_task(
         self,
@@ -350,9 +337,7 @@ class Broker:
         identity_provider: Authenticate | None,
     ) -> None:
         """Creates the components that track cluster-wide settings: feature level, bookie drains, access and schemas."""
-        self.features = EnabledFeatures(store, keyspace, self._level_raised)
-        self._streams_without_delays: set[ServerStream] = set()
-        """Consumer streams whose handshake told the client that brokers do not store delays."""
+        self.features = EnabledFeatures(store, keyspace, lambda: self._native.level_raised())
         self._leaving = LeavingBookies(store, keyspace)
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
         self.access = AccessView(store, keyspace, now_us, audit, self.settings.access_max_age_s)
@@ -388,13 +373,24 @@ class Broker:
             lambda shard: self.changes.shard_received(shard),
         )
         self.accounts = Accounts(self.topics.limits, self.metrics.limits)
-        self.fair_shares = FairShares()
+        self._lookup = Lookup(
+            self.topics,
+            self.served,
+            self.view,
+            self.ownership,
+            self.peers,
+            lambda: self.address,
+            lambda: self.is_cut_off,
+        )
+        self._publishing = Publishing(
+            self._lookup, self.topics, self.access, self.features, self.budget, self.settings.max_message_bytes
+        )
         self.topics.on_policy = self.served.revisit
         records = ClusterRecords(store, keyspace)
         stored = StoredLags(
             records=records, view=self.view, ownership=self.ownership, served=self.served, topics=self.topics
         )
-        self.lag_task = LagTask(self.served, self.metrics, stored, parts.now_us, self._notices)
+        self.lag_task = LagTask(self.served, self.metrics, stored, parts.now_us, self._notices, self._groups)
         self.policy_notices = PolicyNotices(self.served)
         self.record_cache = RecordCache(store, keyspace, self.tasks)
         stored.on_shard_count = self.record_cache.start_if_large
@@ -410,13 +406,15 @@ class Broker:
             self._owners.describe,
             lambda: IDENTITY in self.features,
         )
-        self.transactions = Transactions(self, store, keyspace, registry, self.clock.now_us, rng)
+        self.transactions = Transactions(
+            self, store, keyspace, registry, self.clock.now_us, rng, self._groups.join_transaction
+        )
         self._resolver = Resolver(
             self.topics,
             self.ownership,
             self._owner_address,
             self._broker_addresses,
-            self.max_message_bytes,
+            self.settings.max_message_bytes,
             self.schedules.exists,
             KnownTopicNames(self.topics.last_known, keyspace),
         )
@@ -454,7 +452,7 @@ class Broker:
         self.reshard: Reshard = reshards.execute
         reports = BrokerReports(self.settings.id, self.view, self.peers)
         self._rate_shares = RateShares(self.accounts, reports)
-        self.group_reports = GroupReports(self.topics, self._owners, reports)
+        self.group_reports = GroupReports(self.topics, self._owners, reports, self._groups)
         self._admin = admin_parts(
             self,
             store=store,
@@ -499,6 +497,32 @@ class Broker:
         """Whether failure detection runs. A broker without an address is the only one in its cluster."""
         return self.settings.failure_detection and bool(self.address)
 
+    def _api(self, store: MetadataStore, keyspace: Keyspace) -> BrokerApi:
+        limits, geo = LimitAdmin(self.topics.limits, store, keyspace), self.geo
+        return BrokerApi(
+            lookup=self._lookup,
+            publishing=self._publishing,
+            consuming=Consuming(self._lookup, self.accounts, self.features),
+            transactions=self.transactions,
+            groups=GroupServices(
+                self.group_reports.measure,
+                self._owners.surviving_offset,
+                geo.groups.move,
+                geo.subscriptions.is_exchanged,
+            ),
+            admin=Administration(self.partitions, self.delete_topic, limits.configure, self.access_admin, self.tier),
+            topics=self.topics,
+            ids=self.ids,
+            access=self.access,
+            authorizer=self.authorizer,
+            accounts=self.accounts,
+            settings=self.settings,
+            features=self.features,
+            metrics=self.metrics,
+            tasks=self.tasks,
+            now_us=self.clock.now_us,
+        )
+
     def _change_fan_out(self) -> ChangeFanOut:
         return ChangeFanOut(
             lambda: self._serving,
@@ -537,7 +561,6 @@ class Broker:
         await self.ports.open(self._services(), self.authorizer)
         if schedule_target is not None:
             self.schedules.target = schedule_target(self.ports.links)
-        kafka_address, kafka_node = ("", 0) if self._kafka is None else await self._kafka.listen(self)
         registration = BrokerRegistration(
             self.settings.id,
             self.address,
@@ -545,19 +568,19 @@ class Broker:
             http_address,
             features=FEATURES,
             tls_address=self.tls_address,
-            kafka_address=kafka_address,
-            kafka_node=kafka_node,
             internal_address=self.ports.internal_address,
             plain_metadata=self.settings.plain_metadata,
             heartbeats=self._detects_failures,
         )
+        for protocol in self.protocols:
+            registration = await protocol.listen(self.api, registration)
         await self.ownership.register(registration)
         await self.view.start(self.tasks)
         await self.topics.start(self.tasks)
         await self._leaving.start(self.tasks)
         self._serving = True
-        if self._kafka is not None:
-            await self._kafka.serve()
+        for protocol in self.protocols:
+            await protocol.serve()
         self._start_tasks()
         self.geo.start()
         log.info("broker is ready", broker=self.settings.id, address=self.address)
@@ -580,8 +603,8 @@ class Broker:
         await self.geo.stop()
         if self.schedules.target is not None:
             await self.schedules.target.close()
-        if self._kafka is not None:
-            await self._kafka.stop()
+        for protocol in self.protocols:
+            await protocol.stop()
         await self.ports.close(STOP_GRACE_S)
         await self.ownership.close()
         await self.topics.close()
@@ -624,7 +647,8 @@ class Broker:
         return self.fitness.problems()
 
     def _notices(self) -> list[str]:
-        return [*self.ports.notices(self.access.mode), *self.transactions.notices()]
+        of_protocols = [notice for protocol in self.protocols for notice in protocol.notices()]
+        return [*self.ports.notices(self.access.mode), *self.transactions.notices(), *of_protocols]
 
     def _watch_sizes(self) -> None:
         self.metrics.watch(
@@ -650,67 +674,13 @@ class Broker:
         self.changes.session_lost()
         self._topic_watches.end_all()
 
-    # --- what streams and calls use ---
+    # --- what the components use ---
 
     async def shard(self, topic: str, shard_id: int) -> ServedShard:
-        """Returns a shard of the topic, opening it on this broker if necessary.
-
-        Raises RpcError with NOT_OWNER (and the owner's address), UNAVAILABLE or TOPIC_NOT_FOUND.
-        """
-        shard = self.served.get(shard_id)
-        if shard is not None and shard.topic == topic:
-            return await self.served.open(shard_id)
-        if shard_of(await self.topics.layout_with(topic, shard_id), shard_id) is None:
-            raise not_owner(shard_id, why="the topic has no such shard")
-        try:
-            return await self.served.open(shard_id)
-        except ShardNotFound:
-            raise not_owner(shard_id, why="the shard was deleted") from None
-
-    async def producer_epoch(self, topic: str, name: str) -> int:
-        return await self.topics.producers.epoch(topic, name)
-
-    def is_scheduler(self, caller: Caller, producer: str) -> bool:
-        """Returns whether this is a broker's producer of due messages.
-
-        Rate limits do not apply to such messages, because they were counted when they were scheduled.
-
-        While access is not enforced, brokers may be anonymous, so a client could pose as one. This is harmless, because
-        any client can then remove its own limits anyway.
-        """
-        return producer.startswith(PRODUCER_PREFIX) and (caller.principal == "broker" or not self.access.is_enforced)
-
-    def handshake(self, hello: common_pb2.Hello) -> common_pb2.HelloReply:
-        return handshake(
-            hello,
-            node_id=self.settings.id,
-            cluster=self.settings.cluster,
-            max_message_bytes=self.max_message_bytes,
-            address=self.address,
-            features=[DELIVERY] if DELIVERY in self.features else [],
-        )
-
-    @rpc("Produce", needs=Rule.PRODUCE, changes=Changes.ROUTINE)
-    async def _produce(self, stream: ServerStream) -> None:
-        await ProduceSession(stream, self).run()
-
-    @rpc("Consume", needs=Rule.CONSUME, changes=Changes.ROUTINE)
-    async def _consume(self, stream: ServerStream) -> None:
-        if DELIVERY not in self.features:
-            self._streams_without_delays.add(stream)
-        try:
-            await consume(stream, self)
-        finally:
-            self._streams_without_delays.discard(stream)
-
-    def _level_raised(self) -> None:
-        """Makes consumers reconnect, because clients learn what the feature level allows only in the handshake."""
-        if DELIVERY in self.features:
-            for stream in list(self._streams_without_delays):
-                stream.start_over("the cluster's feature level was raised: connect again")
+        return await self._lookup.shard(topic, shard_id)
 
     def next_opening(self) -> int:
-        return next(self._openings)
+        return self._publishing.next_opening()
 
     async def delete_topic(self, topic: str) -> None:
         await self.deletions.delete(topic)
@@ -721,7 +691,7 @@ class Broker:
         guard = CallGuard(lambda: self._serving, self.ownership, self.metrics, self._similar_names)
         placement = self.placement
         components = (
-            *(self, self._resolver, self._topic_watches, self.transactions, SchemaCalls(self.registries)),
+            *(self._native, self._resolver, self._topic_watches, self.transactions, SchemaCalls(self.registries)),
             *(*self._admin, self._archive_admin, self.access_admin, *self.geo.rpc_components()),
             *(placement.balance_task, placement.hand_off_task, placement.expected_shards),
             *(*self._compaction.handlers, self.lag_task, self._rate_shares, self.detector, self.fitness),

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 import structlog
 from prometheus_client import CollectorRegistry
 
-from magnetar.broker.admin.limits import LimitAdmin
+from magnetar.broker_api.api import BrokerApi
+from magnetar.broker_api.groups import Backlog, GroupHooks
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.failover import GroupFailover
@@ -57,11 +57,11 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import COUNTER_KAFKA_PRODUCER, Keyspace
 from magnetar.metadata.model.levels import KAFKA
+from magnetar.metadata.model.records import BrokerRegistration
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import PortKind
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
+from magnetar.transactions.id_shard import IdShard
+from magnetar.v1 import admin_pb2, transactions_pb2
 
 RESERVED_PRODUCER_IDS = 10_000
 """The number of idempotent producers that can start at one broker while the metadata store is unavailable."""
@@ -70,8 +70,14 @@ RESERVE_INTERVAL_S = 10.0
 log = structlog.get_logger("magnetar.kafka")
 
 
-class KafkaServer:
-    """Serves the Kafka protocol for a broker. Pass an instance to `Broker.start`."""
+class KafkaServer(GroupHooks):
+    """Serves the Kafka protocol for a broker. It implements `ProtocolHandler`."""
+
+    # `listen` creates these parts.
+    _coordinator: Coordinator
+    _group_lag: GroupLag
+    _failover: GroupFailover
+    _topic_index: TopicIndex
 
     def __init__(
         self,
@@ -88,16 +94,13 @@ class KafkaServer:
         self._connections: set[ConnectionProtocol] = set()
         self._metrics = KafkaMetrics(registry or CollectorRegistry(), lambda: len(self._connections))
         self._handlers: Handlers = {}
-        self._coordinator: Coordinator | None = None
-        self._group_lag: GroupLag | None = None
-        self._failover: GroupFailover | None = None
-        self._topic_index: TopicIndex | None = None
+        self.groups = self
         self._port: KafkaPort | None = None
         self.address = ""
         """The address advertised to clients. It is set by `listen`."""
 
-    async def listen(self, broker: Broker) -> tuple[str, int]:
-        """Binds the port, and returns the advertised address and the node id.
+    async def listen(self, broker: BrokerApi, registration: BrokerRegistration) -> BrokerRegistration:
+        """Binds the port, and adds the advertised address and the node id to the registration.
 
         Connections are refused until `serve` is called. Raises ListenError or MetadataError.
         """
@@ -128,16 +131,15 @@ class KafkaServer:
             settings.kafka_connections_per_host,
             settings.kafka_require_tls,
         )
-        broker.lag_task.kafka_notices = self._port.notices
         self.address = settings.kafka_advertised_address or f"{settings.kafka_host}:{self.port}"
-        return self.address, node
+        return replace(registration, kafka_address=self.address, kafka_node=node)
 
     @property
     def port(self) -> int:
         """The port that the server listens on, or 0 before `listen` is called."""
         return 0 if self._port is None else self._port.number
 
-    def _parts(self, broker: Broker, node: int, topic_ids: TopicIds) -> Handlers:
+    def _parts(self, broker: BrokerApi, node: int, topic_ids: TopicIds) -> Handlers:
         """Collects the handlers of all components. The server advertises exactly these APIs to clients."""
         handlers: Handlers = {}
         cluster = MetadataHandler(broker, topic_ids, node, handlers)
@@ -148,7 +150,6 @@ class KafkaServer:
         stale = StaleMembers(broker)
         self._topic_index = TopicIndex(broker.topics, topic_ids, broker.settings.kafka_namespace)
         transactions = TransactionCoordinator(broker.transactions, partial(broker.ids.next_id, COUNTER_KAFKA_PRODUCER))
-        broker.transactions.join_named = join
         broker.transactions.participants.register(KAFKA_GROUPS, coordinator.participant)
         for part in (
             cluster.handlers(),
@@ -167,8 +168,8 @@ class KafkaServer:
             LogDirs(broker, cluster, ClusterRecords(self._store, self._keyspace), node).handlers(),
             RecordDeletions(broker, readable).handlers(),
             AclRequests(broker).handlers(),
-            ScramUserRequests(broker.access, self._store, self._keyspace, broker.clock.now_us).handlers(),
-            QuotaRequests(broker, LimitAdmin(broker.topics.limits, self._store, self._keyspace)).handlers(),
+            ScramUserRequests(broker.access, self._store, self._keyspace, broker.now_us).handlers(),
+            QuotaRequests(broker).handlers(),
             InapplicableRequests(cluster.visible).handlers(),
         ):
             handlers |= part
@@ -177,23 +178,43 @@ class KafkaServer:
         return handlers
 
     async def serve(self) -> None:
-        if self._port is not None:
-            self._port.serve()
-            if self._group_lag is not None:
-                self._group_lag.start()
-            if self._failover is not None:
-                self._failover.start()
-            log.info("serving Kafka clients", port=self.port)
+        assert self._port is not None
+        self._port.serve()
+        self._group_lag.start()
+        self._failover.start()
+        log.info("serving Kafka clients", port=self.port)
+
+    def notices(self) -> list[str]:
+        return [] if self._port is None else self._port.notices()
 
     async def stop(self) -> None:
-        if self._port is not None:
-            await self._port.stop()
+        if self._port is None:
+            return
+        await self._port.stop()
         await asyncio.gather(*(connection.stop() for connection in list(self._connections)))
-        if self._failover is not None:
-            self._failover.stop()
-        if self._coordinator is not None:
-            self._coordinator.stop()
-        if self._group_lag is not None:
-            self._group_lag.stop()
-        if self._topic_index is not None:
-            self._topic_index.reset()
+        self._failover.stop()
+        self._coordinator.stop()
+        self._group_lag.stop()
+        self._topic_index.reset()
+
+    # --- called by the broker ---
+
+    async def describe(self, topic: str, group: str) -> Sequence[admin_pb2.SubscriptionDescription]:
+        return await self._group_lag.report(topic, group)
+
+    async def names(self) -> Sequence[admin_pb2.SubscriptionMatch]:
+        return await self._group_lag.names()
+
+    def backlogs(self) -> Mapping[tuple[str, str], Backlog]:
+        return self._group_lag.backlogs
+
+    async def drain(self, shard_id: int) -> None:
+        await self._failover.drain(shard_id)
+
+    def unmirrored(self) -> Iterable[str]:
+        return self._failover.unmirrored()
+
+    async def join_transaction(
+        self, ids: IdShard, request: transactions_pb2.JoinTransactionRequest
+    ) -> transactions_pb2.JoinTransactionResponse:
+        return await join(ids, request)

@@ -72,7 +72,7 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
         schedule_target=LateScheduleTarget,
         peer_transport=open_peer_transport,
         encrypted=certificate,
-        kafka=kafka,
+        protocols=[kafka] if kafka else [],
         identity_provider=await identity_provider(settings, registry, parts),
     )
     broker.tasks.adopt(*parts.supervisors)

@@ -227,7 +227,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         schedule_target=LateScheduleTarget,
         peer_transport=open_peer_transport,
         encrypted=certificate,
-        kafka=kafka,
+        protocols=[kafka] if kafka else [],
         identity_provider=await identity_provider(settings, registry, parts),
     )
     broker.tasks.adopt(*parts.supervisors)

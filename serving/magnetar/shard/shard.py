@@ -33,6 +33,7 @@ from magnetar.shard.exclusive_access import ExclusiveAccess
 from magnetar.shard.geo.identity import periodic_sequence
 from magnetar.shard.geo.incoming import ORIGINS_MAX, IncomingPieces, Piece
 from magnetar.shard.geo.producer_gate import ProducerGate
+from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import ChainLink, LastStored, PersistedBatch, ProducerTable, StaleOpening
@@ -286,20 +287,25 @@ class ServedShard(SubscribedShard):
         self._waiting_openings.pop(producer.opening, None)
         self.producers.close(producer.producer_id, producer.opening)
 
-    def push(self, producer: ProducerPort, header: NewBatch, data: bytes) -> None:
-        """Appends a batch for which the producer table decided APPEND."""
-        self.producers.push(header)
-        self.pending.take(len(data))
-        self._budget.take(len(data))
-        self.log.append(PendingBatch(data, header.count, Pushed(producer, header.first_sequence, header.last)))
-
-    def push_tagged(self, producer: ProducerPort, header: NewBatch, data: bytes, tag: bytes) -> None:
-        """Like `push`, for a batch of a transaction. Call `check_transaction` first."""
+    def push(
+        self, producer: ProducerPort, header: NewBatch, data: bytes, tag: bytes = b"", share: TenantShare | None = None
+    ) -> None:
+        """Appends a batch for which the producer table decided APPEND. With a tag, call `check_transaction` first."""
         self.producers.push(header)
         self.pending.take(len(data))
         self._budget.take(len(data))
         pushed = Pushed(producer, header.first_sequence, header.last)
-        self.log.append_tagged(TaggedBatch(data, header.count, pushed, tag))
+        if tag:
+            self.log.append_tagged(TaggedBatch(data, header.count, pushed, tag))
+        else:
+            self.log.append(PendingBatch(data, header.count, pushed))
+        if share is not None:
+            share.appended(self.pending, len(data))
+
+    def count_delivered(self, messages: int, size_bytes: int) -> None:
+        self.delivered_bytes += size_bytes
+        self._metrics.delivered_messages.inc(messages)
+        self._metrics.delivered_bytes.inc(size_bytes)
 
     def end_producers(self) -> None:
         """Closes all producers after the shard has been sealed and every batch persisted.

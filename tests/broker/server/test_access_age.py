@@ -14,7 +14,7 @@ API_VERSIONS = bytes.fromhex("0000000a 0012 0000 00000001 0000")
 
 
 async def responds_to_kafka(server) -> bool:
-    reader, writer = await asyncio.open_connection("127.0.0.1", server._kafka.port)
+    reader, writer = await asyncio.open_connection("127.0.0.1", server.protocols[0].port)
     writer.write(API_VERSIONS)
     try:
         return bool(await asyncio.wait_for(reader.read(1), PATIENCE_S))

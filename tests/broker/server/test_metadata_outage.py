@@ -167,7 +167,7 @@ async def test_a_new_gateway_publishes_and_serves_a_queue(cluster: Cluster, brok
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 async def test_new_kafka_clients_publish_and_continue_from_their_offsets(cluster: Cluster, protocol: str) -> None:
     def application(server: Broker, payload: bytes, *, is_idempotent: bool) -> None:
-        settings = {"bootstrap.servers": server._kafka.address}
+        settings = {"bootstrap.servers": server.protocols[0].address}
         producer = Producer(settings | {"enable.idempotence": is_idempotent})
         producer.produce("orders", payload, partition=0)
         assert producer.flush(PATIENCE_S) == 0
@@ -201,7 +201,7 @@ async def test_a_kafka_producer_leaves_a_broker_that_is_cut_off_alone(cluster: C
         await native.send(b"x")
     other = await cluster.start_broker("broker1", kafka_listen="127.0.0.1:0", share_after_s=3600)
     await eventually(lambda: len(first.view.brokers()) == 2)
-    producer = Producer({"bootstrap.servers": first._kafka.address, "enable.idempotence": True})
+    producer = Producer({"bootstrap.servers": first.protocols[0].address, "enable.idempotence": True})
     await asyncio.to_thread(publish)
     await first.view.close()
     cluster.store.lost_keys.add(KEYSPACE.broker("broker0"))
@@ -212,7 +212,7 @@ async def test_a_kafka_producer_leaves_a_broker_that_is_cut_off_alone(cluster: C
 
 async def test_kafka_clients_stay_if_no_broker_has_a_session(cluster: Cluster, calls: Calls) -> None:
     await calls.resolve()
-    isolation = Isolation(await cluster.start_broker("broker1"))
+    isolation = Isolation((await cluster.start_broker("broker1")).api)
     await begin_outage(cluster)
     for _ in range(CONFIRMATIONS):
         await isolation.ask_peers()

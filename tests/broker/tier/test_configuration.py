@@ -105,7 +105,7 @@ async def test_kafka_settings_take_effect_if_there_is_a_store_when_they_are_set(
         policy = await native.topics.policy(topic)
         return policy.offload_after, policy.local_retention
 
-    admin = AIOKafkaAdminClient(bootstrap_servers=f"127.0.0.1:{without_store.broker._kafka.port}")
+    admin = AIOKafkaAdminClient(bootstrap_servers=f"127.0.0.1:{without_store.broker.protocols[0].port}")
     await admin.start()
     try:
         await admin.create_topics([NewTopic("early", 1, 1, topic_configs=settings)])

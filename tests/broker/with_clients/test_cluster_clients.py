@@ -252,7 +252,7 @@ async def test_brokers_of_opposite_opinions_do_not_wear_out_a_client(
     """Each names the other as the owner. When one of them serves the shard after all, the client continues."""
     a, b = brokers[:2]
     asked: list[str] = []
-    real = {broker: broker.shard for broker in (a, b)}
+    real = {broker: broker.api.lookup.shard for broker in (a, b)}
 
     def disagree(broker: Broker, other: Broker) -> None:
         from magnetar.catalog.errors import not_owner
@@ -263,7 +263,7 @@ async def test_brokers_of_opposite_opinions_do_not_wear_out_a_client(
                 raise not_owner(shard_id, other.address)
             return await real[broker](topic, shard_id)
 
-        monkeypatch.setattr(broker, "shard", shard)
+        monkeypatch.setattr(broker.api.lookup, "shard", shard)
 
     await stop(cluster, brokers[2])
     disagree(a, b)

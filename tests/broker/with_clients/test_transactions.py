@@ -9,7 +9,6 @@ from contextlib import nullcontext
 import pytest
 from structlog.testing import capture_logs
 
-from magnetar.broker.transactions import id_shard, participants, records, requests
 from magnetar.client import (
     EARLIEST,
     LATEST,
@@ -32,6 +31,7 @@ from magnetar.managed_log.cursors import transactions as parts
 from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.store import Put
 from magnetar.node.rpc import RpcError
+from magnetar.transactions import id_shard, participants, records, requests
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.tags import slot_of_id, tag_of
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, batch, eventually

@@ -125,7 +125,7 @@ async def test_kafka_groups_of_any_name_are_listed_and_have_a_page(
     names = sorted(["..", "a/b:c", "a#b?c&d=%2F +", "<img src=x>", "billing"])
     await client.admin.topics.create("orders", partitions=1)
     await fill(client, "orders", 10, 1)
-    async with RawKafkaClient(f"127.0.0.1:{broker._kafka.port}") as kafka:
+    async with RawKafkaClient(f"127.0.0.1:{broker.protocols[0].port}") as kafka:
         for offset, name in enumerate(names):
             await kafka.ask(ApiKey.FIND_COORDINATOR, key=name)
             topics = [

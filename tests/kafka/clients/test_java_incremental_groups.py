@@ -27,11 +27,11 @@ async def test_a_group_switches_its_protocol_and_survives_its_coordinator(cluste
     brokers = [broker, await cluster.start_broker("broker1", kafka_listen="127.0.0.1:0")]
     await eventually(lambda: all(len(one.view.brokers()) == 2 for one in brokers))
     await broker.topics.create("public/default/orders", 4, Partitions())
-    program = asyncio.create_task(java(PROGRAM, ",".join(f"127.0.0.1:{one._kafka.port}" for one in brokers)))
+    program = asyncio.create_task(java(PROGRAM, ",".join(f"127.0.0.1:{one.protocols[0].port}" for one in brokers)))
     while not program.done() and await broker.topics.find("public/default/kill") is None:  # noqa: ASYNC110
         await asyncio.sleep(0.05)
     for one in brokers:
-        if any(GROUP in shard.groups for shard in one._kafka._coordinator.loaded()):
+        if any(GROUP in shard.groups for shard in one.protocols[0]._coordinator.loaded()):
             await cluster.kill(one)
             await cluster.end_session(one)
             break

@@ -76,7 +76,7 @@ async def publish(producer, begin):
 
 async def know(broker, *clients):
     """A client that knows only brokers that are gone finds no other one."""
-    port = broker._kafka.port
+    port = broker.protocols[0].port
     await eventually(lambda: all(port in {one.port for one in client.cluster.brokers()} for client in clients))
 
 
@@ -84,7 +84,7 @@ async def test_consumers_share_partitions_and_survive_their_coordinator(cluster)
     broker = await cluster.start_broker("broker0", kafka_listen="127.0.0.1:0")
     await broker.topics.create("public/default/orders", PARTITIONS, Partitions())
     settings = {
-        "bootstrap_servers": f"127.0.0.1:{broker._kafka.port}",
+        "bootstrap_servers": f"127.0.0.1:{broker.protocols[0].port}",
         "retry_backoff_ms": 20,
         "metadata_max_age_ms": 100,
     }
@@ -103,7 +103,7 @@ async def test_consumers_share_partitions_and_survive_their_coordinator(cluster)
             await cluster.end_session(crashed)
             sent |= await publish(producer, round * 1_000 + RECORDS)
             await consumers.have(sent)
-            async with GroupClient(f"127.0.0.1:{broker._kafka.port}") as client:
+            async with GroupClient(f"127.0.0.1:{broker.protocols[0].port}") as client:
                 for partition, before in committed.items():
                     committed[partition] = await client.committed(partition=partition)
                     assert committed[partition] >= before, "offsets never go back"
@@ -120,7 +120,7 @@ async def test_a_static_consumer_that_restarts_has_its_partitions_without_a_reba
             ):
                 assignments.append((one.assignment(), two.assignment()))
     assert assignments[0] == assignments[1]
-    groups = await broker._kafka._coordinator.groups(GROUP)
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
     assert groups.groups[GROUP].core.generation == 2
 
 

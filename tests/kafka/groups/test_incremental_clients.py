@@ -95,7 +95,7 @@ async def test_consumers_share_partitions_and_survive_their_coordinator(cluster,
             await asyncio.sleep(0.01)
     await cluster.kill(broker)
     await cluster.end_session(broker)
-    group.bootstrap = f"127.0.0.1:{successor._kafka.port}"
+    group.bootstrap = f"127.0.0.1:{successor.protocols[0].port}"
     await group.exchange()
     group.start("three")
     await group.until(lambda: len(set(group.owners.values())) == 3)

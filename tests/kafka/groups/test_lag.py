@@ -92,20 +92,20 @@ async def test_the_lag_of_a_group_is_in_the_metrics_until_it_was_unused_for_long
     async with admin.producer("orders") as producer:
         await producer.send_many([b"order"] * 10)
     await client.commit(4)
-    await broker._kafka._group_lag.measure()
-    assert broker.lag_task.groups["public/default/orders", GROUP].messages == 6, "its consumers may have died"
+    await broker.protocols[0]._group_lag.measure()
+    assert broker.protocols[0].backlogs()["public/default/orders", GROUP].messages == 6, "its consumers may have died"
     monkeypatch.setattr(group_lag, "LEFT_US", 0)
-    await broker._kafka._group_lag.measure()
-    assert broker.lag_task.groups == {}, "a group without members may never come back"
+    await broker.protocols[0]._group_lag.measure()
+    assert broker.protocols[0].backlogs() == {}, "a group without members may never come back"
     await client.enter()
-    await broker._kafka._group_lag.measure()
+    await broker.protocols[0]._group_lag.measure()
     await broker.lag_task.measure()
     lag = broker.lag_task._latest.behind_most["public/default/orders", GROUP]
     assert (lag.messages, lag.consumers) == (6, 1)
     await client.commit(10)
     await client.in_group(ApiKey.HEARTBEAT)
-    await broker._kafka._group_lag.measure()
-    assert broker.lag_task.groups == {}
+    await broker.protocols[0]._group_lag.measure()
+    assert broker.protocols[0].backlogs() == {}
 
 
 async def test_a_negative_offset_counts_as_no_offset(client, admin):

@@ -140,7 +140,7 @@ async def test_no_new_message_is_skipped_after_an_accepted_loss(site):
     for name in ("bookie0", "bookie1"):
         await site.lose_disk(name)
     await eventually(lambda: all(len(one.registered()) == 3 for one in site._directories))
-    async with consuming(site.broker._kafka.address) as received:
+    async with consuming(site.broker.protocols[0].address) as received:
         await all_receive(received, range(4))
         with reads_held():
             await (await site.client()).admin.ledgers.recover(shard.log.record.segments[0].ledger_id, accept_loss=True)
@@ -152,7 +152,7 @@ async def test_no_new_message_is_skipped_after_an_accepted_loss(site):
 
 
 async def test_no_new_message_is_skipped_after_each_restore_of_one_backup(site):
-    address = site.broker._kafka.address
+    address = site.broker.protocols[0].address
     async with consuming(address) as received:
         await all_receive(received, [0, 1])
         past = site.store.inner.snapshot()

@@ -248,7 +248,7 @@ async def test_partitions_are_read_concurrently_unless_all_are_at_the_cached_tai
 
 
 async def test_shards_that_cannot_be_opened_now_hold_up_the_others_shortly(reader, broker, shard, monkeypatch):
-    monkeypatch.setattr(broker, "shard", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(broker.api.lookup, "shard", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr(lookup, "OPEN_S", LONG_MS)
     monkeypatch.setattr(fetch, "OPEN_ALL_S", 0.0)
     async with asyncio.timeout(PATIENCE_S):
@@ -262,7 +262,7 @@ async def test_shards_that_cannot_be_opened_now_hold_up_the_others_shortly(reade
 
 async def test_a_shard_that_is_not_opened_for_long_holds_up_one_request(reader, broker, shard, monkeypatch):
     """Not each one: the others have messages."""
-    monkeypatch.setattr(broker, "shard", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(broker.api.lookup, "shard", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr(fetch, "OPEN_ALL_S", LONG_MS)
     for wait_s in (0.0, LONG_MS):
         monkeypatch.setattr(lookup, "OPEN_S", wait_s)

@@ -54,7 +54,7 @@ async def test_a_client_that_leaves_while_it_waits_does_not_hold_up_the_others(c
         while (await client.in_group(ApiKey.HEARTBEAT))["error_code"] == ErrorCode.NONE:
             pass
         joining.cancel()
-    await eventually(lambda: len(broker._kafka._connections) == 1)
+    await eventually(lambda: len(broker.protocols[0]._connections) == 1)
     joined = await client.join()
     assert len(joined["members"]) == 1
 
@@ -82,7 +82,7 @@ async def test_a_broker_that_was_replaced_while_it_slept_does_not_say_that_there
     await broker.view.close()
     await cluster.end_session(broker)
     await eventually(lambda: len(second.view.brokers()) == 1)
-    async with GroupClient(f"127.0.0.1:{second._kafka.port}") as other:
+    async with GroupClient(f"127.0.0.1:{second.protocols[0].port}") as other:
         assert await other.commit(5) == ErrorCode.NONE
     assert broker.ownership.session is not None
     response = await client.ask(
@@ -94,7 +94,7 @@ async def test_a_broker_that_was_replaced_while_it_slept_does_not_say_that_there
 
 async def test_a_group_that_moves_while_offsets_are_asked_for_does_not_seem_to_have_none(client, broker, monkeypatch):
     assert await client.commit(5) == ErrorCode.NONE
-    groups = await broker._kafka._coordinator.groups(GROUP)
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
 
     async def lost_meanwhile(_log):
         broker.served.release(groups.shard, "lost")
@@ -111,7 +111,7 @@ async def test_a_group_that_moves_while_offsets_are_asked_for_does_not_seem_to_h
 async def test_groups_leave_the_memory_when_their_shard_moves(client, broker):
     await client.enter()
     assert await client.commit(5) == ErrorCode.NONE
-    coordinator = broker._kafka._coordinator
+    coordinator = broker.protocols[0]._coordinator
     groups = await coordinator.groups(GROUP)
     broker.served.release(groups.shard, "lost")
     assert groups not in coordinator._shards.values()
@@ -132,7 +132,7 @@ async def test_the_next_coordinator_knows_members_and_offsets(cluster, client, b
     else:
         cluster.brokers.remove(broker)
         await broker.stop()
-    async with GroupClient(f"127.0.0.1:{second._kafka.port}") as again:
+    async with GroupClient(f"127.0.0.1:{second.protocols[0].port}") as again:
         again.member_id, again.generation = client.member_id, client.generation
         assert (await again.in_group(ApiKey.HEARTBEAT))["error_code"] == ErrorCode.NONE
         assert (await again.sync())["assignment"] == b"mine"
@@ -161,7 +161,7 @@ async def test_one_that_waits_for_its_assignment_is_sent_away_too(cluster, clien
     await client.join()
     cluster.disk.clear()
     waiting = asyncio.create_task(client.sync(**{client.member_id: b"mine"}))
-    groups = (await broker._kafka._coordinator.groups(GROUP)).groups
+    groups = (await broker.protocols[0]._coordinator.groups(GROUP)).groups
     await eventually(lambda: groups[GROUP].core.members[client.member_id].syncs is not None)
     move_groups(broker)
     assert (await waiting)["error_code"] == ErrorCode.NOT_COORDINATOR
@@ -183,7 +183,7 @@ async def test_an_assignment_waits_for_its_own_record_after_another_one_was_refu
 ):
     """The group has started over meanwhile, and its records have the same numbers as those before."""
     monkeypatch.setattr(group, "FIRST_JOIN_S", 0.0)
-    served = await broker._kafka._coordinator.groups(GROUP)
+    served = await broker.protocols[0]._coordinator.groups(GROUP)
     assert await client.commit(5) == ErrorCode.NONE
     await client.join()
     cluster.disk.clear()
@@ -207,7 +207,7 @@ async def test_an_assignment_waits_for_its_own_record_after_another_one_was_refu
 
 async def test_a_group_without_members_is_forgotten_some_time_after_its_last_use(client, broker, monkeypatch):
     assert await client.commit(5) == ErrorCode.NONE
-    groups = await broker._kafka._coordinator.groups(GROUP)
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
     groups._forget()
     assert await client.committed() == 5
     await client.enter()
@@ -232,7 +232,7 @@ async def test_offsets_in_deleted_topics_are_forgotten_while_the_group_is_used(c
         await broker.delete_topic("public/default/orders")
         await broker.topics.create("public/default/orders", 1)
     assert await client.commit(6) == ErrorCode.NONE
-    groups = await broker._kafka._coordinator.groups(GROUP)
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
     assert len(groups.groups[GROUP].offsets) == 3
     groups._count_time()
     await eventually(lambda: len(groups.groups[GROUP].offsets) == 1)
@@ -240,7 +240,7 @@ async def test_offsets_in_deleted_topics_are_forgotten_while_the_group_is_used(c
     await eventually(lambda: not groups._state._waiting)
     broker.served.release(groups.shard, "lost")
     assert await client.committed() == 6
-    assert len((await broker._kafka._coordinator.groups(GROUP)).groups[GROUP].offsets) == 1
+    assert len((await broker.protocols[0]._coordinator.groups(GROUP)).groups[GROUP].offsets) == 1
 
 
 async def test_offsets_are_kept_if_all_topics_were_deleted_by_mistake(cluster, client, broker):
@@ -258,7 +258,7 @@ async def test_offsets_are_kept_if_all_topics_were_deleted_by_mistake(cluster, c
 async def test_a_group_is_forgotten_although_its_shard_is_opened_again_and_again(client, broker):
     assert await client.commit(5) == ErrorCode.NONE
     for offset in (5, -1):
-        groups = await broker._kafka._coordinator.groups(GROUP)
+        groups = await broker.protocols[0]._coordinator.groups(GROUP)
         groups._served_before_us += group_shard.KEEP_US * 2 // 3
         groups._count_time()
         assert await client.committed() == offset
@@ -268,9 +268,9 @@ async def test_a_group_is_forgotten_although_its_shard_is_opened_again_and_again
 
 async def test_a_new_coordinator_whose_clock_is_ahead_keeps_all_offsets(client, broker, monkeypatch):
     assert await client.commit(5) == ErrorCode.NONE
-    groups = await broker._kafka._coordinator.groups(GROUP)
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
     broker.served.release(groups.shard, "lost")
-    monkeypatch.setattr(broker._kafka._coordinator, "now_us", lambda: wall_clock_us() + 2 * group_shard.KEEP_US)
+    monkeypatch.setattr(broker.protocols[0]._coordinator, "now_us", lambda: wall_clock_us() + 2 * group_shard.KEEP_US)
     assert await client.committed() == 5
 
 
@@ -331,7 +331,7 @@ async def test_a_member_of_every_version_learns_that_its_coordinator_has_moved(c
     async def moved(_group):
         raise not_owner(1)
 
-    monkeypatch.setattr(broker._kafka._coordinator, "groups", moved)
+    monkeypatch.setattr(broker.protocols[0]._coordinator, "groups", moved)
     messages = MESSAGES[ApiKey.JOIN_GROUP]
     for version in range(messages.lowest, messages.highest + 1):
         response = await client.join(version=version)
@@ -402,7 +402,7 @@ async def test_a_member_goes_to_the_new_coordinator_if_the_old_one_has_not_read_
 
 async def test_others_are_served_while_a_coordinator_takes_over_many_groups(client, broker, monkeypatch):
     monkeypatch.setattr(group_shard, "LOADED_AT_ONCE", 10)
-    groups = await broker._kafka._coordinator.groups(GROUP)
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
     offset = encode_offset(GroupOffset("public/default/orders", 0, 5))
     await groups._state.put({offset_key(f"console-{number}", 1): offset for number in range(100)})
     broker.served.release(groups.shard, "lost")
@@ -414,7 +414,7 @@ async def test_others_are_served_while_a_coordinator_takes_over_many_groups(clie
         turns.append(0)
 
     monkeypatch.setattr(state_table.StateLog, "load", load)
-    loading = asyncio.create_task(broker._kafka._coordinator.groups(GROUP))
+    loading = asyncio.create_task(broker.protocols[0]._coordinator.groups(GROUP))
     while not loading.done():
         await asyncio.sleep(0)
         if turns:
@@ -437,7 +437,7 @@ async def test_members_stay_while_their_coordinator_reads_its_groups(client, mon
 
 async def test_offsets_that_are_being_committed_are_not_forgotten(client, broker):
     assert await client.commit(5) == ErrorCode.NONE
-    groups = await broker._kafka._coordinator.groups(GROUP)
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
     (shard_id,) = groups.groups[GROUP].offsets
     groups._served_before_us += 2 * group_shard.KEEP_US
     new = {shard_id: GroupOffset("public/default/orders", 0, 6)}
@@ -452,7 +452,7 @@ async def test_offsets_that_are_being_committed_are_not_forgotten(client, broker
 async def test_offsets_that_are_deleted_while_they_are_being_committed_do_not_come_back(client, broker):
     """The program would go on from there, instead of where `auto.offset.reset` says."""
     assert await client.commit(5) == ErrorCode.NONE
-    groups = await broker._kafka._coordinator.groups(GROUP)
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
     (shard_id,) = groups.groups[GROUP].offsets
     new = {shard: GroupOffset("public/default/orders", 0, 6) for shard in (shard_id, shard_id + 1)}
     committing = asyncio.create_task(groups.commit(GROUP, "", None, -1, new))
@@ -461,7 +461,7 @@ async def test_offsets_that_are_deleted_while_they_are_being_committed_do_not_co
     assert await committing == ErrorCode.NONE
     assert GROUP not in groups.groups
     broker.served.release(groups.shard, "lost")
-    assert GROUP not in (await broker._kafka._coordinator.groups(GROUP)).groups
+    assert GROUP not in (await broker.protocols[0]._coordinator.groups(GROUP)).groups
 
 
 async def test_a_commit_does_not_hold_up_heartbeats_while_bookies_do_not_answer(client, monkeypatch):
@@ -483,7 +483,7 @@ async def test_commits_that_wait_together_do_not_hold_up_heartbeats_either(clust
         assert await client.commit(5) == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
     monkeypatch.setattr(group_shard, "COMMIT_S", 2 * PATIENCE_S)
     assert await client.commit(6) == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
-    groups = await broker._kafka._coordinator.groups(GROUP)
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
     assert len(groups._state._waiting) == 1, "clients repeat it for as long as bookies do not answer"
     cluster.disk.set()
     while await client.commit(7) != ErrorCode.NONE:

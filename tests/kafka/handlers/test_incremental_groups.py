@@ -50,7 +50,7 @@ async def fail_over(cluster, broker, *clients):
     successor = await cluster.start_broker(f"{broker.settings.id}x", kafka_listen="127.0.0.1:0")
     for client in clients:
         client.close()
-        client._port = successor._kafka.port
+        client._port = successor.protocols[0].port
         await client.__aenter__()
     return successor
 
@@ -139,7 +139,7 @@ async def test_a_slow_pattern_is_matched_over_several_heartbeats(broker, member,
 
 
 async def test_an_assignment_is_sent_only_when_it_is_durable(broker, member, first, monkeypatch):
-    second, state = await member("second"), (await broker._kafka._coordinator.groups(GROUP))._state
+    second, state = await member("second"), (await broker.protocols[0]._coordinator.groups(GROUP))._state
     held = []
     with monkeypatch.context() as patch:
         patch.setattr(state, "stored", lambda *arguments: held.append(arguments))
@@ -164,7 +164,7 @@ async def test_a_full_table_keeps_out_new_members_and_groups_but_not_the_others(
 
 
 async def test_a_silent_member_loses_its_partitions(broker, member, first):
-    groups = await broker._kafka._coordinator.groups(GROUP)
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
     second = await member("second")
     groups.groups[GROUP].core._expires_at["first"] = asyncio.get_running_loop().time()
     await second.beat_until(2)
@@ -178,8 +178,8 @@ async def test_operators_and_older_tools_see_the_members_and_the_lag(broker, fir
     described = await native.admin.subscriptions.describe("orders", GROUP)
     assert (described.type, described.backlog_messages) == ("kafka", 10)
     assert [(one.consumer, one.client) for one in described.consumers] == [("first", "test 127.0.0.1")] * 2
-    await broker._kafka._group_lag.measure()
-    assert broker.lag_task.groups["public/default/orders", GROUP].messages == 10
+    await broker.protocols[0]._group_lag.measure()
+    assert broker.protocols[0].backlogs()["public/default/orders", GROUP].messages == 10
     [classic] = (await first.ask(ApiKey.DESCRIBE_GROUPS, groups=[GROUP], include_authorized_operations=False))["groups"]
     assignment = classic["members"][0]["member_assignment"]
     assert assigned_partitions(GroupRecord(protocol_type=classic["protocol_type"]), assignment) == {"orders": [0, 1]}
@@ -199,7 +199,7 @@ async def test_a_group_and_its_offsets_are_deleted_only_after_its_members(broker
     assert await delete() == ErrorCode.NON_EMPTY_GROUP
     await client.ask(ApiKey.LEAVE_GROUP, group_id=GROUP, members=[{"member_id": "", "group_instance_id": "static"}])
     assert await delete() == NONE
-    assert (await broker._kafka._coordinator.groups(GROUP))._state.table == {}
+    assert (await broker.protocols[0]._coordinator.groups(GROUP))._state.table == {}
 
 
 async def test_a_member_with_an_earlier_epoch_reads_its_offsets(member, first):

@@ -119,7 +119,7 @@ async def test_missing_timestamps_and_timestamps_in_nanoseconds_are_compared_as_
 
 async def test_searches_see_what_a_fetch_with_the_same_isolation_level_sees(cluster):
     broker = await cluster.start_broker(kafka_listen="127.0.0.1:0")
-    async with Player(f"127.0.0.1:{broker._kafka.port}", "orders") as player:
+    async with Player(f"127.0.0.1:{broker.protocols[0].port}", "orders") as player:
         await player.create({})
         for transaction, time_ms in (("aborted", 30), ("", 20), ("open", 10), ("", 40)):
             await player.produce(0, transaction, [KafkaRecord(b"x", timestamp=time_ms)], 0)

@@ -132,7 +132,7 @@ async def test_a_response_with_very_many_parts_is_written_as_one_buffer(broker, 
 async def test_every_broker_names_the_same_leaders(cluster, broker, bootstrap):
     other = await cluster.start_broker("broker1", kafka_listen="127.0.0.1:0", kafka_partitions=4)
     await eventually(lambda: len(broker.view.brokers()) == len(other.view.brokers()) == 2)
-    responses = [await described(address, "wide") for address in (f"127.0.0.1:{other._kafka.port}", bootstrap)]
+    responses = [await described(address, "wide") for address in (f"127.0.0.1:{other.protocols[0].port}", bootstrap)]
     assert responses[0] == responses[1]
     assert sorted(node["node_id"] for node in responses[0]["brokers"]) == [1, 2]
     leaders = [partition["leader_id"] for partition in responses[0]["topics"][0]["partitions"]]
@@ -143,7 +143,7 @@ async def test_a_partition_whose_broker_clients_cannot_reach_has_no_leader_for_n
     one = await cluster.start_broker(kafka_listen="127.0.0.1:0", kafka_partitions=2)
     await cluster.start_broker("broker1")
     await eventually(lambda: len(one.view.brokers()) == 2)
-    response = await described(f"127.0.0.1:{one._kafka.port}", "t")
+    response = await described(f"127.0.0.1:{one.protocols[0].port}", "t")
     found = [(partition["error_code"], partition["leader_id"]) for partition in response["topics"][0]["partitions"]]
     assert sorted(found) == [(ErrorCode.NONE, 1), (ErrorCode.LEADER_NOT_AVAILABLE, -1)]
     assert {one["leader_id"]: one["leader_epoch"] for one in response["topics"][0]["partitions"]} == {1: 0, -1: -1}
@@ -152,7 +152,7 @@ async def test_a_partition_whose_broker_clients_cannot_reach_has_no_leader_for_n
 async def test_a_broker_keeps_its_number_and_creates_nothing_if_that_is_off(cluster):
     for _ in range(2):
         broker = await cluster.start_broker(kafka_listen="127.0.0.1:0", kafka_auto_create=False)
-        response = await described(f"127.0.0.1:{broker._kafka.port}", "absent", "a/b")
+        response = await described(f"127.0.0.1:{broker.protocols[0].port}", "absent", "a/b")
         assert [node["node_id"] for node in response["brokers"]] == [1]
         assert [topic["error_code"] for topic in response["topics"]] == [
             ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,

@@ -74,7 +74,7 @@ async def test_a_consumer_reaches_the_end_of_idle_trimmed_empty_and_moved_partit
     await cluster.kill(broker)
     await cluster.end_session(broker)
     successor = await cluster.start_broker("broker1", kafka_listen="127.0.0.1:0")
-    bootstrap = f"127.0.0.1:{successor._kafka.port}"
+    bootstrap = f"127.0.0.1:{successor.protocols[0].port}"
     assert await asyncio.to_thread(lag, bootstrap) == [0] * 4
     assert await read_all(bootstrap) == expected
     assert (await successor.topics.get("public/default/orders")).kafka_settings == SETTINGS
@@ -92,7 +92,7 @@ async def test_many_consumers_read_at_once_what_is_only_on_bookies(cluster):
     for number in range(BATCHES):
         await reader.publish(record_batch([b"%d " % number * 10_000] * 4))
 
-    bootstrap = f"127.0.0.1:{broker._kafka.port}"
+    bootstrap = f"127.0.0.1:{broker.protocols[0].port}"
     await asyncio.to_thread(
         read_at_once, bootstrap, "orders", READERS, 4 * BATCHES, lambda offset: b"%d " % (offset // 4) * 10_000
     )

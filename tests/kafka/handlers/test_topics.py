@@ -119,7 +119,7 @@ async def test_topics_have_no_partitions_before_all_brokers_know_them(cluster):
         broker = await cluster.start_broker(kafka_listen="127.0.0.1:0")
     [reason] = [line["reason"] for line in logs if line["event"] == "Kafka clients cannot use topics yet"]
     assert "magnetar cluster level --raise" in reason
-    servers = {"bootstrap.servers": f"127.0.0.1:{broker._kafka.port}"}
+    servers = {"bootstrap.servers": f"127.0.0.1:{broker.protocols[0].port}"}
     async with connect(broker.address) as client:
         await client.admin.topics.create("native")
 
@@ -234,7 +234,7 @@ async def test_settings_of_a_broker_are_shown(broker, admin):
 async def test_what_clients_change_is_in_the_audit_log(cluster, tmp_path):
     broker = await cluster.start_broker(kafka_listen="127.0.0.1:0", audit_file=str(tmp_path / "audit.log"))
     wanted = {"num_partitions": 1, "replication_factor": -1, "assignments": [], "configs": []}
-    async with RawKafkaClient(f"127.0.0.1:{broker._kafka.port}") as client:
+    async with RawKafkaClient(f"127.0.0.1:{broker.protocols[0].port}") as client:
         for name, is_planned in (("planned", True), ("no name", False), ("orders", False)):
             topics = [{"name": name, **wanted}]
             await client.ask(ApiKey.CREATE_TOPICS, topics=topics, timeout_ms=20_000, validate_only=is_planned)
@@ -250,7 +250,7 @@ async def test_a_slow_topic_does_not_delay_the_other_topics_of_its_request(broke
     owner, method, fields, results = {
         ApiKey.CREATE_TOPICS: (broker.partitions, "create", new, "topics"),
         ApiKey.CREATE_PARTITIONS: (broker.partitions, "add", {"count": 2, "assignments": None}, "results"),
-        ApiKey.DELETE_TOPICS: (broker, "delete_topic", {"topic_id": bytes(16)}, "responses"),
+        ApiKey.DELETE_TOPICS: (broker.deletions, "delete", {"topic_id": bytes(16)}, "responses"),
     }[key]
     for name in names if key != ApiKey.CREATE_TOPICS else ():
         await broker.topics.create(f"public/default/{name}", 1)

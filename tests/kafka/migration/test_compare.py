@@ -47,7 +47,7 @@ async def new_broker(tmp_path):
 
 @pytest.fixture
 def new(new_broker) -> KafkaUser:
-    return KafkaUser(f"127.0.0.1:{new_broker._kafka.port}")
+    return KafkaUser(f"127.0.0.1:{new_broker.protocols[0].port}")
 
 
 @pytest.fixture

@@ -19,10 +19,10 @@ def test_a_host_at_its_limit_leaves_the_rest_of_the_port_to_others():
 
 async def test_health_names_a_host_that_has_reached_its_limit(cluster):
     broker = await cluster.start_broker(kafka_listen="127.0.0.1:0", kafka_connections_per_host=1)
-    async with RawKafkaClient(f"127.0.0.1:{broker._kafka.port}") as first, connect(broker.address) as native:
+    async with RawKafkaClient(f"127.0.0.1:{broker.protocols[0].port}") as first, connect(broker.address) as native:
         await first.ask(ApiKey.API_VERSIONS, version=0)
-        reader, writer = await asyncio.open_connection("127.0.0.1", broker._kafka.port)
+        reader, writer = await asyncio.open_connection("127.0.0.1", broker.protocols[0].port)
         assert await reader.read() == b""
         writer.close()
         assert "127.0.0.1 has reached its limit" in str((await native.admin.cluster.health()).notices)
-    await eventually(lambda: not broker._kafka._port._limits._hosts)
+    await eventually(lambda: not broker.protocols[0]._port._limits._hosts)

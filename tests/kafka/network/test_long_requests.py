@@ -88,7 +88,7 @@ async def test_a_partition_that_a_request_names_often_is_opened_once(client, bro
         opened.append(shard_id)
         return await shard(topic, shard_id)
 
-    monkeypatch.setattr(broker, "shard", open_shard)
+    monkeypatch.setattr(broker.api.lookup, "shard", open_shard)
     partition = {"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1}
     topics = [{"topic": "orders", "partitions": [partition] * 3_000}]
     response = await client.ask(

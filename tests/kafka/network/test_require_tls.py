@@ -41,5 +41,5 @@ async def test_health_names_the_kafka_port_if_it_accepts_plaintext(cluster, tmp_
         await client.admin.access.mode("enforce")
         notices = (await client.admin.cluster.health()).notices
     assert any("Kafka port accepts plain text" in notice for notice in notices) != requires_tls
-    assert await responds(broker._kafka.port, None) != requires_tls
-    assert await responds(broker._kafka.port, ssl.create_default_context(cadata=authority.certificate.decode()))
+    assert await responds(broker.protocols[0].port, None) != requires_tls
+    assert await responds(broker.protocols[0].port, ssl.create_default_context(cadata=authority.certificate.decode()))

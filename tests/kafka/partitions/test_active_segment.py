@@ -26,7 +26,7 @@ class Partition:
         settings = {"cleanup.policy": "compact", **settings}
         configs = [{"name": name, "value": str(value)} for name, value in settings.items()]
         topic = {"name": "orders", "num_partitions": 1, "replication_factor": 1, "assignments": [], "configs": configs}
-        async with RawKafkaClient(f"127.0.0.1:{self.broker._kafka.port}") as client:
+        async with RawKafkaClient(f"127.0.0.1:{self.broker.protocols[0].port}") as client:
             assert (await client.ask(ApiKey.CREATE_TOPICS, topics=[topic]))["topics"][0]["error_code"] == 0
 
     async def publish(self, keys: str, size_bytes: int = 1, after_hours: float = 0) -> None:

@@ -61,7 +61,7 @@ async def test_a_producer_that_was_silent_until_it_was_forgotten_goes_on(broker,
         for number in range(7):
             assert (await producer.send_and_wait("orders", b"x")).offset == number
         shard = await partition_at(broker)
-        for link in broker._kafka._connections:
+        for link in broker.protocols[0]._connections:
             link.disconnect("it was silent for a long time")
         await eventually(lambda: not shard.in_use)
         assert shard.producers.forget(shard.log._shard.now_us() + YEAR_US) == 1

@@ -48,7 +48,7 @@ async def test_an_id_refers_to_one_topic_even_if_its_name_is_reused(broker, boot
 async def test_a_broker_resolves_an_id_that_another_broker_returned(cluster, broker, bootstrap):
     await broker.topics.create(TOPIC, 2, Partitions())
     other = await cluster.start_broker("broker1", kafka_listen="127.0.0.1:0")
-    async with RawKafkaClient(bootstrap) as first, RawKafkaClient(f"127.0.0.1:{other._kafka.port}") as second:
+    async with RawKafkaClient(bootstrap) as first, RawKafkaClient(f"127.0.0.1:{other.protocols[0].port}") as second:
         topic_id = (await described(first, name="orders"))["topic_id"]
         assert (await described(second, name=None, topic_id=topic_id))["name"] == "orders"
 

@@ -19,7 +19,7 @@ async def connected(broker, bootstrap) -> AsyncIterator:
     """Opens another connection, to the first broker unless a broker is given."""
     await broker.topics.create(TOPIC, 2, Partitions())
     async with AsyncExitStack() as stack:
-        yield lambda to=broker: stack.enter_async_context(GroupClient(f"127.0.0.1:{to._kafka.port}"))
+        yield lambda to=broker: stack.enter_async_context(GroupClient(f"127.0.0.1:{to.protocols[0].port}"))
 
 
 @pytest.fixture

@@ -156,7 +156,7 @@ async def test_a_delayed_request_does_not_reach_into_the_next_transaction(cluste
     commits_b = delayed is ApiKey.END_TXN
     async with DelayingProxy() as proxy:
         broker = await cluster.start_broker(kafka_listen="127.0.0.1:0", kafka_advertised_address=proxy.address)
-        proxy.target = broker._kafka.port
+        proxy.target = broker.protocols[0].port
         await broker.topics.create(f"public/default/{topic}", 2, Partitions())
         producer = await started(client(proxy.address, topic, GIVES_UP_MS))
         await producer.write("a", 1)

@@ -6,7 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from magnetar.broker.transactions.records import (
+from magnetar.catalog.partitions import PARTITIONS_MAX
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.kafka.transactions import epochs
+from magnetar.kafka.transactions.epochs import EPOCH_MAX, NO_PAIR, Pair, Rejected, pair_of
+from magnetar.transactions.records import (
     PARTICIPANTS_MAX,
     TIMEOUT,
     Participant,
@@ -14,10 +18,6 @@ from magnetar.broker.transactions.records import (
     TransactionRecord,
     aborted_by_broker,
 )
-from magnetar.catalog.partitions import PARTITIONS_MAX
-from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.kafka.transactions import epochs
-from magnetar.kafka.transactions.epochs import EPOCH_MAX, NO_PAIR, Pair, Rejected, pair_of
 
 SHARD = Participant("public/default/orders", 1)
 LAST, ROTATED = Pair(7, EPOCH_MAX), Pair(8, 0)

@@ -56,7 +56,7 @@ async def test_an_offset_is_unstable_until_its_transaction_ends(consumer, starte
 async def test_an_offset_is_unstable_while_its_commit_is_being_written(broker, consumer, started, monkeypatch):
     producer = await started()
     assert await write(producer, 5) is OK
-    shard, held = (await broker._kafka._coordinator.groups(GROUP)).shard, []
+    shard, held = (await broker.protocols[0]._coordinator.groups(GROUP)).shard, []
     with monkeypatch.context() as patch:
         patch.setattr(shard.log, "append", held.append)
         ending = asyncio.create_task(producer.end(commit=True))
@@ -141,7 +141,7 @@ async def test_a_group_with_pending_offsets_does_not_expire(broker, consumer, st
     producer = await started()
     assert await consumer.commit(1) == await write(producer, 2, partition=1) == OK
     monkeypatch.setattr(group_shard, "KEEP_US", 0)
-    groups = await broker._kafka._coordinator.groups(GROUP)
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
     groups._forgets.cancel()
     groups._forget()
     assert await stable_offset(consumer) == 1

@@ -145,7 +145,7 @@ async def test_a_delayed_batch_does_not_follow_those_of_the_next_transaction(bro
     assert await retried(partial(producer.end, commit=False)) is OK
     await write(producer, "a")
     producer.client.close()
-    await eventually(lambda: len(broker._kafka._connections) == 1)
+    await eventually(lambda: len(broker.protocols[0]._connections) == 1)
     assert await delayed.send("delayed") is not OK
     producer.client = await connected()
     assert await retried(partial(producer.end, commit=True)) is OK

@@ -195,7 +195,7 @@ async def test_a_named_producer_goes_on_in_a_child_without_a_read_of_its_name_an
 ) -> None:
     """Publishing pauses until the child is open. The older connection stored a batch, the newer one nothing."""
     read: list[str] = []
-    producer_epoch = topic.broker.producer_epoch
+    producer_epoch = topic.broker.topics.producers.epoch
 
     async def counted(name_of_topic: str, name: str) -> int:
         read.append(name)
@@ -211,7 +211,7 @@ async def test_a_named_producer_goes_on_in_a_child_without_a_read_of_its_name_an
         await new.open(topic.shard, epoch=second.epoch, **named)
         low, high = (child.shard_id for child in (await topic.split()).children)
         await old.error(), await new.error()
-        monkeypatch.setattr(topic.broker, "producer_epoch", counted)
+        monkeypatch.setattr(topic.broker.topics.producers, "epoch", counted)
         await new.open(low, handle=2, epoch=second.epoch, **named)
         assert read == []
         await old.send_open(high, handle=2, epoch=first.epoch, **named)

@@ -24,7 +24,6 @@ from simulation.transaction_history import History, Outcome
 from simulation.workload import KEPT, TRIMMED, Actor
 
 from magnetar.broker import broker
-from magnetar.broker.transactions import id_shard, participants, records
 from magnetar.client import (
     EARLIEST,
     LATEST,
@@ -35,6 +34,7 @@ from magnetar.client import (
     TransactionUnknown,
 )
 from magnetar.managed_log.segments.cache import ReadCache
+from magnetar.transactions import id_shard, participants, records
 from testing.open_transaction import OpenTransaction
 
 INPUTS, OUTPUTS = KEPT, TRIMMED

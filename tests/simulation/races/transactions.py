@@ -23,13 +23,13 @@ from simulation.races.race import (
     stream,
 )
 
-from magnetar.broker.transactions.participants import Participants
 from magnetar.client import (
     EARLIEST,
     Client,
     TransactionAborted,
 )
 from magnetar.client._transactions.coordinator import Coordinator
+from magnetar.transactions.participants import Participants
 from testing.open_transaction import OpenTransaction
 
 SHAPE = SMALL

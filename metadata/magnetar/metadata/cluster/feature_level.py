@@ -1,14 +1,19 @@
-"""Reads and raises a cluster's feature level in the metadata store. See `model/levels.py` for the rules."""
+"""Reads, follows and raises a cluster's feature level in the metadata store. See `model/levels.py` for the rules."""
 
 from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
 
 from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_bookie, decode_broker, decode_counter, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import FIRST_LEVEL, NEWEST_LEVEL, Versions
-from magnetar.metadata.store import MetadataError, MetadataStore, Put, unchanged
+from magnetar.metadata.model.levels import FEATURE_LEVELS, FIRST_LEVEL, NEWEST_LEVEL, Versions
+from magnetar.metadata.store import MetadataError, MetadataStore, MetadataUnavailable, Put, unchanged
 
 RAISE_ATTEMPTS = 8
+READ_INTERVAL_S = 5.0
 
 
 class ClusterTooNew(MetadataError):
@@ -70,3 +75,38 @@ async def raise_level(store: MetadataStore, keyspace: Keyspace, level: int) -> N
         if (await store.txn([still], [Put(key, encode_counter(level))])).succeeded:
             return
     raise MetadataError(f"too many concurrent changes to the cluster's feature level: try again (key=`{key}`)")
+
+
+class EnabledFeatures:
+    """The set of features that the cluster's feature level enables.
+
+    A feature stays enabled because the level never decreases. An increase is noticed within seconds, and `on_raised` is
+    then called.
+    """
+
+    def __init__(self, store: MetadataStore, keyspace: Keyspace, on_raised: Callable[[], None]) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self._on_raised = on_raised
+        self._level = FIRST_LEVEL
+
+    def __contains__(self, feature: object) -> bool:
+        return isinstance(feature, str) and FEATURE_LEVELS[feature] <= self._level
+
+    @property
+    def level(self) -> int:
+        return self._level
+
+    async def read(self) -> None:
+        """Reads the feature level, and calls `on_raised` if it has increased. Raises MetadataUnavailable."""
+        level = await read_level(self._store, self._keyspace)
+        if level > self._level:
+            self._level = level
+            self._on_raised()
+
+    async def follow(self) -> None:
+        """Polls the feature level until it is the newest that this version knows."""
+        while self._level < NEWEST_LEVEL:
+            await asyncio.sleep(READ_INTERVAL_S)
+            with suppress(MetadataUnavailable):
+                await self.read()

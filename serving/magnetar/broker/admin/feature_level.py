@@ -6,9 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from magnetar.broker.server.features import EnabledFeatures
 from magnetar.catalog.errors import operation_refused
-from magnetar.metadata.cluster.feature_level import raise_level, read_versions
+from magnetar.metadata.cluster.feature_level import EnabledFeatures, raise_level, read_versions
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import NEWEST_LEVEL, Versions
 from magnetar.metadata.outage import read_or_recall

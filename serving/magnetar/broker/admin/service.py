@@ -37,7 +37,6 @@ from magnetar.broker.health.held_shards import HeldShards
 from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.storage_reports import StorageReports
-from magnetar.broker.server.features import EnabledFeatures
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.lag_task import LagTask
 from magnetar.broker.stats.open_ledgers import OpenLedgers
@@ -49,6 +48,7 @@ from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import ELASTIC, GEO

@@ -7,11 +7,10 @@ one hidden subscription in each topic that the group consumes, and moves its cur
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.broker_api.groups import GroupHooks
 from magnetar.catalog.errors import RETRY_AFTER_MS, topic_name
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.topics import TopicCatalog
@@ -23,22 +22,7 @@ from magnetar.placement.peers import GEO_ADMIN_SERVICE
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import geo_groups_pb2 as pb
-from magnetar.wire.names import GROUP_PREFIX, is_name
-
-READABLE_LENGTH_MAX = 200
-
-
-def subscription_of(group: str) -> str:
-    """Returns the name of a group's hidden subscription. A group id can be any text, so unusual ids are hashed."""
-    if is_name(group) and len(group) <= READABLE_LENGTH_MAX:
-        return GROUP_PREFIX + group
-    return f"{GROUP_PREFIX}-{hashlib.sha256(group.encode()).hexdigest()}"
-
-
-def group_of(subscription: str) -> str | None:
-    """Returns the group that a subscription follows. None means that it follows no group, or that the id is hashed."""
-    group = subscription.removeprefix(GROUP_PREFIX)
-    return group if group != subscription and is_name(group) else None
+from magnetar.wire.names import GROUP_PREFIX
 
 
 class GroupCursors:
@@ -46,20 +30,15 @@ class GroupCursors:
 
     Args:
         namespace: The namespace that Kafka clients use.
-
-    Attributes:
-        drain_here: Stops and mirrors the commits in a shard of groups that this broker owns. The Kafka server sets it.
-        unmirrored: Yields a topic for each group whose last commit in it is not mirrored yet. Likewise.
     """
 
-    def __init__(self, topics: TopicCatalog, owners: ShardOwners, namespace: str) -> None:
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners, namespace: str, hooks: GroupHooks) -> None:
         self._topics = topics
         self._owners = owners
         self._namespace = namespace
-        self.drain_here: Callable[[int], Awaitable[None]] | None = None
-        self.unmirrored: Callable[[], Iterable[str]] = tuple
+        self.hooks = hooks
 
-    async def move(self, record: SubscriptionRecord, shard_id: int, offset: int = 0) -> pb.MoveGroupCursorResponse:
+    async def move(self, record: SubscriptionRecord, shard_id: int, offset: int) -> pb.MoveGroupCursorResponse:
         """Durably acknowledges the messages below `offset`, and returns the cursor's position. Raises RpcError."""
         request = pb.MoveGroupCursorRequest(
             topic=record.topic, subscription=record.name, subscription_id=record.subscription_id, offset=offset
@@ -85,8 +64,7 @@ class GroupCursors:
         )
 
     async def _drain(self, shard: ServedShard) -> pb.DrainGroupsResponse:
-        if self.drain_here is not None:  # A broker without a Kafka port accepts no commits.
-            await self.drain_here(shard.shard_id)
+        await self.hooks.drain(shard.shard_id)
         return pb.DrainGroupsResponse()
 
     @rpc("MoveGroupCursor", needs=Rule.BROKERS, changes=Changes.ROUTINE)

@@ -20,14 +20,15 @@ from magnetar.broker.geo.links.receiver import Receiver
 from magnetar.broker.geo.links.senders import Senders
 from magnetar.broker.geo.status import GeoStatus, StatusParts
 from magnetar.broker.geo.subscriptions import ReplicatedSubscriptions
-from magnetar.broker.server.features import EnabledFeatures
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.broker.topics.deletion import TopicDeletions
+from magnetar.broker_api.groups import GroupHooks
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.cluster.ids import FIRST_ID, IdBlocks
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
@@ -80,7 +81,7 @@ class GeoReplication:
         subscriptions: Replicates subscriptions and their acknowledgements.
     """
 
-    def __init__(self, parts: GeoParts, open_transport: OpenTransport | None) -> None:
+    def __init__(self, parts: GeoParts, open_transport: OpenTransport | None, groups: GroupHooks) -> None:
         self._parts = parts
         self._term_runs: dict[str, SharedRuns] = {}
         stamps = Stamps(parts.store, parts.keyspace, lambda: STAMPS in parts.broker.features, self._verify_marker)
@@ -110,7 +111,7 @@ class GeoReplication:
         self.senders.ack_lags = self.subscriptions.lags
         self.control = GeoControl(control_parts := self._control_parts(), lambda *query: self._inspection.ask(*query))
         self._inspection: Inspection = Inspection(control_parts, self.control.definitions)
-        self.groups = GroupCursors(parts.topics, parts.owners, parts.settings.kafka_namespace)
+        self.groups = GroupCursors(parts.topics, parts.owners, parts.settings.kafka_namespace, groups)
         self.control.switching.stop_first.append(self.groups.drain)
         self.status = GeoStatus(self._status_parts())
         parts.broker.ids.lowest[COUNTER_SHARD] = self._lowest_shard_id

@@ -221,7 +221,7 @@ class GeoStatus:
         return await self._report(request.namespace)
 
     async def _report(self, namespace: str) -> pb.ReportGeoResponse:
-        shards, now_us, commits = {}, self._parts.now_us(), Counter(self._parts.groups.unmirrored())
+        shards, now_us, commits = {}, self._parts.now_us(), Counter(self._parts.groups.hooks.unmirrored())
         for shard in [shard for shard in self._parts.served if namespace_of(shard.topic) == namespace]:
             if shard.released.is_set():
                 continue

@@ -4,14 +4,13 @@ brokers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 
 from magnetar.managed_log.errors import ReadFailed
 from magnetar.shard.dispatch.dispatcher import WaitReason
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.explain import Blocker, Explanation
-from magnetar.shard.work import ShardWork
+from magnetar.transactions.participants import TransactionTimeouts
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.names import is_hidden
 from magnetar.wire.tags import split_tag
@@ -25,14 +24,6 @@ async def causes_in_shard(subscription: str, shard: ServedShard, blockers: Seque
     if lost := shard.expiry.lost.get(subscription):
         blockers = [*blockers, Blocker(WaitReason.EXPIRED.value, shard.shard_id, messages=lost)]
     return [encode_blocker(blocker) for blocker in blockers]
-
-
-@dataclass(frozen=True)
-class TransactionTimeouts(ShardWork):
-    """What a shard has learned from the coordinators of its transactions."""
-
-    time_left_s: Callable[[bytes], float | None]
-    """Returns the time until the transaction with this tag is aborted, or None if it is not known."""
 
 
 def transaction_blockers(shard: ServedShard, subscription: str) -> list[Blocker]:

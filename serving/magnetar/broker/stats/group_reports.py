@@ -6,10 +6,11 @@ A group's coordinator knows its members and offsets, and the owner of each shard
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.broker_api.groups import GroupHooks
 from magnetar.catalog.errors import operation_refused, subscription_not_found, topic_name
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.topics import TopicCatalog
@@ -19,26 +20,12 @@ from magnetar.node.rpc import Context, RpcError, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
 
-OwnGroups = Callable[[str, str], Awaitable[Sequence[pb.SubscriptionDescription]]]
-"""A function that describes this broker's groups, given a topic and a group name ("" for all groups).
-
-The cursors in its result have only the shard id and `floor` set.
-"""
-
 
 class GroupReports:
-    """Collects descriptions of consumer groups from all brokers.
+    """Collects descriptions of consumer groups from all brokers. `own` has those that this broker coordinates."""
 
-    Attributes:
-        own: Returns the groups that this broker coordinates. The broker's Kafka server sets it.
-        own_names: Returns the names of those groups, once for each of their topics. The Kafka server sets it too.
-        surviving_offset: Returns where a group resumes whose offset may predate a restore.
-    """
-
-    def __init__(self, topics: TopicCatalog, owners: ShardOwners, reports: BrokerReports) -> None:
-        self.own: OwnGroups = _none
-        self.own_names: Callable[[], Awaitable[Sequence[pb.SubscriptionMatch]]] = _no_names
-        self.surviving_offset = owners.surviving_offset
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners, reports: BrokerReports, own: GroupHooks) -> None:
+        self._own = own
         self._topics = topics
         self._owners = owners
         self._reports = reports
@@ -50,10 +37,10 @@ class GroupReports:
         return await self._report(topic_name(request.topic), request.group)
 
     async def _report(self, topic: str, group: str) -> pb.ReportGroupsResponse:
-        return pb.ReportGroupsResponse(groups=await self.own(topic, group))
+        return pb.ReportGroupsResponse(groups=await self._own.describe(topic, group))
 
     async def _report_names(self) -> pb.ReportGroupsResponse:
-        return pb.ReportGroupsResponse(names=await self.own_names())
+        return pb.ReportGroupsResponse(names=await self._own.names())
 
     async def names(self) -> tuple[list[pb.SubscriptionMatch], list[str]]:
         """Returns every group once for each of its topics, and the brokers that did not report their groups."""
@@ -136,11 +123,3 @@ class GroupReports:
                 group.backlog_messages += cursor.backlog_messages
                 group.backlog_bytes += cursor.backlog_bytes
                 group.oldest_age_s = max(group.oldest_age_s, response.ages_s[number])
-
-
-async def _none(_topic: str, _group: str) -> Sequence[pb.SubscriptionDescription]:
-    return ()
-
-
-async def _no_names() -> Sequence[pb.SubscriptionMatch]:
-    return ()

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from magnetar.broker.stats.lag import LagMeasurement, Lags, lags_of
+from magnetar.broker.stats.lag import LagMeasurement, Lags, SubscriptionLag, lags_of
 from magnetar.broker.stats.stored_lags import StoredLags
 from magnetar.broker.topics.schedules import refused_messages
+from magnetar.broker_api.groups import GroupHooks
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context
@@ -52,11 +53,11 @@ class LagTask(ShardFeature):
         metrics: BrokerMetrics,
         stored: StoredLags,
         now_us: Callable[[], int],
-        notices: Callable[[], list[str]] = list,
+        notices: Callable[[], list[str]],
+        groups: GroupHooks,
     ) -> None:
         self._notices = notices
-        self.kafka_notices: Callable[[], list[str]] = list
-        """Returns the notices about the Kafka port. The Kafka server sets it."""
+        self._groups = groups
         self.failing_tasks: Callable[[], dict[str, str]] = dict
         self.link_problems: Callable[[], list[str]] = list
         self._served = served
@@ -65,8 +66,6 @@ class LagTask(ShardFeature):
         self._now_us = now_us
         self._idle: dict[int, Lags] = {}
         self._latest = LagMeasurement(0)
-        self.groups: Lags = {}
-        """The lags of Kafka clients' consumer groups, which are measured elsewhere."""
         self.is_served_by_peer: Callable[[str, str], Awaitable[bool]] | None = None
         """Returns whether a topic's subscription is replicated, and its consumers are in the other cluster."""
 
@@ -76,7 +75,8 @@ class LagTask(ShardFeature):
             del self._idle[shard_id]
         measurement = LagMeasurement(self._now_us())
         pause_at = time() + TIME_SLICE_S
-        for _ in measurement.steps(self._served, {**self.stored.lags, **self._idle, NO_SHARD: self.groups}):
+        groups = {key: SubscriptionLag(*backlog, consumers=1) for key, backlog in self._groups.backlogs().items()}
+        for _ in measurement.steps(self._served, {**self.stored.lags, **self._idle, NO_SHARD: groups}):
             if time() >= pause_at:
                 await asyncio.sleep(PAUSE_S)
                 pause_at = time() + TIME_SLICE_S
@@ -136,5 +136,5 @@ class LagTask(ShardFeature):
             failing_tasks=self.failing_tasks(),
             link_problems=self.link_problems(),
             refused=refused_messages(self._served),
-            notices=[*self._notices(), *self.kafka_notices()],
+            notices=self._notices(),
         )

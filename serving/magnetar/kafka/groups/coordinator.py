@@ -12,8 +12,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING
 
+from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups.group_shard import GroupShard
@@ -26,9 +26,6 @@ from magnetar.node.rpc import RpcError, unavailable
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.v1 import common_pb2
 from magnetar.wire.slots import slot_of
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 SHARDS = 16
 """The number of shards of the internal topic. It never changes."""
@@ -74,7 +71,7 @@ class GroupElsewhere(RpcError):
 class Coordinator:
     """Maps consumer groups to shards of the internal topic, and loads the shards that this broker owns."""
 
-    def __init__(self, broker: Broker, now_us: Callable[[], int] = wall_clock_us) -> None:
+    def __init__(self, broker: BrokerApi, now_us: Callable[[], int] = wall_clock_us) -> None:
         self._broker = broker
         self.namespace = broker.settings.kafka_namespace
         self.session_s = broker.settings.kafka_session_timeout_s
@@ -126,7 +123,7 @@ class Coordinator:
         """Returns the groups of a shard. Raises the same errors as `groups`."""
         try:
             async with asyncio.timeout(LOAD_S):
-                served = await self._broker.shard(KAFKA_GROUPS, shard_id)
+                served = await self._broker.lookup.shard(KAFKA_GROUPS, shard_id)
         except TimeoutError:
             raise GroupsLoading(shard_id) from None
         # If the broker has already released the shard, the callback that is registered below would never be called.
@@ -139,7 +136,7 @@ class Coordinator:
         if known is None or known.has_failed:
             known = self._shards[shard_id] = GroupShard(
                 served,
-                self._broker.next_opening,
+                self._broker.publishing.next_opening,
                 self._capacity,
                 self._broker.topics,
                 self.session_s,

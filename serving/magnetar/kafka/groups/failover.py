@@ -12,10 +12,10 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from itertools import islice
-from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-from magnetar.broker.geo.groups import group_of, subscription_of
+from magnetar.broker_api.api import BrokerApi
+from magnetar.broker_api.groups import group_of, subscription_of
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.kafka.groups.authorization import CHECKED_MAX
 from magnetar.kafka.groups.coordinator import Coordinator, GroupElsewhere, GroupsLoading
@@ -28,9 +28,6 @@ from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.v1 import common_pb2
 from magnetar.wire.names import is_name
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 REVIEW_S = 10.0
 """The interval at which the primary looks for offsets that it has not mirrored, such as those of idle groups."""
@@ -48,7 +45,7 @@ DRAIN_PAUSE_S = 0.02
 class GroupFailover:
     """Admits the requests of consumer groups, and has a GroupMirror for each shard of groups on this broker."""
 
-    def __init__(self, broker: Broker, coordinator: Coordinator) -> None:
+    def __init__(self, broker: BrokerApi, coordinator: Coordinator) -> None:
         self._broker = broker
         self._coordinator = coordinator
         self._namespace = coordinator.namespace
@@ -61,8 +58,6 @@ class GroupFailover:
         self._record_changed = asyncio.Event()
         self._adopted_term = 0
         self._task: asyncio.Task[None] | None = None
-        broker.geo.groups.drain_here = self._drain
-        broker.geo.groups.unmirrored = self._unmirrored
 
     def start(self) -> None:
         self._records.on_namespace.append(self._namespace_changed)
@@ -217,7 +212,7 @@ class GroupFailover:
                 if refused.reason not in gone:
                     raise
 
-    def _unmirrored(self) -> list[str]:
+    def unmirrored(self) -> list[str]:
         return [topic for mirror in self._mirrors.values() for _, topic in mirror.unmirrored()]
 
     # --- in the background, and for a switch ---
@@ -247,7 +242,7 @@ class GroupFailover:
                     if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER:
                         raise
 
-    async def _drain(self, shard_id: int) -> None:
+    async def drain(self, shard_id: int) -> None:
         groups = await self._coordinator.opened(shard_id)
         mirror = await self._mirror(groups)
         await self._records.read_current(self._namespace)

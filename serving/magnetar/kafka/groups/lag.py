@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
-from magnetar.broker.stats.lag import SubscriptionKey, SubscriptionLag
+from magnetar.broker_api.api import BrokerApi
+from magnetar.broker_api.groups import Backlog
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.groups.consumer_protocol import assigned_partitions
 from magnetar.kafka.groups.coordinator import Coordinator
@@ -21,9 +21,6 @@ from magnetar.kafka.protocol.slices import in_slices
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, metadata_pb2
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 MEASURE_S = 30.0
 """The interval between two lag measurements."""
@@ -37,12 +34,11 @@ The lag still matters if the consumers have crashed, but not if they have left f
 class GroupLag:
     """Describes consumer groups for operators, and periodically measures their lag."""
 
-    def __init__(self, broker: Broker, coordinator: Coordinator) -> None:
+    def __init__(self, broker: BrokerApi, coordinator: Coordinator) -> None:
         self._broker = broker
         self._coordinator = coordinator
         self._task: asyncio.Task[None] | None = None
-        broker.group_reports.own = self.report
-        broker.group_reports.own_names = self.names
+        self.backlogs: dict[tuple[str, str], Backlog] = {}
 
     def start(self) -> None:
         self._task = self._broker.tasks.every(MEASURE_S, self.measure, "measure the lag of consumer groups")
@@ -90,20 +86,20 @@ class GroupLag:
                     seen = SeenGroup(name, group)
                     for topic in {offset.topic for offset in seen.offsets.values()}:
                         by_topic[topic].append(seen)
-        lags: dict[SubscriptionKey, SubscriptionLag] = {}
+        lags: dict[tuple[str, str], Backlog] = {}
         for topic, groups in by_topic.items():
             try:
                 layout = partition_shards(await self._broker.topics.get(topic))
             except RpcError:
                 continue  # The topic was deleted.
             reports = [described(group, topic, layout) for group in groups]
-            await self._broker.group_reports.measure(topic, reports)
+            await self._broker.groups.measure(topic, reports)
             lags |= {(topic, report.subscription): self._lag(report) for report in reports if report.backlog_messages}
-        self._broker.lag_task.groups = lags
+        self.backlogs = lags
 
-    def _lag(self, report: pb.SubscriptionDescription) -> SubscriptionLag:
+    def _lag(self, report: pb.SubscriptionDescription) -> Backlog:
         oldest_us = self._coordinator.now_us() - round(report.oldest_age_s * 1e6)
-        return SubscriptionLag(report.backlog_messages, report.backlog_bytes, oldest_us, consumers=1)
+        return Backlog(report.backlog_messages, report.backlog_bytes, oldest_us)
 
 
 class SeenGroup:

@@ -9,10 +9,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import partial
-from typing import TYPE_CHECKING
 
-from magnetar.broker.geo.groups import subscription_of
+from magnetar.broker_api.api import BrokerApi
+from magnetar.broker_api.groups import subscription_of
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.group_shard import GroupShard
@@ -24,16 +23,13 @@ from magnetar.node.rpc import unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.wire.names import is_name
 
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
-
-def may_have_leftovers(broker: Broker) -> bool:
+def may_have_leftovers(broker: BrokerApi) -> bool:
     """Returns whether the namespace of Kafka clients has ever been replicated."""
     return broker.settings.kafka_namespace in broker.topics.geo.namespaces
 
 
-async def adopt_leftovers(broker: Broker, groups: GroupShard, group: str, names: Iterable[str]) -> None:
+async def adopt_leftovers(broker: BrokerApi, groups: GroupShard, group: str, names: Iterable[str]) -> None:
     """Applies rule 1 to these topics, which are named without the namespace. Raises RpcError or MetadataError."""
     async for name in in_slices(list(dict.fromkeys(filter(is_name, names)))):
         topic = await find_topic(broker, f"{broker.settings.kafka_namespace}/{name}")
@@ -41,12 +37,12 @@ async def adopt_leftovers(broker: Broker, groups: GroupShard, group: str, names:
             await _adopt(broker, groups, group, topic)
 
 
-async def _adopt(broker: Broker, groups: GroupShard, group: str, topic: TopicRecord) -> None:
+async def _adopt(broker: BrokerApi, groups: GroupShard, group: str, topic: TopicRecord) -> None:
     record = await broker.topics.subscriptions.current(topic.topic, subscription_of(group))
     if record is None:
         return
     shard_ids = partition_shards(topic)
-    positions = await bounded_map(partial(broker.geo.groups.move, record), shard_ids)
+    positions = await bounded_map(lambda shard_id: broker.groups.move_cursor(record, shard_id, 0), shard_ids)
     # Nothing may yield from here to the write, which would overwrite a commit that arrived in between.
     if _has_offsets(groups, group, topic):
         return
@@ -59,7 +55,7 @@ async def _adopt(broker: Broker, groups: GroupShard, group: str, topic: TopicRec
     await groups.adopt(group, offsets, removes_members=False)
 
 
-async def delete_leftovers(broker: Broker, groups: GroupShard, names: Iterable[str]) -> None:
+async def delete_leftovers(broker: BrokerApi, groups: GroupShard, names: Iterable[str]) -> None:
     """Applies rule 2 to the topics with these full names. Raises RpcError or MetadataError."""
     if not may_have_leftovers(broker):
         return
@@ -76,7 +72,7 @@ async def delete_leftovers(broker: Broker, groups: GroupShard, names: Iterable[s
                 await broker.topics.subscriptions.delete(name, record.name)
 
 
-def is_local(broker: Broker, topic: TopicRecord) -> bool:
+def is_local(broker: BrokerApi, topic: TopicRecord) -> bool:
     """Returns whether the topic is not replicated now."""
     return broker.topics.geo.of_topic(topic.topic) is None or not topic.geo.is_linked
 

@@ -18,13 +18,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from functools import partial
-from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 import structlog
 
-from magnetar.broker.geo.groups import subscription_of
+from magnetar.broker_api.api import BrokerApi
+from magnetar.broker_api.groups import subscription_of
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.catalog.partitions import partition_shards
 from magnetar.catalog.policy import policy_of
@@ -38,9 +37,6 @@ from magnetar.metadata.model.records import Anchor, SubscriptionRecord, Subscrip
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import common_pb2
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 COLLECT_S = 0.25
 """How long commits are collected before they are mirrored together."""
@@ -62,7 +58,7 @@ class GroupMirror:
         is_committing: Returns whether a group has a commit in progress that began before replication was enabled.
     """
 
-    def __init__(self, broker: Broker, groups: GroupShard, is_committing: Callable[[str], bool]) -> None:
+    def __init__(self, broker: BrokerApi, groups: GroupShard, is_committing: Callable[[str], bool]) -> None:
         self._is_committing = is_committing
         self._broker = broker
         self._topics = broker.topics
@@ -121,7 +117,9 @@ class GroupMirror:
         if record is None and not is_compared and not self._offsets(key, shard_ids):
             record = await self._create(key)
         positions = (
-            [] if record is None else await bounded_map(partial(self._broker.geo.groups.move, record), shard_ids)
+            []
+            if record is None
+            else await bounded_map(lambda one: self._broker.groups.move_cursor(record, one, 0), shard_ids)
         )
         await self._settled(group, shard_ids)
         stored = self._offsets(key, shard_ids)
@@ -142,7 +140,7 @@ class GroupMirror:
         primary = self._primary()
         if primary is not None and not primary.is_failover:
             return True
-        return await self._broker.geo.subscriptions.is_exchanged(topic)
+        return await self._broker.groups.is_exchanged(topic)
 
     async def _settled(self, group: str, shard_ids: Iterable[int]) -> None:
         """Waits for the commits that began before this term, which adopting would overwrite. Raises RpcError."""
@@ -268,7 +266,7 @@ class GroupMirror:
             offset = 0
             if found is not None and found.term == term and found.offset > 0:
                 offset = await surviving(self._broker, topic, shard_id, found)
-            return (await self._broker.geo.groups.move(record, shard_id, offset)).is_ahead
+            return (await self._broker.groups.move_cursor(record, shard_id, offset)).is_ahead
 
         return any(await bounded_map(move, shard_ids))
 
@@ -293,7 +291,7 @@ class GroupMirror:
         return await find_topic(self._broker, topic)
 
 
-async def find_topic(broker: Broker, topic: str) -> TopicRecord | None:
+async def find_topic(broker: BrokerApi, topic: str) -> TopicRecord | None:
     """Returns the record of a topic, or None if there is no such topic with partitions. Raises RpcError."""
     try:
         record = await broker.topics.get(topic)

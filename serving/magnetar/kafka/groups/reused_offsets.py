@@ -15,9 +15,9 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from magnetar.broker_api.api import BrokerApi
 from magnetar.kafka.groups.authorization import CHECKED_MAX, topics_of
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.group_shard import GroupShard
@@ -32,9 +32,6 @@ from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import common_pb2
 from magnetar.wire.names import is_name
 
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
-
 LOOKUP_S = 0.5
 """How long a join or a heartbeat waits for the records of its topics. A later request checks the missing ones."""
 
@@ -46,14 +43,14 @@ def stamped(topic: TopicRecord, shard_id: int, offset: GroupOffset) -> GroupOffs
     return offset._replace(restore_skips=topic.restore_skips, loss_epoch=last_loss_epoch(topic.lost_tails, shard_id))
 
 
-async def surviving(broker: Broker, topic: TopicRecord, shard_id: int, stored: GroupOffset) -> int:
+async def surviving(broker: BrokerApi, topic: TopicRecord, shard_id: int, stored: GroupOffset) -> int:
     """Returns where the group resumes. Raises RpcError or MetadataError."""
     offset = before_lost_tails(topic.lost_tails, shard_id, stored.offset, stored.loss_epoch)
     skips_since = topic.restore_skips - stored.restore_skips
-    return await broker.group_reports.surviving_offset(topic.topic, shard_id, offset, skips_since)
+    return await broker.groups.surviving_offset(topic.topic, shard_id, offset, skips_since)
 
 
-async def resumed(broker: Broker, topic: TopicRecord, offsets: Mapping[int, GroupOffset]) -> dict[int, GroupOffset]:
+async def resumed(broker: BrokerApi, topic: TopicRecord, offsets: Mapping[int, GroupOffset]) -> dict[int, GroupOffset]:
     """Returns stored offsets as clients get them. Raises RpcError or MetadataError."""
 
     async def lowered(shard_id: int) -> tuple[int, GroupOffset]:
@@ -66,7 +63,7 @@ async def resumed(broker: Broker, topic: TopicRecord, offsets: Mapping[int, Grou
 class StaleMembers:
     """Applies rules 2 and 3 to the requests of clients."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: BrokerApi) -> None:
         self._broker = broker
         self._removed: WeakKeyDictionary[KafkaConnection, str] = WeakKeyDictionary()
         """The group that did not know the member whose id the connection sent last."""

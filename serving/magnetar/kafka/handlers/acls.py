@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from magnetar.auth.grants import ALL_TOPICS, allowing
+from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import operation_refused
 from magnetar.kafka.handlers.native_admin import NativeCalls
 from magnetar.kafka.protocol.acls import Acl, ResourceType, UnsupportedAcl, acls_of, grant_of, matches
@@ -24,14 +24,11 @@ from magnetar.node.rpc import Context
 from magnetar.v1 import access_pb2
 from magnetar.wire.names import InvalidName
 
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
-
 
 class AclRequests:
     """The handlers for DescribeAcls, CreateAcls and DeleteAcls."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: BrokerApi) -> None:
         self._broker = broker
         self._namespace = broker.settings.kafka_namespace
 
@@ -47,7 +44,7 @@ class AclRequests:
     ) -> dict[Acl, list[GrantRecord]]:
         """Returns the matching ACLs that the caller may manage, each with the single-action grants that produce it."""
         found = defaultdict(list)
-        grants = await self._broker.access_admin.manageable_grants(context, to_revoke=to_revoke)
+        grants = await self._broker.admin.grants.manageable_grants(context, to_revoke=to_revoke)
         async for grant in in_slices(grants, 200):
             for acl, action in acls_of(grant, self._namespace):
                 if matches(acl_filter, acl):
@@ -124,4 +121,4 @@ class AclRequests:
 
     async def _change(self, grant: GrantRecord, context: Context, *, revoke: bool) -> None:
         change = access_pb2.ChangeGrantRequest(grant=grant_to_message(grant), revoke=revoke)
-        await self._broker.access_admin.change_grant(change, context)
+        await self._broker.admin.grants.change_grant(change, context)

@@ -6,9 +6,8 @@ Every change goes through the native `ConfigureLimits` handler with the client's
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
 
-from magnetar.broker.admin.limits import LimitAdmin
+from magnetar.broker_api.api import BrokerApi
 from magnetar.kafka.handlers.native_admin import NativeCalls
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.principals import principal_of, user_of
@@ -16,9 +15,6 @@ from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.model.limits import EACH, PRINCIPAL
 from magnetar.node.rpc import Context, invalid_argument
 from magnetar.v1 import limits_pb2
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 LIMITS = {"producer_byte_rate": "publish_bytes", "consumer_byte_rate": "delivery_bytes"}
 UNLIMITED = float(1 << 63)
@@ -32,9 +28,8 @@ MATCH_EXACT, MATCH_DEFAULT, MATCH_ANY = range(3)
 class QuotaRequests:
     """The handlers for DescribeClientQuotas and AlterClientQuotas."""
 
-    def __init__(self, broker: Broker, limits: LimitAdmin) -> None:
+    def __init__(self, broker: BrokerApi) -> None:
         self._broker = broker
-        self._limits = limits
 
     def handlers(self) -> Handlers:
         return {ApiKey.DESCRIBE_CLIENT_QUOTAS: self._describe_quotas, ApiKey.ALTER_CLIENT_QUOTAS: self._alter_quotas}
@@ -69,7 +64,7 @@ class QuotaRequests:
         change = _limit_change(entry)
         change.dry_run = request.body["validate_only"]
         with request.context.auditing(entry, only_if=lambda: not change.dry_run):
-            await self._limits.configure(change, context)
+            await self._broker.admin.configure_limits(change, context)
 
 
 def _check_filter(components: list[Message]) -> None:

@@ -7,8 +7,9 @@ still receive the messages that they have not acknowledged. Space is freed in wh
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from magnetar.broker_api.api import BrokerApi
 from magnetar.kafka.partitions.configs import forbids_deletion
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
@@ -19,9 +20,6 @@ from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.records import Cleanup, TopicRecord
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 TO_THE_END = -1
 NO_OFFSET = -1
@@ -42,7 +40,7 @@ class _Deadlines(NamedTuple):
 class RecordDeletions:
     """The handler for DeleteRecords requests."""
 
-    def __init__(self, broker: Broker, partitions: ReadablePartitions) -> None:
+    def __init__(self, broker: BrokerApi, partitions: ReadablePartitions) -> None:
         self._topics = broker.topics
         self._partitions = partitions
 

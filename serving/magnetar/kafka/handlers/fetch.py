@@ -21,9 +21,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from magnetar.broker_api.api import BrokerApi
 from magnetar.kafka.network.quotas import ClientQuotas, throttle
 from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.kafka.partitions.conversion import ConvertedBatches
@@ -39,9 +40,6 @@ from magnetar.metadata.store import MetadataError
 from magnetar.shard.limits.pacer import Reservations
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.kafka import client_ids
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 FULL_FETCH_EPOCHS = (-1, 0)
 """The session epochs of a request that lists all of its partitions, whatever its session id is."""
@@ -92,7 +90,7 @@ class FetchRequests:
 
     def __init__(
         self,
-        broker: Broker,
+        broker: BrokerApi,
         partitions: ReadablePartitions,
         topic_ids: TopicIds,
         converted: ConvertedBatches,
@@ -234,12 +232,9 @@ class FetchRequests:
             read.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
 
     def _count(self, reads: list[PartitionRead]) -> None:
-        metrics = self._broker.metrics
         for read in reads:
             if read.shard is not None and read.size_bytes:
-                metrics.delivered_messages.inc(read.messages)
-                metrics.delivered_bytes.inc(read.size_bytes)
-                read.shard.delivered_bytes += read.size_bytes
+                read.shard.count_delivered(read.messages, read.size_bytes)
 
 
 def _limit_to_portion(reservations: Reservations, reads: list[PartitionRead], capacity_bytes: int) -> int:

@@ -9,7 +9,6 @@ from uuid import uuid4
 
 import structlog
 
-from magnetar.broker.transactions.coordinator import Coordinator as IdCoordinator
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.kafka.groups.authorization import CHECKED_MAX, is_foreign, topics_of, topics_of_member
 from magnetar.kafka.groups.consumer_protocol import CONSUMER, subscribed_topics
@@ -21,6 +20,7 @@ from magnetar.kafka.groups.reused_offsets import StaleMembers
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.rpc.address import split_address
+from magnetar.transactions.coordinator import Coordinator as IdCoordinator
 from magnetar.v1 import common_pb2
 from magnetar.wire.slots import slot_of
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 from uuid import uuid4
 
 import structlog
 
+from magnetar.broker_api.api import BrokerApi
 from magnetar.kafka.groups.authorization import is_own_member
 from magnetar.kafka.groups.coordinator import Coordinator, GroupElsewhere
 from magnetar.kafka.groups.failover import GroupFailover
@@ -38,9 +38,6 @@ from magnetar.metadata.model.levels import INCREMENTAL_GROUPS
 from magnetar.rpc.address import split_address
 from magnetar.wire.names import NAME_LENGTH_MAX
 
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
-
 HEARTBEAT_S = 3.0
 """The interval between a member's heartbeats, unless a third of the session timeout is shorter."""
 
@@ -63,7 +60,12 @@ class IncrementalGroupHandler:
     """The handlers for ConsumerGroupHeartbeat and ConsumerGroupDescribe."""
 
     def __init__(
-        self, broker: Broker, coordinator: Coordinator, failover: GroupFailover, stale: StaleMembers, topics: TopicIndex
+        self,
+        broker: BrokerApi,
+        coordinator: Coordinator,
+        failover: GroupFailover,
+        stale: StaleMembers,
+        topics: TopicIndex,
     ) -> None:
         self._failover = failover
         self._stale = stale

@@ -10,12 +10,12 @@ import asyncio
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from magnetar.broker_api.log_view import LogView
 from magnetar.kafka.partitions.gaps import Gaps, SearchUnfinished, awaits_removed_message
 from magnetar.kafka.partitions.highest_timestamp import highest_timestamp
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.partitions.time_index import TimeIndex
 from magnetar.kafka.partitions.time_search import FoundOffset, TimeSearch
-from magnetar.kafka.partitions.view import LogView
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.errors import LogError

@@ -7,16 +7,12 @@ one replica.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
 from magnetar.runtime.bounded import bounded_map
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 LOG_DIR = "bookies"
 
@@ -24,7 +20,7 @@ LOG_DIR = "bookies"
 class LogDirs:
     """The handler for DescribeLogDirs. `node` is this broker's Kafka node id."""
 
-    def __init__(self, broker: Broker, cluster: MetadataHandler, records: ClusterRecords, node: int) -> None:
+    def __init__(self, broker: BrokerApi, cluster: MetadataHandler, records: ClusterRecords, node: int) -> None:
         self._broker = broker
         self._cluster = cluster
         self._records = records
@@ -52,7 +48,7 @@ class LogDirs:
         return {"results": [{"log_dir": LOG_DIR, "topics": topics}]}
 
     async def _bytes(self, shard_id: int) -> int:
-        shard = self._broker.served.get(shard_id)
+        shard = self._broker.lookup.served(shard_id)
         if shard is not None:
             return shard.log.backlog_bytes(max(shard.log.kept_from, shard.log.record.start_offset))
         closed = await self._records.shard(shard_id)

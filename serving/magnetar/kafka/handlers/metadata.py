@@ -10,10 +10,10 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import structlog
 
+from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.partitions import Partitions, missing_shards, partition_shards
 from magnetar.kafka.handlers.inapplicable import UNADVERTISED
@@ -33,9 +33,6 @@ from magnetar.rpc.address import split_address
 from magnetar.v1 import common_pb2
 from magnetar.wire.kafka.tables import MESSAGES
 from magnetar.wire.names import InvalidName, TopicName, check_name
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 TOPICS_MAX = 200_000
 """The maximum number of topics in one response when a client asks for all topics."""
@@ -75,7 +72,7 @@ class KafkaNode:
 class MetadataHandler:
     """Handles the discovery requests. `handlers` holds all handlers of the server, which ApiVersions advertises."""
 
-    def __init__(self, broker: Broker, topic_ids: TopicIds, node: int, handlers: Mapping[int, Handler]) -> None:
+    def __init__(self, broker: BrokerApi, topic_ids: TopicIds, node: int, handlers: Mapping[int, Handler]) -> None:
         self._broker = broker
         self.topic_ids = topic_ids
         self._node = node
@@ -143,7 +140,7 @@ class MetadataHandler:
         """
         found = {
             broker.owner.broker_id: _node(broker.kafka_node, broker.kafka_address, local)
-            for broker in self._broker.view.brokers()
+            for broker in self._broker.lookup.brokers()
             if broker.kafka_address
         }
         # This broker is not registered because its session has expired, but clients can still reach it.
@@ -153,11 +150,7 @@ class MetadataHandler:
 
     def leader(self, shard_id: int, nodes: Mapping[str, KafkaNode]) -> int:
         """Returns the node that serves the shard or will open it on demand, or NO_LEADER if it is unreachable."""
-        owner = self._broker.view.owner(shard_id)
-        me = self._broker.ownership.me
-        if owner is None and me is not None:
-            owner = self._broker.view.preferred(shard_id, me)
-        node = None if owner is None else nodes.get(owner.owner.broker_id)
+        node = nodes.get(self._broker.lookup.owner(shard_id))
         return NO_LEADER if node is None else node.number
 
     # --- topics ---
@@ -181,7 +174,7 @@ class MetadataHandler:
 
         The fallback lets consumers that subscribe by pattern keep the topics that they know.
         """
-        listing = self._broker.topics.beginning_with(f"{self._namespace}/", last_known=self._broker.is_cut_off)
+        listing = self._broker.topics.beginning_with(f"{self._namespace}/", last_known=self._broker.lookup.is_cut_off())
         first: list[TopicRecord] = []
         try:
             async for record, _revision in listing:
@@ -211,7 +204,7 @@ class MetadataHandler:
             return _absent(name, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
         try:
             # The broker that was creating the topic may have failed before it had added all shards.
-            record = await self._broker.partitions.complete(await self._find(request, topic))
+            record = await self._broker.admin.partitions.complete(await self._find(request, topic))
         except Exception as error:
             refused = rpc_error_of(error)
             if refused is None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING
 from weakref import WeakSet
 
+from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import topic_name
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.groups.authorization import own_offsets
@@ -35,9 +35,6 @@ from magnetar.metadata.model.leader_epochs import NO_EPOCH
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 METADATA_LENGTH_MAX = 4096
 MEMBER_FROM = 3
@@ -72,7 +69,9 @@ Store = Callable[[KafkaRequest, GroupShard, Mapping[int, GroupOffset]], Awaitabl
 class OffsetHandler:
     """The handlers for OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete."""
 
-    def __init__(self, broker: Broker, coordinator: Coordinator, failover: GroupFailover, stale: StaleMembers) -> None:
+    def __init__(
+        self, broker: BrokerApi, coordinator: Coordinator, failover: GroupFailover, stale: StaleMembers
+    ) -> None:
         self._failover = failover
         self._broker = broker
         self._coordinator = coordinator

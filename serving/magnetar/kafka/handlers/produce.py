@@ -20,10 +20,10 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import structlog
 
+from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import rpc_error_of, topic_name, topic_not_found
 from magnetar.catalog.geo_roles import NotPrimary
 from magnetar.catalog.partitions import partition_shards
@@ -35,11 +35,10 @@ from magnetar.kafka.partitions.transactional import TransactionalBatches, verify
 from magnetar.kafka.partitions.validation import BatchValidator
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.node.authorization import Rule
+from magnetar.node.authorization import Resource, Rule
 from magnetar.shard.exclusive_access import ProducerExcluded
 from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.producers.dedup import Verdict
-from magnetar.shard.shard import ServedShard
 from magnetar.v1 import common_pb2
 from magnetar.wire.kafka_records import (
     NO_PRODUCER,
@@ -48,9 +47,6 @@ from magnetar.wire.kafka_records import (
     RecordsHeader,
     parse_records_header,
 )
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 TIMEOUT_MIN_S = 0.5
 TIMEOUT_MAX_S = 300.0
@@ -70,6 +66,7 @@ Later requests then wait only OPEN_AGAIN_S for that producer.
 OPEN_AGAIN_S = 0.1
 
 _ERRORS = {
+    common_pb2.ERROR_REASON_NOT_AUTHORIZED: ErrorCode.TOPIC_AUTHORIZATION_FAILED,
     common_pb2.ERROR_REASON_TOPIC_NOT_FOUND: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
     common_pb2.ERROR_REASON_INVALID_ARGUMENT: ErrorCode.INVALID_TOPIC_EXCEPTION,
     common_pb2.ERROR_REASON_REFUSED: ErrorCode.INVALID_TOPIC_EXCEPTION,
@@ -124,9 +121,10 @@ class PendingProduce:
 class ProduceRequests:
     """The handler for Produce, which follows the rules in the module docstring."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: BrokerApi) -> None:
         self.quotas = ClientQuotas(broker.accounts)
         self._broker = broker
+        self._publishing = broker.publishing
         self._namespace = broker.settings.kafka_namespace
         self._tenant = self._namespace.partition("/")[0]
         self._newest: dict[int, KafkaConnection] = {}
@@ -160,21 +158,19 @@ class ProduceRequests:
                 return None
             batch_bytes = len(batch.records)
             needs_keys = self._follow_topic(producer)
-            if batch_bytes <= self._broker.max_message_bytes + RECORDS_OVERHEAD_BYTES:
+            if batch_bytes <= self._publishing.max_message_bytes + RECORDS_OVERHEAD_BYTES:
                 await self._validator.validate(batch, connection.host, producer.rules, needs_keys=needs_keys)
             has_capacity = self._has_capacity(producer) or await self._wait_for_capacity(connection, producer, due_s)
-            share = self._broker.fair_shares.publishing(self._tenant) if has_capacity else None
+            share = self._publishing.share(self._tenant) if has_capacity else None
             if share is not None and share.is_full:
                 await _wait_for_share(connection, share, due_s)
-            if not self._take(connection, producer, batch, has_capacity):
+            if not self._take(connection, producer, batch, has_capacity, share):
                 connection.disconnect("a newer connection uses the same producer id")
                 return None
             if batch.unverified_offset >= 0 and producer.opening is not None:
                 await verify_duplicate(producer.opening.shard, batch, due_s)
             if producer.opening is not None and not batch.has_response:
                 messages, size_bytes = messages + batch.header.count, size_bytes + batch_bytes
-                if share is not None:
-                    share.appended(producer.opening.shard.pending, batch_bytes)
             if producer.must_reconnect:
                 connection.flow.finish("the client has to resend its failed batches in order")
         if self.quotas.limits_publishing(connection):
@@ -281,13 +277,8 @@ class ProduceRequests:
     async def _open(self, connection: KafkaConnection, producer: PartitionProducer, epoch: int) -> Problem | None:
         try:
             topic = topic_name(f"{self._namespace}/{producer.topic}")
-            if problem := connection.why_refused(Rule.PRODUCE, topic):
-                return ErrorCode.TOPIC_AUTHORIZATION_FAILED, problem
-            shard = await self._shard(topic, producer)
-            await producer.open(shard, epoch, self._broker.next_opening())
-            if problem := connection.why_refused(Rule.PRODUCE, topic):  # Permissions may have changed meanwhile.
-                producer.close_opening()
-                return ErrorCode.TOPIC_AUTHORIZATION_FAILED, problem
+            connection.check(Rule.PRODUCE, Resource(topic))  # Before the lookup, which fixes the topic's partitions.
+            await producer.open(self._publishing, connection, topic, await self._shard_id(topic, producer), epoch)
         except (ProducerExcluded, NotPrimary) as excluded:
             return ErrorCode.POLICY_VIOLATION, excluded.message
         except Exception as error:
@@ -301,14 +292,14 @@ class ProduceRequests:
             return _ERRORS.get(refused.reason, ErrorCode.NOT_LEADER_OR_FOLLOWER), refused.message
         return None
 
-    async def _shard(self, topic: str, producer: PartitionProducer) -> ServedShard:
+    async def _shard_id(self, topic: str, producer: PartitionProducer) -> int:
         """Returns the shard of the producer's partition. Raises RpcError, including if there is no such partition."""
         record = await self._broker.topics.with_partitions(topic)
         producer.follow(record.kafka_settings)
         shards = partition_shards(record)
         if not 0 <= producer.partition < len(shards):
             raise topic_not_found(topic)
-        return await self._broker.shard(topic, shards[producer.partition])
+        return shards[producer.partition]
 
     # --- storing ---
 
@@ -324,9 +315,7 @@ class ProduceRequests:
 
     def _has_capacity(self, producer: PartitionProducer) -> bool:
         opening = producer.opening
-        if opening is None:
-            return False
-        return not (opening.shard.pending.exhausted or self._broker.budget.exhausted or opening.is_stalled)
+        return opening is not None and not opening.is_stalled and self._publishing.has_capacity(opening.shard)
 
     async def _wait_for_capacity(self, connection: KafkaConnection, producer: PartitionProducer, due_s: float) -> bool:
         """Waits for capacity in the producer's shard and in the broker. Returns False if there is none by `due_s`.
@@ -340,15 +329,19 @@ class ProduceRequests:
         try:
             with connection.flow.paused():
                 async with asyncio.timeout_at(due_s):
-                    await opening.shard.pending.capacity()
-                    await self._broker.budget.capacity()
+                    await self._publishing.capacity([opening.shard])
         except TimeoutError:
             opening.waits_for_capacity = False
             return False
         return True
 
     def _take(
-        self, connection: KafkaConnection, producer: PartitionProducer, batch: ProducedBatch, has_capacity: bool
+        self,
+        connection: KafkaConnection,
+        producer: PartitionProducer,
+        batch: ProducedBatch,
+        has_capacity: bool,
+        share: TenantShare | None,
     ) -> bool:
         """Passes the batch to its producer. Returns False if a newer connection has opened the producer."""
         opening = producer.opening
@@ -360,9 +353,9 @@ class ProduceRequests:
             producer.refuse(batch, *problem)
             return True
         append_time_ms = time.time_ns() // 1_000_000 if producer.rules.has_append_time else None
-        size_bytes_max = min(producer.rules.size_bytes_max, self._broker.max_message_bytes + RECORDS_OVERHEAD_BYTES)
+        size_bytes_max = min(producer.rules.size_bytes_max, self._publishing.max_message_bytes + RECORDS_OVERHEAD_BYTES)
         verdict = producer.take(
-            batch, has_capacity=has_capacity, append_time_ms=append_time_ms, size_bytes_max=size_bytes_max
+            batch, share, has_capacity=has_capacity, append_time_ms=append_time_ms, size_bytes_max=size_bytes_max
         )
         if verdict is Verdict.DUPLICATE or verdict is Verdict.PENDING:
             self._broker.metrics.duplicate_batches.inc()

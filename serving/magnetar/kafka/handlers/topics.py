@@ -10,8 +10,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
+from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.compaction import CLEANUP, check_lags, compaction_after, requested_cleanup, with_kafka_settings
 from magnetar.catalog.errors import rpc_error_of, topic_not_found
 from magnetar.catalog.partitions import PARTITIONS_MAX, Partitions, partition_shards, with_partitions
@@ -51,9 +51,6 @@ from magnetar.v1 import common_pb2
 from magnetar.wire.kafka import client_ids
 from magnetar.wire.names import InvalidName, check_name
 
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
-
 TOPIC_RESOURCE = 2
 BROKER_RESOURCE = 4
 GROUP_RESOURCE = 32
@@ -88,7 +85,7 @@ class TopicProblem(Exception):
 class TopicRequests:
     """The handlers for topic and configuration requests. `node` is this broker's Kafka node id."""
 
-    def __init__(self, broker: Broker, cluster: MetadataHandler, node: int) -> None:
+    def __init__(self, broker: BrokerApi, cluster: MetadataHandler, node: int) -> None:
         self._broker = broker
         self._topics = broker.topics
         self._settings = broker.settings
@@ -122,10 +119,10 @@ class TopicRequests:
         if not request.body["validate_only"] and await self._has_store(settings, settings):
             partitions = replace(partitions, tiering=tiering_after(TieringPolicy(), settings, settings))
         if request.body["validate_only"]:
-            await self._broker.partitions.check_creatable(topic, count, partitions, request.connection.caller)
+            await self._broker.admin.partitions.check_creatable(topic, count, partitions, request.connection.caller)
             record, topic_id = with_partitions(TopicRecord(topic, 0, ()), partitions), NO_ID
         else:
-            record = await self._broker.partitions.create(topic, count, partitions, request.connection.caller)
+            record = await self._broker.admin.partitions.create(topic, count, partitions, request.connection.caller)
             topic_id = await self._cluster.topic_ids.id_of(record)
         shown = [_setting(one) for one in self._shown_topic(record)]
         return {"topic_id": topic_id, "num_partitions": count, "replication_factor": 1, "configs": shown}
@@ -146,9 +143,9 @@ class TopicRequests:
             problem = f"the replica assignment is invalid: list the {count - before} new partitions, or omit it"
             raise TopicProblem(ErrorCode.INVALID_REPLICA_ASSIGNMENT, problem)
         if request.body["validate_only"]:
-            await self._broker.partitions.check_addable(record, count)
+            await self._broker.admin.partitions.check_addable(record, count)
         else:
-            await self._broker.partitions.add(record, count)
+            await self._broker.admin.partitions.add(record, count)
         return {}
 
     # --- deleting ---
@@ -158,7 +155,7 @@ class TopicRequests:
             name = await self._name_of(asked["topic_id"]) if asked["name"] is None else asked["name"]
             topic = self._named(request, name)
             asked["name"] = name  # The audit log needs the name, because the id means nothing after the deletion.
-            await self._broker.delete_topic((await self._visible(topic)).topic)
+            await self._broker.admin.delete_topic((await self._visible(topic)).topic)
             return {}
 
         if request.version < 6:
@@ -211,7 +208,7 @@ class TopicRequests:
             self._node,
             settings.kafka_partitions,
             settings.kafka_auto_create,
-            broker.max_message_bytes,
+            broker.publishing.max_message_bytes,
             request.connection.local,
         )
 
@@ -220,7 +217,7 @@ class TopicRequests:
         settings = dict(record.kafka_settings)
         if CLEANUP in settings:
             settings = with_cleanup(settings, record.policy.keeping)
-        return shown_topic(settings, applied, self._broker.max_message_bytes)
+        return shown_topic(settings, applied, self._broker.publishing.max_message_bytes)
 
     async def _alter_configs(self, request: KafkaRequest) -> Response:
         async def alter(asked: Message) -> Message:
@@ -263,7 +260,7 @@ class TopicRequests:
             return False
         enables = tiering_after(TieringPolicy(), settings, changed).offload_after_us == 0
         try:
-            await self._broker.tier.ensure_store(dry_run=not enables)
+            await self._broker.admin.tier.ensure_store(dry_run=not enables)
         except RpcError as refused:
             if refused.reason != common_pb2.ERROR_REASON_REFUSED:
                 raise

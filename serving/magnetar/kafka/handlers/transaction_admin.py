@@ -7,10 +7,8 @@ abort. A broker therefore confirms that it is still the owner before it reports 
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING
 
-from magnetar.broker.transactions.id_shard import IdShard
-from magnetar.broker.transactions.records import State, TransactionRecord
+from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.handlers.transactions import coordinator_code_of
 from magnetar.kafka.partitions.lookup import ReadablePartitions
@@ -24,9 +22,8 @@ from magnetar.node.authorization import Rule
 from magnetar.node.rpc import RpcError
 from magnetar.shard.producers.dedup import NO_OFFSET
 from magnetar.shard.shard import ServedShard
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
+from magnetar.transactions.id_shard import IdShard
+from magnetar.transactions.records import State, TransactionRecord
 
 _STATES = {
     State.UNUSED: ("Empty", "Empty"),
@@ -50,7 +47,7 @@ class TransactionList:
     A client sees its own ids, or all ids if it has the permission `view`.
     """
 
-    def __init__(self, broker: Broker, coordinator: TransactionCoordinator, readable: ReadablePartitions) -> None:
+    def __init__(self, broker: BrokerApi, coordinator: TransactionCoordinator, readable: ReadablePartitions) -> None:
         self._broker = broker
         self._coordinator = coordinator
         self._readable = readable

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
-from magnetar.broker.transactions.coordinator import IdsLoading
-from magnetar.broker.transactions.records import Participant, State
+from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import rpc_error_of, topic_name
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.partitions import partition_shards
@@ -20,10 +18,9 @@ from magnetar.kafka.transactions.coordinator import TransactionCoordinator
 from magnetar.kafka.transactions.epochs import NAME_LENGTH_MAX, NO_PAIR, Pair, Rejected, TransactionalProducer
 from magnetar.node.authorization import Rule
 from magnetar.node.rpc import RpcError
+from magnetar.transactions.coordinator import IdsLoading
+from magnetar.transactions.records import Participant, State
 from magnetar.v1 import common_pb2
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 RAISES_EPOCH_FROM = 5
 """The first EndTxn version whose response gives the producer a new epoch."""
@@ -46,7 +43,7 @@ _NO_TOPIC = {
 class TransactionHandler:
     """The handlers for InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn and EndTxn."""
 
-    def __init__(self, broker: Broker, coordinator: TransactionCoordinator, groups: Coordinator) -> None:
+    def __init__(self, broker: BrokerApi, coordinator: TransactionCoordinator, groups: Coordinator) -> None:
         self._broker = broker
         self._coordinator = coordinator
         self._groups = groups

@@ -8,14 +8,9 @@ reaches the store, no shard can move, and the broker keeps serving.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
-from magnetar.node.rpc import RpcError, unavailable
-from magnetar.placement.peers import ADMIN_SERVICE
-from magnetar.v1 import admin_pb2 as pb
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
+from magnetar.broker_api.api import BrokerApi
+from magnetar.node.rpc import unavailable
 
 CHECK_S = 1.0
 CALL_S = 2.0
@@ -27,7 +22,7 @@ CONFIRMATIONS = 3
 class Isolation:
     """Asks other brokers whether they have a session, for as long as this broker has none."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: BrokerApi) -> None:
         self._broker = broker
         self._confirmations = 0
         self._first = 0
@@ -35,26 +30,17 @@ class Isolation:
     def check_current(self) -> None:
         """Implements `Authorizer.check_current` for Kafka connections. Raises RpcError(UNAVAILABLE)."""
         self._broker.authorizer.check_current()
-        if self._confirmations >= CONFIRMATIONS and self._broker.is_cut_off:
+        if self._confirmations >= CONFIRMATIONS and self._broker.lookup.is_cut_off():
             raise unavailable("this broker has no session in the metadata store, but others do: use another broker")
 
     async def ask_peers(self) -> None:
         broker = self._broker
-        if not broker.is_cut_off:
+        if not broker.lookup.is_cut_off():
             self._confirmations = 0
             return
-        others = [one.address for one in broker.view.brokers() if one.owner.broker_id != broker.settings.id]
+        others = [one.address for one in broker.lookup.brokers() if one.owner.broker_id != broker.settings.id]
         asked = (others[self._first :] + others[: self._first])[:PEERS_ASKED_MAX]
-        if any(await asyncio.gather(*map(self._has_session, asked))):
+        if any(await asyncio.gather(*(broker.lookup.has_session(address, CALL_S) for address in asked))):
             self._confirmations += 1
         else:
             self._confirmations, self._first = 0, (self._first + PEERS_ASKED_MAX) % max(1, len(others))
-
-    async def _has_session(self, address: str) -> bool:
-        """Makes a cheap admin call. A broker without a session refuses such calls."""
-        method, request = ADMIN_SERVICE + "ReportSettings", pb.ReportSettingsRequest()
-        try:
-            await self._broker.peers.call(address, method, request, pb.ReportSettingsResponse, CALL_S)
-        except RpcError:
-            return False
-        return True

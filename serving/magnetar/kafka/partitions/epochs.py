@@ -6,9 +6,9 @@ Partitions have no epochs while the feature level allows older brokers, which wo
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from magnetar.broker_api.api import BrokerApi
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.leader_epochs import (
@@ -25,16 +25,13 @@ from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
 
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
-
 CONFIRM_S = 1.0
 FORGET_S = 600.0
 """How long clients get to forget the epochs of a deleted topic. By default, they refresh their metadata every 300 s."""
 DELETED_MAX = 10_000
 
 
-def has_epochs(broker: Broker) -> bool:
+def has_epochs(broker: BrokerApi) -> bool:
     return IDENTITY in broker.features
 
 
@@ -46,7 +43,7 @@ class AdvertisedEpochs:
     FORGET_S after the deletion of a topic with raised epochs, epoch 0 is therefore left out for that name.
     """
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: BrokerApi) -> None:
         self._broker = broker
         self._deleted_s: dict[str, float] = {}
         broker.topics.on_topic.append(self._topic_changed)
@@ -70,7 +67,7 @@ class AdvertisedEpochs:
 class ServedEpochs:
     """The epochs of the shards that this broker serves."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: BrokerApi) -> None:
         self._broker = broker
         self._known: WeakKeyDictionary[ServedShard, tuple[TopicRecord, LeaderEpochs]] = WeakKeyDictionary()
 

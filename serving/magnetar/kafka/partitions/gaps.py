@@ -27,8 +27,8 @@ from collections import deque
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from magnetar.broker_api.log_view import LogView
 from magnetar.kafka.partitions.conversion import ConvertedBatches
-from magnetar.kafka.partitions.view import LogView
 from magnetar.shard.shard import ServedShard
 from magnetar.wire import selection
 from magnetar.wire.batch import only_subscription

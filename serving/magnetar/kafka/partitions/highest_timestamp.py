@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from math import inf
 
+from magnetar.broker_api.log_view import LogView
 from magnetar.kafka.partitions.time_index import TimeIndex
 from magnetar.kafka.partitions.time_search import FoundOffset, TimeSearch
-from magnetar.kafka.partitions.view import LogView
 from magnetar.managed_log.segments.timestamps import TIMESTAMP_MAX
 from magnetar.shard.shard import ServedShard
 

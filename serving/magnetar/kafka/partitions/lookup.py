@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from math import inf
-from typing import TYPE_CHECKING
 
 import structlog
 
+from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import rpc_error_of, topic_name
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.partitions.epochs import ServedEpochs
@@ -22,9 +22,6 @@ from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import common_pb2
-
-if TYPE_CHECKING:
-    from magnetar.broker.broker import Broker
 
 OPEN_S = 1.0
 """How long a request waits for a shard that is being opened on this broker.
@@ -55,7 +52,7 @@ log = structlog.get_logger("magnetar.kafka")
 
 
 class ReadablePartitions:
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: BrokerApi) -> None:
         self._broker = broker
         self._namespace = broker.settings.kafka_namespace
         self.epochs = ServedEpochs(broker)
@@ -106,7 +103,7 @@ class ReadablePartitions:
             if not 0 <= number < len(shards):
                 found[number] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
                 continue
-            shard = self._broker.served.get(shards[number])
+            shard = self._broker.lookup.served(shards[number])
             if shard is None:
                 closed.append(number)
             else:
@@ -138,7 +135,7 @@ class ReadablePartitions:
         self._late.discard(shard_id)
         try:
             async with asyncio.timeout_at(min(asyncio.get_running_loop().time() + wait_s, due_s)):
-                return await self._broker.shard(topic, shard_id)
+                return await self._broker.lookup.shard(topic, shard_id)
         except TimeoutError:
             if len(self._late) >= LATE_MAX:
                 self._late.clear()

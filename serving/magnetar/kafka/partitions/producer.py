@@ -14,15 +14,20 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from magnetar.broker_api.lookup import Client
+from magnetar.broker_api.publishing import Publishing
 from magnetar.kafka.partitions.configs import BatchRules, batch_rules
 from magnetar.kafka.partitions.retries import RETRIABLE, ExpectedRetries
 from magnetar.kafka.partitions.sequences import SEQUENCES, ChainedBatch, CheckedBatch, KafkaSequences, ProducerOrder
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.transactions.epochs import TransactionalProducer
+from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import RpcError
+from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.producers.dedup import NO_OFFSET, LastStored, Verdict
 from magnetar.shard.shard import ServedShard
+from magnetar.v1 import broker_pb2
 from magnetar.wire.batch import COUNT_MAX, wrap_kafka_records
 from magnetar.wire.kafka_records import RecordsHeader, checksum_of, with_append_time, without_transaction
 
@@ -124,7 +129,10 @@ class KafkaOpening:
     """Always empty. The field concerns splits and merges, which never happen in a topic with partitions."""
     is_scheduler = False
 
-    def __init__(self, shard: ServedShard, producer_id: bytes, epoch: int, opening: int) -> None:
+    def __init__(
+        self, publishing: Publishing, shard: ServedShard, producer_id: bytes, epoch: int, opening: int
+    ) -> None:
+        self.publishing = publishing
         self.shard = shard
         self.producer_id = producer_id
         self.epoch = epoch
@@ -227,15 +235,17 @@ class PartitionProducer:
         self._being_opened = task
         return task
 
-    async def open(self, shard: ServedShard, epoch: int, opening: int) -> None:
+    async def open(self, publishing: Publishing, client: Client, topic: str, shard_id: int, epoch: int) -> None:
         """Opens the producer at the shard.
 
         Raises RpcError. If the shard rejects the producer as fenced, the producer keeps its previous opening.
         """
-        await shard.may_open_producers()
-        opened = KafkaOpening(shard, self._order.producer_id, epoch, opening)
+        request = broker_pb2.OpenProducer(topic=topic, shard_id=shard_id, producer_id=self._order.producer_id)
+        shard = await publishing.prepare(client, request)
+        opened = KafkaOpening(publishing, shard, request.producer_id, epoch, publishing.next_opening())
         try:
             await opened.open()
+            client.check(Rule.PRODUCE, Resource(topic))  # Permissions may have changed during the wait.
         except BaseException:
             opened.close()
             raise
@@ -265,7 +275,13 @@ class PartitionProducer:
         batch.fail(error, why)
 
     def take(
-        self, batch: ProducedBatch, *, has_capacity: bool, append_time_ms: int | None, size_bytes_max: int
+        self,
+        batch: ProducedBatch,
+        share: TenantShare | None,
+        *,
+        has_capacity: bool,
+        append_time_ms: int | None,
+        size_bytes_max: int,
     ) -> Verdict:
         """Checks the batch's sequence numbers, and returns the verdict.
 
@@ -289,7 +305,8 @@ class PartitionProducer:
             # rejecting a duplicate would store its messages twice.
             self.refuse(batch, ErrorCode.MESSAGE_TOO_LARGE, _too_large(batch, size_bytes_max))
         elif verdict is _APPEND:
-            self._append_or_refuse(opening, batch, checked.batch, has_capacity, append_time_ms)
+            if self._admit(opening, batch, has_capacity):
+                _append(opening, batch, checked.batch, append_time_ms, share)
         elif verdict is Verdict.DUPLICATE:
             batch.stored(checked.offset)
         elif verdict is Verdict.PENDING and has_capacity:
@@ -307,30 +324,23 @@ class PartitionProducer:
             self.refuse(batch, ErrorCode.NOT_LEADER_OR_FOLLOWER)
         return verdict
 
-    def _append_or_refuse(
-        self,
-        opening: KafkaOpening,
-        batch: ProducedBatch,
-        place: ChainedBatch,
-        has_capacity: bool,
-        append_time_ms: int | None,
-    ) -> None:
+    def _admit(self, opening: KafkaOpening, batch: ProducedBatch, has_capacity: bool) -> bool:
+        """Returns whether a new batch may be appended, and rejects it otherwise."""
         if batch.problem is not None:
             if batch.invalid_records:
                 batch.response["record_errors"] = [{"batch_index": index} for index in batch.invalid_records]
             self.refuse(batch, *batch.problem)
         elif not has_capacity:
             self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, "the shard cannot store messages: try again later")
-        elif (over_quota := opening.shard.quota.admit()) is not None:
-            self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, over_quota.message)
-        elif batch.tag and (is_full := opening.shard.check_transaction(batch.tag)) is not None:
-            self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, is_full.message)
+        elif (refused := opening.publishing.admit(opening.shard, opening.producer_id, batch.tag)) is not None:
+            self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, refused.message)
         elif self.retries is not None and not self.retries.admit(batch.checksum):
             self.must_reconnect = True
             self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, "an earlier batch failed: resend the batches in order")
         else:
             opening.waits_for_capacity = True
-            _append(opening, batch, place, append_time_ms)
+            return True
+        return False
 
     def _next(self, shard: ServedShard, records: int) -> KafkaSequences:
         """Returns the sequence numbers that follow those of the producer's last batch."""
@@ -367,7 +377,13 @@ def _sequences(header: RecordsHeader) -> KafkaSequences:
     return KafkaSequences(header.producer_epoch, header.first_sequence, header.count)
 
 
-def _append(opening: KafkaOpening, batch: ProducedBatch, place: ChainedBatch, append_time_ms: int | None) -> None:
+def _append(
+    opening: KafkaOpening,
+    batch: ProducedBatch,
+    place: ChainedBatch,
+    append_time_ms: int | None,
+    share: TenantShare | None,
+) -> None:
     records = without_transaction(batch.records) if batch.tag else batch.records
     if append_time_ms is not None:
         records = with_append_time(records, append_time_ms)
@@ -384,7 +400,4 @@ def _append(opening: KafkaOpening, batch: ProducedBatch, place: ChainedBatch, ap
     batch.response["log_start_offset"] = opening.shard.log.start_offset
     batch.records = b""  # Lets the request be freed before its response is sent.
     opening.in_flight[place.last] = [batch]
-    if batch.tag:
-        opening.shard.push_tagged(opening, place, data, batch.tag)
-    else:
-        opening.shard.push(opening, place, data)
+    opening.shard.push(opening, place, data, batch.tag, share)

@@ -10,9 +10,9 @@ import math
 
 import structlog
 
+from magnetar.broker_api.log_view import LogView
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.gaps import MARKERS_FROM, Gaps
-from magnetar.kafka.partitions.view import LogView
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.errors import ArchiveDamaged, LogError, OffsetTrimmed, TierUnavailable

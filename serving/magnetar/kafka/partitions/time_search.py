@@ -23,8 +23,8 @@ from typing import NamedTuple
 
 import structlog
 
+from magnetar.broker_api.log_view import LogView
 from magnetar.kafka.partitions.time_index import TimeIndex, TimeSpan
-from magnetar.kafka.partitions.view import LogView
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.timestamps import batch_timestamps
 from magnetar.metadata.model.records import Segment

@@ -24,7 +24,6 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
-from magnetar.broker.transactions.service import Transactions
 from magnetar.kafka.partitions.producer import SEQUENCES_TAKEN, PartitionProducer, ProducedBatch
 from magnetar.kafka.protocol.apis import KafkaConnection, KafkaRequest
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -33,6 +32,7 @@ from magnetar.kafka.transactions.connections import principal_of
 from magnetar.kafka.transactions.epochs import Pair, TransactionalProducer
 from magnetar.managed_log.errors import LogError
 from magnetar.shard.shard import ServedShard
+from magnetar.transactions.service import Transactions
 from magnetar.wire.batch import kafka_records_of
 from magnetar.wire.kafka_records import have_same_records
 

@@ -15,7 +15,8 @@ from enum import IntEnum
 from typing import Any, TypeAlias
 
 from magnetar.node.authorization import ANONYMOUS, Authorizer, Caller, PortKind, Resource, Rule
-from magnetar.node.rpc import Context
+from magnetar.node.rpc import Context, RpcError
+from magnetar.v1 import common_pb2
 
 Message: TypeAlias = dict[str, Any]
 
@@ -248,6 +249,11 @@ class KafkaConnection:
         problem = self._authorizer.authorize(self.caller, rule, resource)
         self._authorizer.decided(self.caller, rule, resource, problem)
         return NEEDS_TOKEN if problem and self.caller.principal == ANONYMOUS else problem
+
+    def check(self, rule: Rule, resource: Resource | None) -> None:
+        """Like `why_refused`, but raises RpcError(NOT_AUTHORIZED)."""
+        if problem := self.why_refused(rule, *((resource.topic, resource.subscription) if resource else ())):
+            raise RpcError(common_pb2.ERROR_REASON_NOT_AUTHORIZED, problem)
 
     def context(self, method: str) -> Context:
         checks, caller = self._authorizer, replace(self.caller, method=method)

@@ -12,15 +12,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hash
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
-from magnetar.broker.transactions.id_shard import IdShard
-from magnetar.broker.transactions.records import TIMEOUT, Participant, State, TransactionRecord
-from magnetar.broker.transactions.service import Transactions
 from magnetar.kafka.protocol.apis import KafkaConnection
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.transactions import epochs
 from magnetar.kafka.transactions.connections import ProvenConnections
 from magnetar.kafka.transactions.epochs import Pair, Rejected, TransactionalProducer, pair_of
 from magnetar.node.authorization import ANONYMOUS
+from magnetar.transactions.id_shard import IdShard
+from magnetar.transactions.records import TIMEOUT, Participant, State, TransactionRecord
+from magnetar.transactions.service import Transactions
 from magnetar.v1 import transactions_pb2 as pb
 from magnetar.wire.kafka_records import NO_PRODUCER
 from magnetar.wire.slots import slot_of

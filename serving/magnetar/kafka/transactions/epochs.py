@@ -23,7 +23,9 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import NamedTuple
 
-from magnetar.broker.transactions.records import (
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.node.authorization import ANONYMOUS
+from magnetar.transactions.records import (
     Participant,
     State,
     TooManyParticipants,
@@ -32,8 +34,6 @@ from magnetar.broker.transactions.records import (
     opened,
     with_participants,
 )
-from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.node.authorization import ANONYMOUS
 
 NAME_LENGTH_MAX = 1_000
 """The maximum length of a transactional.id."""

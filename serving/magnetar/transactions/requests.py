@@ -9,8 +9,10 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
-from magnetar.broker.transactions.id_shard import IdShard
-from magnetar.broker.transactions.records import (
+from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
+from magnetar.node.rpc import RpcError, invalid_argument, unavailable
+from magnetar.transactions.id_shard import IdShard
+from magnetar.transactions.records import (
     OPERATOR,
     Participant,
     State,
@@ -24,8 +26,6 @@ from magnetar.broker.transactions.records import (
     opened,
     with_participants,
 )
-from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
-from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.v1 import common_pb2
 from magnetar.v1 import transactions_pb2 as pb
 from magnetar.wire.tags import split_tag

@@ -16,13 +16,13 @@ import pytest
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.retention import DEFAULT_RULES
 from magnetar.metadata.model.records import ShardRecord, ShardState
+from magnetar.native import consume, produce
+from magnetar.native.consume import ITEMS_MAX, WAITING_MAX
+from magnetar.native.outbox import FRAME_BYTES_MAX
 from magnetar.node import rpc
-from magnetar.shard import consume, produce
-from magnetar.shard.consume import ITEMS_MAX, WAITING_MAX
 from magnetar.shard.dispatch.dispatcher import Deliver, LoadedBatch
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.stream import StreamDispatch
-from magnetar.shard.outbox import FRAME_BYTES_MAX
 from magnetar.shard.reader import Unacknowledged
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.entry import EntryBatch

@@ -1,4 +1,4 @@
-"""The part of a partition that a request sees at its isolation level. Fetch and ListOffsets share it."""
+"""Reads a shard for a protocol whose clients keep their own positions, at the client's isolation level."""
 
 from __future__ import annotations
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.shard.consume import LET_IN_AT_ONCE, ConsumeSession
+from magnetar.native.consume import LET_IN_AT_ONCE, ConsumeSession
+from magnetar.native.outbox import BUFFER_BYTES_MAX
 from magnetar.shard.dispatch.flow import CREDIT_MESSAGES_MAX
-from magnetar.shard.outbox import BUFFER_BYTES_MAX
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions import queue_subscription
 from magnetar.shard.subscriptions.shard_subscriptions import RECONNECT_GRACE_S, SubscribedShard
@@ -459,7 +459,7 @@ async def test_a_consumer_that_is_closed_before_it_is_open_creates_no_subscripti
         await is_taken_over.wait()
         return served
 
-    monkeypatch.setattr(broker, "shard", take_over)
+    monkeypatch.setattr(broker.api.lookup, "shard", take_over)
     async with consume() as client:
         opening = broker_pb2.OpenSubscription(handle=1, topic=TOPIC, shard_id=shard, subscription="audit", type=QUEUE)
         await client.send(open=[opening])

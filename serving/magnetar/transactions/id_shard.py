@@ -26,8 +26,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 
-from magnetar.broker.transactions.metrics import TransactionMetrics
-from magnetar.broker.transactions.records import (
+from magnetar.node.rpc import RpcError
+from magnetar.runtime.shielding import shield
+from magnetar.runtime.supervisor import Work
+from magnetar.shard.shard import ServedShard
+from magnetar.shard.state_table import KEYS_MAX, StateLog
+from magnetar.transactions.metrics import TransactionMetrics
+from magnetar.transactions.records import (
     TIMEOUT,
     Participant,
     State,
@@ -38,11 +43,6 @@ from magnetar.broker.transactions.records import (
     is_expired,
     recovered_time_left_s,
 )
-from magnetar.node.rpc import RpcError
-from magnetar.runtime.shielding import shield
-from magnetar.runtime.supervisor import Work
-from magnetar.shard.shard import ServedShard
-from magnetar.shard.state_table import KEYS_MAX, StateLog
 from magnetar.v1 import transactions_pb2 as pb
 from magnetar.wire.tags import ID_RANDOM_BYTES, new_id
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from magnetar.node.rpc import RpcError
+from magnetar.broker_api.api import BrokerApi
+from magnetar.metadata.model.levels import DELIVERY
+from magnetar.node.rpc import RpcError, ServerStream
 from magnetar.rpc.channel import MESSAGE_BYTES_MAX
 from magnetar.rpc.version import too_old
 from magnetar.v1 import common_pb2
@@ -13,18 +13,10 @@ PROTOCOL_MIN = 2
 PROTOCOL_MAX = 2
 
 
-def handshake(
-    hello: common_pb2.Hello,
-    *,
-    node_id: str,
-    cluster: str,
-    max_message_bytes: int,
-    address: str = "",
-    features: Iterable[str] = (),
-) -> common_pb2.HelloReply:
+def handshake(hello: common_pb2.Hello, stream: ServerStream, broker: BrokerApi) -> common_pb2.HelloReply:
     """Returns the reply to a client's Hello, selecting the newest protocol version that both sides support.
 
-    `features` are the features that clients may use only because the cluster's feature level allows them. Raises
+    The reply's `features` are those that clients may use only because the cluster's feature level allows them. Raises
     RpcError(UNSUPPORTED_VERSION).
     """
     offered = (hello.protocol_min, hello.protocol_max)
@@ -33,10 +25,14 @@ def handshake(
         raise RpcError(common_pb2.ERROR_REASON_UNSUPPORTED_VERSION, problem)
     return common_pb2.HelloReply(
         protocol=min(hello.protocol_max, PROTOCOL_MAX),
-        features=features,
-        node_id=node_id,
-        cluster=cluster,
-        max_message_bytes=max_message_bytes,
+        features=[DELIVERY] if DELIVERY in broker.features else [],
+        node_id=broker.settings.id,
+        cluster=broker.settings.cluster,
+        max_message_bytes=broker.publishing.max_message_bytes,
         max_frame_bytes=MESSAGE_BYTES_MAX,
-        address=address,
+        address=stream.address_for(broker.lookup.own_address()),
     )
+
+
+def violation(message: str) -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, message)

@@ -24,36 +24,31 @@ from collections.abc import Callable, Container, Coroutine, Sequence
 from contextlib import suppress
 from enum import Enum
 from itertools import islice
-from typing import Any, Protocol
+from typing import Any
 
 import structlog
 
-from magnetar.catalog.errors import checked_name, not_owner, rpc_error_of, subscription_not_found, topic_name
+from magnetar.broker_api.api import BrokerApi
+from magnetar.broker_api.consuming import NAME_CHARACTERS_MAX, ShardConsumer, nacked_of, ranges_of
+from magnetar.catalog.errors import checked_name, not_owner, rpc_error_of, topic_name
 from magnetar.catalog.geo_roles import WrongRole, for_client
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LEASES, LIMITS
-from magnetar.metadata.model.records import SubscriptionType
-from magnetar.metadata.txns.subscriptions import is_from_before_restore
+from magnetar.native.handshake import handshake, violation
+from magnetar.native.outbox import Outbox
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.leases import LeaseAction
-from magnetar.shard.dispatch.redelivery import NackedMessages
-from magnetar.shard.limits.accounts import Accounts
-from magnetar.shard.limits.pacer import ConsumerPacer
-from magnetar.shard.metrics import BrokerMetrics
-from magnetar.shard.outbox import Outbox
-from magnetar.shard.reader import ShardReader
 from magnetar.shard.shard import ServedShard, check_tag
 from magnetar.shard.subscriptions.lease_requests import lease_request
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
-from magnetar.shard.subscriptions.subscription import Attached, Subscription
+from magnetar.shard.subscriptions.subscription import Subscription
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import kafka_records_of
 from magnetar.wire.cursor_version import cursor_version
-from magnetar.wire.names import is_name
 
 HANDLES_MAX = 10_000
 """Maximum number of handles per stream, including closed handles for which the client may still send requests."""
@@ -78,32 +73,12 @@ client.
 RANGES_MAX = 100_000
 """Maximum number of offset ranges per frame."""
 
-NAME_CHARACTERS_MAX = 250
-RELEASE_TIMEOUT_MS_MAX = 86_400_000
 DRAIN_S = 10.0
 """How long a stream that the client has closed stays open while its acknowledgements are being stored."""
 
 log = structlog.get_logger("magnetar.consume")
 
 Range = tuple[int, int]
-
-
-class ConsumeBroker(Protocol):
-    """The part of a broker that a stream uses."""
-
-    metrics: BrokerMetrics
-    accounts: Accounts
-
-    @property
-    def features(self) -> Container[str]: ...
-    def next_opening(self) -> int: ...
-    def handshake(self, hello: common_pb2.Hello) -> common_pb2.HelloReply: ...
-    async def shard(self, topic: str, shard_id: int) -> ServedShard: ...
-
-
-async def consume(stream: ServerStream, broker: ConsumeBroker) -> None:
-    """Serves the stream until the client closes it. Raises RpcError to close the stream with an error."""
-    await ConsumeSession(stream, broker).run()
 
 
 class OpenConsumerState(Enum):
@@ -117,7 +92,7 @@ class OpenConsumer:
 
     Attributes:
         waiting: Requests that arrived while the handle was being opened.
-        shard: The shard whose messages are delivered to this consumer.
+        source: The consumer's place at its shard, or None while the handle is being opened.
         reads: The resource for which the client needs permission, or None if it is not known yet.
         last_ack: Completes when the newest acknowledgement that awaits a response is durable.
     """
@@ -130,14 +105,11 @@ class OpenConsumer:
         "last_ack",
         "name",
         "opening",
-        "pacer",
-        "reader",
         "reads",
         "release_timeout_ms",
-        "shard",
+        "source",
         "started_us",
         "state",
-        "subscription",
         "takes_leases",
         "waiting",
     )
@@ -152,10 +124,7 @@ class OpenConsumer:
         self.started_us = 0
         self.takes_leases = False
         self.state = OpenConsumerState.OPENING
-        self.subscription: Subscription | None = None
-        self.shard: ServedShard | None = None
-        self.reader: ShardReader | None = None
-        self.pacer: ConsumerPacer | None = None
+        self.source: ShardConsumer | None = None
         self.reads: Resource | None = None
         self.waiting: list[Callable[[], None]] = []
         self.last_ack: asyncio.Future[None] | None = None
@@ -164,18 +133,18 @@ class OpenConsumer:
     # --- called by the subscription or reader ---
 
     @property
+    def is_opening(self) -> bool:
+        return self.state is OpenConsumerState.OPENING
+
+    @property
     def full(self) -> bool:
         return self._session.holds_back(self.handle)
 
     def deliver(self, delivery: Deliver) -> None:
         if not self._session.reads_kafka_records and self._cannot_read(delivery):
             return
-        metrics = self._session.metrics
-        metrics.delivered_messages.inc(delivery.messages)
-        size_bytes = len(delivery.batch.data)
-        metrics.delivered_bytes.inc(size_bytes)
-        if self.shard is not None:
-            self.shard.delivered_bytes += size_bytes
+        if self.source is not None:
+            self.source.shard.count_delivered(delivery.messages, len(delivery.batch.data))
         self._session.deliver(self.handle, delivery)
 
     def _cannot_read(self, delivery: Deliver) -> bool:
@@ -242,8 +211,10 @@ class OpenConsumer:
 
     # --- called by the stream ---
 
-    def opened(self, attached: Attached) -> None:
-        self.state = OpenConsumerState.OPEN
+    def opened(self, source: ShardConsumer | None) -> None:
+        if source is None:
+            return  # The handle was closed while it was being opened.
+        self.state, self.source, attached = OpenConsumerState.OPEN, source, source.attached
         self._session.outbox.opened(
             broker_pb2.SubscriptionOpened(
                 handle=self.handle,
@@ -277,17 +248,9 @@ class OpenConsumer:
         self._session.stopped_waiting(len(waiting))
         return waiting
 
-    def credit(self, messages: int, size_bytes: int) -> None:
-        if self.subscription is not None:
-            self.subscription.credit(self, messages, size_bytes)
-        elif self.reader is not None:
-            self.reader.credit(messages, size_bytes)
-
     def has_capacity(self, capacity: bool) -> None:
-        if self.subscription is not None:
-            self.subscription.has_capacity(self, capacity)
-        elif self.reader is not None:
-            self.reader.has_capacity(capacity)
+        if self.source is not None:
+            self.source.has_capacity(capacity)
 
     def close(self, taken: Sequence[Range] | None = None) -> None:
         """Closes the handle, drops its unsent deliveries and releases its unacknowledged messages to other consumers.
@@ -296,33 +259,28 @@ class OpenConsumer:
         """
         self.state = OpenConsumerState.CLOSED
         self.take_requests()
-        if self.subscription is not None:
-            self.subscription.detach(self, taken)
-        if self.reader is not None:
-            self.reader.close()
-        if self.pacer is not None:
-            self._session.release_limits(self.pacer)
+        if self.source is not None:
+            self.source.close(taken)
         self.drop_deliveries()
 
     def of_subscription(self) -> Subscription:
         """Returns the consumer's subscription. Raises RpcError(INVALID_ARGUMENT) if this handle is a reader."""
-        if self.subscription is None:
+        if self.source is None or self.source.subscription is None:
             raise invalid_argument(f"a reader cannot acknowledge or seek: open a subscription (handle=`{self.handle}`)")
-        return self.subscription
+        return self.source.subscription
 
 
 class ConsumeSession:
     """The broker's side of one Consume stream. Implements the rules in the module docstring."""
 
-    def __init__(self, stream: ServerStream, broker: ConsumeBroker) -> None:
+    def __init__(self, stream: ServerStream, broker: BrokerApi) -> None:
         self.outbox = Outbox(self._wake_writer, self._capacity_changed)
         self.metrics = broker.metrics
         self._stream = stream
         self._broker = broker
         self.can_release = False
         self.knows_geo = False
-        self._knows_limits = False
-        self._knows_leases = False
+        self._features: Container[str] = ()
         self.reads_kafka_records = False
         self._client = ""
         self._cluster = ""
@@ -353,15 +311,13 @@ class ConsumeSession:
         if frame is None:
             return
         if not frame.HasField("hello") or len(frame.ListFields()) != 1:
-            raise _violation("the first frame of a stream must contain only the hello message")
-        self._knows_limits = LIMITS in frame.hello.features
-        self._knows_leases = LEASES in frame.hello.features
+            raise violation("the first frame of a stream must contain only the hello message")
+        self._features = {feature for feature in (LIMITS, LEASES) if feature in frame.hello.features}
         self.can_release = DELIVERY in frame.hello.features
         self.knows_geo = GEO in frame.hello.features
         self.reads_kafka_records = KAFKA in frame.hello.features
         self._client = f"{frame.hello.name[:NAME_CHARACTERS_MAX]} {self._stream.peer}".strip()
-        reply = broker_pb2.ConsumeResponse(hello=self._broker.handshake(frame.hello))
-        reply.hello.address = self._stream.address_for(reply.hello.address)
+        reply = broker_pb2.ConsumeResponse(hello=handshake(frame.hello, self._stream, self._broker))
         self._cluster = reply.hello.cluster
         await self._stream.write(reply.SerializeToString())
         self._stream.on_permissions_changed = self._check_permissions
@@ -383,7 +339,7 @@ class ConsumeSession:
             if frame is None:
                 return
             if frame.HasField("hello"):
-                raise _violation("the hello message may be sent only once")
+                raise violation("the hello message may be sent only once")
             self._act_on(frame)
 
     async def _read_frame(self) -> broker_pb2.ConsumeRequest | None:
@@ -406,7 +362,7 @@ class ConsumeSession:
         items = len(frame.credits) + len(frame.acks) + len(frame.nacks) + len(frame.seeks) + len(frame.close)
         items += len(frame.leases)
         if items > ITEMS_MAX:
-            raise _violation(f"too many items in one frame: split it (items=`{items}` max=`{ITEMS_MAX}`)")
+            raise violation(f"too many items in one frame: split it (items=`{items}` max=`{ITEMS_MAX}`)")
         ranges = sum(len(ack.ranges) for ack in frame.acks) + sum(len(nack.ranges) for nack in frame.nacks)
         ranges += sum(len(one.held) + sum(len(given.ranges) for given in one.nacked) for one in frame.open)
         ranges += sum(len(nack.keyless) for nack in frame.nacks)
@@ -414,7 +370,7 @@ class ConsumeSession:
         ranges += sum(len(close.taken) for close in frame.close)
         ranges += sum(len(lease.offsets) + len(lease.keyless) for lease in frame.leases)
         if ranges > RANGES_MAX:
-            raise _violation(f"too many ranges in one frame: split it (ranges=`{ranges}` max=`{RANGES_MAX}`)")
+            raise violation(f"too many ranges in one frame: split it (ranges=`{ranges}` max=`{RANGES_MAX}`)")
         for subscription in frame.open:
             self._open(subscription.handle, subscription.consumer, self._open_subscription, subscription)
         for reader in frame.open_readers:
@@ -442,12 +398,12 @@ class ConsumeSession:
         consumer = self._consumers.get(handle)
         if consumer is None:
             if handle not in self._consumers:
-                raise _violation(f"the handle is not open: open it first (handle=`{handle}`)")
+                raise violation(f"the handle is not open: open it first (handle=`{handle}`)")
             if request_id:
                 self._respond_closed(handle, request_id)
         elif consumer.state is OpenConsumerState.OPENING:
             if len(consumer.waiting) >= WAITING_MAX:
-                raise _violation(
+                raise violation(
                     f"too many requests for a consumer that is still opening: wait until it is open (handle=`{handle}`)"
                 )
             consumer.waiting.append(lambda: self._to_handle(handle, act, request, request_id))
@@ -462,20 +418,20 @@ class ConsumeSession:
                     consumer.end(refused)
 
     def _credit(self, consumer: OpenConsumer, credit: broker_pb2.Credit) -> None:
-        if not credit.stop:
-            if consumer.subscription is not None and credit.HasField("slot_messages_max"):
-                consumer.subscription.limit_slots(consumer, credit.slot_messages_max)
-                if not credit.messages and not credit.bytes:
-                    return
-            consumer.credit(credit.messages, credit.bytes)
-        elif consumer.subscription is not None:
-            consumer.subscription.stop_delivering(consumer)
-        elif consumer.reader is not None:
-            consumer.reader.stop()
+        source = consumer.source
+        assert source is not None
+        if credit.stop:
+            source.stop()
+            return
+        if source.subscription is not None and credit.HasField("slot_messages_max"):
+            source.subscription.limit_slots(consumer, credit.slot_messages_max)
+            if not credit.messages and not credit.bytes:
+                return
+        source.credit(credit.messages, credit.bytes)
 
     def _nack(self, consumer: OpenConsumer, nack: broker_pb2.Nack) -> None:
         positions = nack.positions if nack.HasField("positions") else None
-        durable = consumer.of_subscription().nack(consumer, _nacked(nack), positions)
+        durable = consumer.of_subscription().nack(consumer, nacked_of(nack), positions)
         if nack.request_id:
             # The response is queued in order with the deliveries. The client then knows that any delivery before the
             # response was sent before the broker saw the nack.
@@ -487,7 +443,7 @@ class ConsumeSession:
         seeks = ack.seeks if ack.HasField("seeks") else None
         positions = ack.positions if ack.HasField("positions") else None
         if not ack.tag:
-            durable = consumer.of_subscription().ack(consumer, ack.floor, _ranges(ack.ranges), seeks, positions)
+            durable = consumer.of_subscription().ack(consumer, ack.floor, ranges_of(ack.ranges), seeks, positions)
         elif (refused := check_tag(ack.tag, self._broker.features)) is not None:
             raise refused
         elif ack.floor or not ack.ranges:
@@ -495,14 +451,15 @@ class ConsumeSession:
                 "a transaction cannot acknowledge cumulatively: send ranges of offsets instead of a floor"
             )
         else:
-            durable = consumer.of_subscription().hold(ack.tag, _ranges(ack.ranges), ack.seeks, ack.positions)
+            durable = consumer.of_subscription().hold(ack.tag, ranges_of(ack.ranges), ack.seeks, ack.positions)
         if ack.request_id:
             consumer.last_ack = durable
             self._respond_when(durable, ack.request_id)
 
     def _lease(self, consumer: OpenConsumer, given: broker_pb2.LeaseRequest) -> None:
-        queue, shard, request = consumer.subscription, consumer.shard, lease_request(given)
-        if not consumer.takes_leases or not isinstance(queue, QueueSubscription) or shard is None:
+        assert consumer.source is not None
+        queue, shard, request = consumer.source.subscription, consumer.source.shard, lease_request(given)
+        if not consumer.takes_leases or not isinstance(queue, QueueSubscription):
             raise invalid_argument("the handle cannot change leases: open a queue with takes_leases")
         is_current = given.cursor_version == cursor_version(
             self._cluster, queue.name, queue.subscription_id, queue.positions
@@ -525,15 +482,15 @@ class ConsumeSession:
         request: Any,
     ) -> None:
         if self._consumers.get(handle) is not None:
-            raise _violation(f"the handle is already open: close it first (handle=`{handle}`)")
+            raise violation(f"the handle is already open: close it first (handle=`{handle}`)")
         if len(self._tasks) >= HANDLES_MAX:
-            raise _violation(
+            raise violation(
                 f"too many consumers are being opened on this stream: wait for responses (max=`{HANDLES_MAX}`)"
             )
         self._consumers.pop(handle, None)
         if len(self._consumers) >= HANDLES_MAX and not self._forget_closed_handle():
-            raise _violation(f"too many open handles on this stream: close some (max=`{HANDLES_MAX}`)")
-        consumer = OpenConsumer(self, handle, name, self._client, self._broker.next_opening())
+            raise violation(f"too many open handles on this stream: close some (max=`{HANDLES_MAX}`)")
+        consumer = OpenConsumer(self, handle, name, self._client, self._broker.publishing.next_opening())
         self._consumers[handle] = consumer
         if self.outbox.full:
             self._held_back[handle] = None
@@ -551,107 +508,14 @@ class ConsumeSession:
             consumer.end(_rpc_error(error, "opening a consumer failed"))
 
     async def _open_subscription(self, consumer: OpenConsumer, request: broker_pb2.OpenSubscription) -> None:
-        topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
-        if len(request.consumer) > NAME_CHARACTERS_MAX:
-            raise invalid_argument(f"the consumer's name is too long: use at most {NAME_CHARACTERS_MAX} characters")
-        if request.release_timeout_ms > RELEASE_TIMEOUT_MS_MAX:
-            raise invalid_argument(
-                f"the release timeout must be at most 24 hours (release_timeout_ms=`{request.release_timeout_ms}`)"
-            )
         consumer.release_timeout_ms, consumer.started_us = request.release_timeout_ms, request.started_us
-        consumer.reads = Resource(topic, name)
-        self._stream.check(Rule.CONSUME, consumer.reads)
-        kind = _subscription_type(request.type)
-        if request.key_ordered and kind is not SubscriptionType.QUEUE:
-            raise invalid_argument(
-                f"key_ordered applies only to queue subscriptions: omit it for a stream (subscription=`{name}`)"
-            )
-        if request.takes_leases and LEASES not in self._broker.features:
-            raise unavailable("this broker has not seen a feature level that allows leases: try again")
         consumer.takes_leases = request.takes_leases
-        shard = await self._broker.shard(topic, request.shard_id)
-        if shard.consumer_refusal(name) is not None:
-            await shard.gate.confirm_standby()
-        if consumer.state is not OpenConsumerState.OPENING:
-            # The client has closed the consumer, and may also have deleted the subscription. Continuing could recreate
-            # a subscription that nobody uses.
-            return
-        # Check the limits first, because a rejected consumer must not create a subscription.
-        pacer = self._apply_limits(consumer, topic)
-        start = start_position_from_message(request.start)
-        if (wrong_role := shard.consumer_refusal(name)) is not None:
-            raise wrong_role
-        is_local = request.local and GEO in self._broker.features
-        # After a restore from a backup the record may be missing even though nobody deleted the subscription.
-        former = 0 if is_from_before_restore(request.positions, shard.log.record) else request.subscription_id
-        subscription = await shard.subscription(name, kind, start, not request.must_exist, former, is_local=is_local)
-        key_ordered = await self._key_order(shard, subscription, request)
-        if request.positions > subscription.positions:
-            # The consumer has seen a seek that this broker has not. Another broker may have taken over the shard, and
-            # this broker would then deliver from the old position. The ownership has to be checked, because the
-            # rightful owner can also lack a seek: after a restore from a backup, or if the previous owner did not store
-            # the last seek.
-            await shard.confirm_owner()
-        await subscription.wait_to_attach(request.consumer, stands_by=request.stands_by)
-        # During the wait, the shard may have moved or the subscription may have been deleted. Those events close only
-        # consumers that are already attached, so they did not close this one.
-        _check_open(shard, subscription)
-        if isinstance(subscription, QueueSubscription):
-            subscription.excuses = LEASES in self._broker.features
-            if output := _dead_letter_topic(request):
-                shard.note_output(name, output)
-        if consumer.state is OpenConsumerState.OPENING:
-            attached = subscription.attach(
-                consumer,
-                key_ordered=key_ordered,
-                held=_ranges(request.held),
-                followed=request.followed if request.HasField("followed") else None,
-                nacked=[_nacked(given) for given in request.nacked],
-                was_active=request.subscription_id != 0 and not request.stands_by,
-            )
-            consumer.subscription, consumer.shard = subscription, shard
-            subscription.pace(consumer, pacer)
-            consumer.opened(attached)
-
-    async def _key_order(
-        self, shard: ServedShard, subscription: Subscription, request: broker_pb2.OpenSubscription
-    ) -> bool | None:
-        """Stores and returns the order that a consumer asks for. Returns None if the consumer inherits the order."""
-        if isinstance(subscription, QueueSubscription) and LEASES in self._broker.features:
-            if request.inherits_key_order:
-                return None
-            await shard.store_key_order(subscription, request.key_ordered, can_inherit=self._knows_leases)
-        return request.key_ordered
+        consumer.reads = Resource(topic_name(request.topic), checked_name("subscription", request.subscription))
+        consumer.opened(await self._broker.consuming.subscribe(self._stream, request, consumer, self._features))
 
     async def _open_reader(self, consumer: OpenConsumer, request: broker_pb2.OpenReader) -> None:
-        topic = topic_name(request.topic)
-        consumer.reads = Resource(topic)
-        self._stream.check(Rule.CONSUME, consumer.reads)
-        shard = await self._broker.shard(topic, request.shard_id)
-        start = start_position_from_message(request.start)
-        reader = await ShardReader.open(shard, consumer, start)
-        if consumer.state is OpenConsumerState.OPENING:
-            if request.needs_tombstones:
-                reader.require_tombstones(request.compacted_to if request.HasField("compacted_to") else None, start)
-            reader.pace(self._apply_limits(consumer, topic))
-            consumer.reader, consumer.shard = reader, shard
-            consumer.opened(reader.start())
-
-    def _apply_limits(self, consumer: OpenConsumer, topic: str) -> ConsumerPacer:
-        """Counts the connection towards the connection limits until the consumer closes.
-
-        Returns the object that applies rate limits to the consumer's deliveries. Raises RpcError if a connection limit
-        is reached.
-        """
-        throttle = self._broker.accounts.connect(self._stream.caller, topic, knows_limits=self._knows_limits)
-        consumer.pacer = ConsumerPacer(
-            throttle, lambda: consumer.has_capacity(not consumer.full), splits_batches=self._knows_limits
-        )
-        return consumer.pacer
-
-    def release_limits(self, pacer: ConsumerPacer) -> None:
-        pacer.close()
-        self._broker.accounts.disconnect(pacer.throttle)
+        consumer.reads = Resource(topic_name(request.topic))
+        consumer.opened(await self._broker.consuming.open_reader(self._stream, request, consumer, self._features))
 
     def _check_permissions(self) -> None:
         """Closes the consumers that the client is no longer permitted to use, including any that are still opening."""
@@ -678,10 +542,10 @@ class ConsumeSession:
         self._spawn(self._seeking(consumer, consumer.of_subscription(), seek), f"seek {consumer.handle}")
 
     async def _seeking(self, consumer: OpenConsumer, subscription: Subscription, seek: broker_pb2.Seek) -> None:
-        assert consumer.shard is not None
+        assert consumer.source is not None
         try:
             position = start_position_from_message(seek.position)
-            attached = await consumer.shard.seek_by(consumer, subscription, position, seek.mark)
+            attached = await consumer.source.shard.seek_by(consumer, subscription, position, seek.mark)
         except Exception as error:
             refused = self._stream.for_caller(_rpc_error(error, "a seek failed"))
             self.outbox.respond_in_order(
@@ -710,20 +574,20 @@ class ConsumeSession:
         """
         handle = close.handle
         if handle not in self._consumers:
-            raise _violation(f"the handle is not open: open it first (handle=`{handle}`)")
+            raise violation(f"the handle is not open: open it first (handle=`{handle}`)")
         consumer, self._consumers[handle] = self._consumers[handle], None
         if consumer is not None:
             waiting = consumer.take_requests()
-            consumer.close(_ranges(close.taken) if close.request_id else None)
+            consumer.close(ranges_of(close.taken) if close.request_id else None)
             for request in waiting:
                 request()
         if not close.request_id:
             return
-        if consumer is None or consumer.subscription is None:
+        if consumer is None or consumer.source is None or consumer.source.subscription is None:
             self.outbox.respond(broker_pb2.AckResult(request_id=close.request_id))
             return
         try:
-            self._respond_when(consumer.subscription.flushed(), close.request_id)
+            self._respond_when(consumer.source.subscription.flushed(), close.request_id)
         except RpcError as refused:
             self._respond(close.request_id, refused)
 
@@ -877,10 +741,6 @@ async def _confirmed(durable: asyncio.Future[None], shard: ServedShard) -> None:
     await shard.confirm_owner()
 
 
-def _violation(message: str) -> RpcError:
-    return RpcError(common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, message)
-
-
 def _rpc_error(error: BaseException, what: str) -> RpcError:
     if isinstance(error, LogReleased):
         return not_owner(0, why=str(error))
@@ -889,39 +749,3 @@ def _rpc_error(error: BaseException, what: str) -> RpcError:
         log.error(what, exc_info=error)
         refused = RpcError(common_pb2.ERROR_REASON_INTERNAL, "internal error: the broker's log has the details")
     return refused
-
-
-def _ranges(ranges: Sequence[common_pb2.Range]) -> list[Range]:
-    return [(item.start, item.end) for item in ranges]
-
-
-def _nacked(given: broker_pb2.Nack | broker_pb2.ReturnedMessages) -> NackedMessages:
-    return NackedMessages(_ranges(given.ranges), 1000 * given.delay_ms, not given.uncounted, _ranges(given.keyless))
-
-
-def _check_open(shard: ServedShard, subscription: Subscription) -> None:
-    """Raises RpcError if no consumer may attach to the subscription any more."""
-    shard.check_served()
-    if (wrong_role := shard.consumer_refusal(subscription.name)) is not None:
-        shard.stop_refused_consumers()
-        raise wrong_role
-    if shard.subscriptions.get(subscription.name) is not subscription:
-        cursor = shard.log.cursors.get(subscription.name)
-        if cursor is not None and cursor.subscription_id == subscription.subscription_id:
-            raise unavailable("a switch to another primary was undone: open the consumer again")
-        raise subscription_not_found(shard.topic, subscription.name)
-
-
-def _dead_letter_topic(request: broker_pb2.OpenSubscription) -> str:
-    """Returns a queue consumer's dead letter topic, or "". An older client is assumed to use the default name."""
-    if request.HasField("dead_letter_topic"):
-        return request.dead_letter_topic and topic_name(request.dead_letter_topic)
-    default = f"{topic_name(request.topic)}.{request.subscription}.dead"
-    return default if is_name(default.rpartition("/")[2]) else ""
-
-
-def _subscription_type(value: int) -> SubscriptionType:
-    """Converts a wire value to a subscription type. Raises RpcError(INVALID_ARGUMENT) for an unknown value."""
-    if value not in (SubscriptionType.STREAM.value, SubscriptionType.QUEUE.value):
-        raise invalid_argument(f"unknown subscription type: use stream or queue (type=`{value}`)")
-    return SubscriptionType(value)

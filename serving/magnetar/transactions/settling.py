@@ -12,8 +12,6 @@ from collections.abc import Collection
 
 import structlog
 
-from magnetar.broker.transactions.participants import Participants
-from magnetar.broker.transactions.records import Participant, decode_participants, encode_participants
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.internal_topics import TRANSACTION_IDS
 from magnetar.metadata.cluster.linearizable import compare_with_present
@@ -24,6 +22,8 @@ from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.peers import Peers
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.transactions.participants import Participants
+from magnetar.transactions.records import Participant, decode_participants, encode_participants
 from magnetar.v1 import common_pb2
 from magnetar.v1 import transactions_pb2 as pb
 

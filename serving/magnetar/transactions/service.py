@@ -25,25 +25,9 @@ from google.protobuf.message import Message
 from prometheus_client import CollectorRegistry
 from pyroaring import BitMap64
 
-from magnetar.broker.server.features import EnabledFeatures
-from magnetar.broker.stats.blockers import TransactionTimeouts
-from magnetar.broker.transactions import requests
-from magnetar.broker.transactions.coordinator import Coordinator
-from magnetar.broker.transactions.id_shard import CoordinatorParts, IdShard
-from magnetar.broker.transactions.metrics import TransactionMetrics
-from magnetar.broker.transactions.participants import Participants
-from magnetar.broker.transactions.records import (
-    NATIVE_TIMEOUT_MS_MAX,
-    TIMEOUT,
-    Participant,
-    State,
-    TransactionRecord,
-    decode_participants,
-    encode_participants,
-)
-from magnetar.broker.transactions.settling import SERVICE, Settler
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused, topic_name
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import MetadataStore
@@ -55,6 +39,21 @@ from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.peers import Peers
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.shard import ServedShard, ShardFeature
+from magnetar.transactions import requests
+from magnetar.transactions.coordinator import Coordinator
+from magnetar.transactions.id_shard import CoordinatorParts, IdShard
+from magnetar.transactions.metrics import TransactionMetrics
+from magnetar.transactions.participants import Participants, TransactionTimeouts
+from magnetar.transactions.records import (
+    NATIVE_TIMEOUT_MS_MAX,
+    TIMEOUT,
+    Participant,
+    State,
+    TransactionRecord,
+    decode_participants,
+    encode_participants,
+)
+from magnetar.transactions.settling import SERVICE, Settler
 from magnetar.v1 import common_pb2
 from magnetar.v1 import transactions_pb2 as pb
 from magnetar.wire.slots import SLOTS, slot_of
@@ -84,11 +83,7 @@ class TransactionBroker(Protocol):
 
 
 class Transactions(ShardFeature):
-    """Implements TransactionService.
-
-    Attributes:
-        join_named: Handles the requests of participants that name a Kafka producer instead of a tag.
-    """
+    """Implements TransactionService. `join_named` handles participants that name a Kafka producer instead of a tag."""
 
     def __init__(
         self,
@@ -98,6 +93,7 @@ class Transactions(ShardFeature):
         registry: CollectorRegistry,
         now_us: Callable[[], int],
         rng: random.Random,
+        join_named: NamedJoin,
     ) -> None:
         self._broker = broker
         self.metrics = TransactionMetrics(registry)
@@ -105,7 +101,7 @@ class Transactions(ShardFeature):
         self._settler = Settler(broker.settings.id, self.participants, broker.view, broker.peers, store, keyspace, rng)
         parts = CoordinatorParts(self._settler.settle, broker.next_opening, now_us, rng, self.metrics)
         self.coordinator = Coordinator(broker.topics, broker.features, broker.shard, parts)
-        self.join_named: NamedJoin | None = None
+        self.join_named = join_named
         self.metrics.open.set_function(lambda: self.coordinator.busy_count)
         self.metrics.oldest.set_function(self.participants.oldest_s)
 
@@ -169,8 +165,6 @@ class Transactions(ShardFeature):
         if not request.name:
             participant = Participant(request.participant.topic, request.participant.shard_id)
             return await requests.join(ids, request.tag, participant)
-        if self.join_named is None:
-            raise operation_refused("this broker does not coordinate the transactions of Kafka producers")
         return await self.join_named(ids, request)
 
     @rpc("SettleTransaction", needs=Rule.BROKERS, changes=Changes.ROUTINE)

@@ -17,11 +17,12 @@ from typing import Protocol
 
 import structlog
 
-from magnetar.broker.transactions.records import Participant, State
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.catalog.internal_topics import is_internal
 from magnetar.node.rpc import unavailable
 from magnetar.runtime.supervisor import Supervisor
+from magnetar.shard.work import ShardWork
+from magnetar.transactions.records import Participant, State
 from magnetar.v1 import transactions_pb2 as pb
 from magnetar.wire.tags import split_tag
 
@@ -170,3 +171,11 @@ class Participants:
     async def stop(self) -> None:
         self._is_stopped = True
         await self._tasks.stop()
+
+
+@dataclass(frozen=True)
+class TransactionTimeouts(ShardWork):
+    """What a shard has learned from the coordinators of its transactions."""
+
+    time_left_s: Callable[[bytes], float | None]
+    """Returns the time until the transaction with this tag is aborted, or None if it is not known."""

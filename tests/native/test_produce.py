@@ -9,7 +9,7 @@ import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.catalog.producer_names import named_producer_id
-from magnetar.shard.produce import WINDOW_BYTES_MAX
+from magnetar.native.produce import WINDOW_BYTES_MAX
 from magnetar.shard.producers.dedup import UNNAMED_IDLE_US
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import broker_pb2, common_pb2

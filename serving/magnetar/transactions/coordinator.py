@@ -12,15 +12,15 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from magnetar.broker.server.features import EnabledFeatures
-from magnetar.broker.transactions.id_shard import CoordinatorParts, IdShard
-from magnetar.broker.transactions.records import TransactionRecord
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.catalog.internal_topics import TRANSACTION_IDS
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.model.levels import TRANSACTIONS
 from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
+from magnetar.transactions.id_shard import CoordinatorParts, IdShard
+from magnetar.transactions.records import TransactionRecord
 from magnetar.v1 import common_pb2
 
 SHARDS = 16
