@@ -36,6 +36,7 @@ ADMIN = [
     "cluster",
     "rebalance",
     "schemas",
+    "definitions",
 ]
 SCOPES = {"__aenter__": "__enter__", "__aexit__": "__exit__", "__aiter__": "__iter__", "__anext__": "__next__"}
 

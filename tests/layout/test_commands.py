@@ -168,6 +168,15 @@ def test_a_usage_error_is_one_line_and_exit_code_2(
     assert err.count("\n") == 1
 
 
+def test_the_help_groups_every_command_and_begins_with_the_first_steps(capfd: pytest.CaptureFixture[str]) -> None:
+    assert run_command_line(["--help"]) == 0
+    panels = re.split(r"^╭─ (.*?) ─", capfd.readouterr().out, flags=re.MULTILINE)[3:]
+    listed = [re.findall(r"^│ (\w+)", panel, re.MULTILINE) for panel in panels[1::2]]
+    assert (panels[0], listed[0][:3]) == ("First steps", ["standalone", "produce", "consume"])
+    assert all(title.startswith("For ") for title in panels[2::2]), "add the new command to _PANELS"
+    assert sorted(name for names in listed for name in names) == sorted(command_tree().commands)
+
+
 def test_a_group_without_a_verb_shows_its_help(capfd: pytest.CaptureFixture[str]) -> None:
     assert run_command_line(["topics"]) == 2
     out, err = capfd.readouterr()

@@ -9,6 +9,7 @@ import sys
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from magnetar.cli.framework.command import EXIT_ERROR, EXIT_INTERRUPTED, EXIT_USAGE, fail, fail_for
 from magnetar.cli.framework.connection_options import with_connection_options
@@ -31,6 +32,8 @@ _SUBCOMMANDS = {
     "sql": "data.sql",
     "run": "data.run",
     "why": "admin.why",
+    "apply": "admin.definitions.apply",
+    "export": "admin.definitions.export",
 }
 """Maps each subcommand to the module in magnetar.cli that defines it."""
 
@@ -64,7 +67,31 @@ _GROUPS_OUTSIDE_ADMIN = {
     "bench": "bench",
 }
 
+_PANELS = {
+    "First steps": ("standalone", "produce", "consume", "read", "topics", "console"),
+    "For application developers": ("subscriptions", "why", "schemas", "transactions", "gateway"),
+    "For data engineers": ("sql", "run", "pipelines", "mirror", "kafka"),
+    "For administrators": ("apply", "export", "namespaces", "access", "limits"),
+    "For operators: run servers": ("metadata", "bookie", "broker", "certs"),
+    "For operators: maintain a cluster": (
+        "cluster", "brokers", "bookies", "rebalance", "ledgers", "tier", "geo", "bench",
+    ),
+}  # fmt: skip
+"""The sections of the top-level help, with their subcommands and groups in the order in which they are shown."""
+
 _HELP = ("--help", "-h")
+
+
+class _TopLevel(TyperGroup):
+    """Lists the subcommands in the order of _PANELS. Typer would list all groups last."""
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        places = {name: place for place, name in enumerate(name for names in _PANELS.values() for name in names)}
+        return sorted(self.commands, key=lambda name: places.get(name, len(places)))
+
+
+def _panel(name: str) -> str:
+    return next((title for title, names in _PANELS.items() if name in names), "Other commands")
 
 
 def _show_version(wanted: bool) -> None:
@@ -90,6 +117,7 @@ def build_app(word: str = "") -> typer.Typer:
     is_list = word in _HELP and COMPLETION not in os.environ
     app = typer.Typer(
         name="magnetar",
+        cls=_TopLevel,
         help=_options.__doc__,
         no_args_is_help=True,
         add_completion=everything,
@@ -99,11 +127,12 @@ def build_app(word: str = "") -> typer.Typer:
     app.callback()(_options)
     for subcommand, module in _SUBCOMMANDS.items():
         if everything or subcommand == word:
-            app.command()(getattr(importlib.import_module(f"magnetar.cli.{module}"), subcommand))
+            function = getattr(importlib.import_module(f"magnetar.cli.{module}"), subcommand)
+            app.command(rich_help_panel=_panel(subcommand))(function)
     for noun, about in _GROUPS.items():
         if everything or noun == word:
             group = typer.Typer() if is_list else importlib.import_module(_group_module(noun)).app
-            app.add_typer(group, name=noun, help=about)
+            app.add_typer(group, name=noun, help=about, rich_help_panel=_panel(noun))
     _add_connection_options(app)
     return app
 

@@ -93,6 +93,8 @@ from magnetar.client.errors import TransactionAborted, TransactionConflict, Tran
 from magnetar.client._admin.limits import LimitsDescription
 from magnetar.client._admin.archives import ArchiveReport
 from magnetar.client._admin.compaction import CompactionProgress
+from magnetar.client._admin.definitions.document import ClusterDefinitions
+from magnetar.client._admin.definitions.steps import DefinitionChange, DefinitionPlan
 from magnetar.client.table import TableView
 from magnetar.client._admin.geo_results import (
     GeoBacklog,
@@ -167,6 +169,7 @@ __all__ = [
     "Cause",
     "Client",
     "ClientClosed",
+    "ClusterDefinitions",
     "ClusterHealth",
     "ClusterLevel",
     "ClusterTraffic",
@@ -180,6 +183,8 @@ __all__ = [
     "CutDescription",
     "CutPart",
     "DeadLetter",
+    "DefinitionChange",
+    "DefinitionPlan",
     "Edge",
     "EndOfTopic",
     "FragmentDescription",

@@ -13,6 +13,7 @@ from typing import Unpack
 from magnetar.client._admin.access import AccessControl
 from magnetar.client._admin.causes import Cause, causes
 from magnetar.client._admin.compaction import CompactionCalls
+from magnetar.client._admin.definitions.api import Definitions
 from magnetar.client._admin.geo import Geo
 from magnetar.client._admin.incidents import health_incident
 from magnetar.client._admin.ledger_verification import LedgerVerification, LedgerVerifier
@@ -961,3 +962,4 @@ class Admin:
         self.bookies = BookieServers(brokers, lifetime)
         self.cluster = Cluster(brokers, lifetime)
         self.rebalance = Rebalance(brokers, lifetime)
+        self.definitions = Definitions(brokers, lifetime, self)

@@ -49,6 +49,7 @@ from magnetar.client._admin import periodic as aio_periodic
 from magnetar.client._admin import rebalance
 from magnetar.client._admin import tier as aio_tier
 from magnetar.client._admin import transactions as aio_transactions
+from magnetar.client._admin.definitions import api as aio_definitions
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.worker_task import WorkerTask
 from magnetar.client._core import forks
@@ -91,6 +92,7 @@ __all__ = [
     "Client",
     "Cluster",
     "DeadLetter",
+    "Definitions",
     "Geo",
     "Ledgers",
     "Limits",
@@ -335,6 +337,14 @@ class Rebalance(_Facade[rebalance.Rebalance]):
     verify = _blocking(rebalance.Rebalance.verify)
 
 
+class Definitions(_Facade[aio_definitions.Definitions]):
+    __doc__ = aio_definitions.Definitions.__doc__
+
+    plan = _blocking(aio_definitions.Definitions.plan)
+    apply = _blocking(aio_definitions.Definitions.apply)
+    export = _blocking(aio_definitions.Definitions.export)
+
+
 class Admin:
     __doc__ = aio_admin.Admin.__doc__
 
@@ -353,6 +363,7 @@ class Admin:
         self.bookies = BookieServers(portal, inner.bookies)
         self.cluster = Cluster(portal, inner.cluster)
         self.rebalance = Rebalance(portal, inner.rebalance)
+        self.definitions = Definitions(portal, inner.definitions)
 
 
 ScopedT = TypeVar(

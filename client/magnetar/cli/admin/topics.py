@@ -54,22 +54,32 @@ def create(
             help="Create fixed partitions for Kafka clients instead of shards that split and merge.",
         ),
     ] = None,
+    if_not_exists: Annotated[
+        bool, typer.Option("--if-not-exists", help="Succeed without a change if the topic already exists.")
+    ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Creates a topic."""
+    from magnetar.client.errors import AlreadyExists
 
-    async def body(client: Client) -> TopicDescription:
-        return await client.admin.topics.create(topic, shards=shards, partitions=partitions, dry_run=dry_run)
+    async def body(client: Client) -> tuple[TopicDescription, bool]:
+        try:
+            return await client.admin.topics.create(topic, shards=shards, partitions=partitions, dry_run=dry_run), False
+        except AlreadyExists:
+            if not if_not_exists:
+                raise
+        return await client.admin.topics.describe(topic, open_only=True), True
 
-    created = run_with_client(server, timeout, body)
+    found, existed = run_with_client(server, timeout, body)
     if output is Output.json:
-        emit_json({**plain(created), "dry_run": dry_run})
-    else:
-        parts = _count(len(created.shards), "partition" if created.partitions else "shard")
-        note(f"{created.topic} {'would be' if dry_run else 'is'} created with {parts}")
+        emit_json({**plain(found), **({"existed": existed} if if_not_exists else {}), "dry_run": dry_run})
+        return
+    parts = _count(sum(shard.state == "OPEN" for shard in found.shards), "partition" if found.partitions else "shard")
+    outcome = "already exists," if existed else "would be created" if dry_run else "is created"
+    note(f"{found.topic} {outcome} with {parts}")
 
 
 @app.command("partitions")

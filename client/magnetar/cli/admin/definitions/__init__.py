@@ -1,0 +1,1 @@
+"""`magnetar apply` and `magnetar export`, which keep a cluster's definitions in a file."""

@@ -1,0 +1,77 @@
+"""Reads the definitions of a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+from magnetar.client._admin.definitions.calls import AdminApi, Progress, about, is_under, open_shards
+from magnetar.client._admin.definitions.document import (
+    CLUSTER,
+    SHARDS_MAX,
+    ClusterDefinitions,
+    TopicDefinition,
+    entry_name,
+)
+from magnetar.client._admin.definitions.keys import Values
+from magnetar.client._admin.definitions.planner import DEAD_LETTER_POLICY, held_grants
+from magnetar.client._admin.definitions.steps import effective, own_values
+from magnetar.client._admin.results import KAFKA_GROUP
+from magnetar.client.errors import NotAuthorized, TopicNotFound
+from magnetar.wire.names import REDRIVE, SCHEDULE_SUBSCRIPTION, SCHEDULE_SUFFIX
+
+PIPELINE_STATES = "public/pipelines"
+"""The namespace of the topics in which pipelines keep their state."""
+
+
+async def export(admin: AdminApi, prefix: str, with_policy: Iterable[str], progress: Progress) -> ClusterDefinitions:
+    """Returns the definitions under a prefix. `with_policy` has the namespaces that the broker knows to have one."""
+
+    async def namespace(name: str) -> Values:
+        with about(entry_name("namespaces", name)):
+            return own_values(effective(await admin.namespaces.policy(name)), "namespace")
+
+    cluster = None if prefix else await _cluster(admin)
+    topics = [name for name in await admin.topics.list(prefix) if not is_under(PIPELINE_STATES, name)]
+    namespaces = sorted({*with_policy, *(name.rpartition("/")[0] for name in topics)})
+    progress.total = len(namespaces) + len(topics)
+    policies = await progress.map(namespace, namespaces)
+    found = await progress.map(lambda name: _topic(admin, name), topics)
+    with about("grants"):
+        grants = await held_grants(admin)
+    return ClusterDefinitions(
+        cluster,
+        {name: policy for name, policy in zip(namespaces, policies, strict=True) if policy},
+        {name: topic for name, topic in zip(topics, found, strict=True) if topic is not None},
+        {target: grants[target] for target in sorted(grants) if is_under(prefix, target.topics)},
+    )
+
+
+async def _cluster(admin: AdminApi) -> Values:
+    try:
+        return own_values(effective(await admin.cluster.policy()), CLUSTER)
+    except NotAuthorized as error:
+        if type(error) is not NotAuthorized:
+            raise
+        raise NotAuthorized(
+            f"the cluster's policy cannot be read: export one tenant or namespace instead ({error})"
+        ) from None
+
+
+async def _topic(admin: AdminApi, name: str) -> TopicDefinition | None:
+    """Returns None for a topic that was just deleted, or that clients create in a way that a file cannot express."""
+    with suppress(TopicNotFound), about(entry_name("topics", name)):
+        found = await admin.topics.describe(name, open_only=True)
+        if name.endswith(SCHEDULE_SUFFIX) and found.subscriptions == (SCHEDULE_SUBSCRIPTION,):
+            return None
+        policy = own_values(effective(await admin.topics.policy(name)), "topic")
+        if found.subscriptions == (REDRIVE,) and policy == DEAD_LETTER_POLICY:
+            return None
+        listed = await admin.subscriptions.list(name, open_only=True) if found.subscriptions else ()
+        subscriptions = {
+            one.subscription: {"type": one.type} if one.type else {} for one in listed if one.type != KAFKA_GROUP
+        }
+        if found.partitions:
+            return TopicDefinition(None, len(found.partitions), policy, subscriptions)
+        return TopicDefinition(min(open_shards(found), SHARDS_MAX), None, policy, subscriptions)
+    return None
