@@ -92,6 +92,52 @@ class ResolveResponse(_message.Message):
     stale: bool
     def __init__(self, layout: _Optional[_Union[Layout, _Mapping]] = ..., brokers: _Optional[_Iterable[str]] = ..., stale: bool = ...) -> None: ...
 
+class ResolveTopicsRequest(_message.Message):
+    __slots__ = ("lookups",)
+    LOOKUPS_FIELD_NUMBER: _ClassVar[int]
+    lookups: _containers.RepeatedCompositeFieldContainer[ResolveRequest]
+    def __init__(self, lookups: _Optional[_Iterable[_Union[ResolveRequest, _Mapping]]] = ...) -> None: ...
+
+class ResolveTopicsResponse(_message.Message):
+    __slots__ = ("brokers", "stale", "results")
+    BROKERS_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    brokers: _containers.RepeatedScalarFieldContainer[str]
+    stale: bool
+    results: _containers.RepeatedCompositeFieldContainer[ResolveResult]
+    def __init__(self, brokers: _Optional[_Iterable[str]] = ..., stale: bool = ..., results: _Optional[_Iterable[_Union[ResolveResult, _Mapping]]] = ...) -> None: ...
+
+class ResolveResult(_message.Message):
+    __slots__ = ("layout", "error")
+    LAYOUT_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    layout: Layout
+    error: _common_pb2.Error
+    def __init__(self, layout: _Optional[_Union[Layout, _Mapping]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
+
+class FollowLayoutsRequest(_message.Message):
+    __slots__ = ("add", "remove")
+    ADD_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_FIELD_NUMBER: _ClassVar[int]
+    add: _containers.RepeatedScalarFieldContainer[str]
+    remove: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, add: _Optional[_Iterable[str]] = ..., remove: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class FollowLayoutsResponse(_message.Message):
+    __slots__ = ("layouts", "brokers", "address", "missing", "error")
+    LAYOUTS_FIELD_NUMBER: _ClassVar[int]
+    BROKERS_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    layouts: _containers.RepeatedCompositeFieldContainer[Layout]
+    brokers: _containers.RepeatedScalarFieldContainer[str]
+    address: str
+    missing: _containers.RepeatedScalarFieldContainer[str]
+    error: _common_pb2.Error
+    def __init__(self, layouts: _Optional[_Iterable[_Union[Layout, _Mapping]]] = ..., brokers: _Optional[_Iterable[str]] = ..., address: _Optional[str] = ..., missing: _Optional[_Iterable[str]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
+
 class WatchLayoutRequest(_message.Message):
     __slots__ = ("topic",)
     TOPIC_FIELD_NUMBER: _ClassVar[int]

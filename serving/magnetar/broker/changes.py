@@ -116,7 +116,7 @@ class ChangeFanOut:
                 self._retry(release, "check the owner of a shard")
 
     def _brokers_changed(self) -> None:
-        self._resolver.everything_changed()
+        self._resolver.brokers_changed()
         self._drainer.changed()
         if self._is_serving():
             # Recheck all shards without a live owner. A broker that has just left may have been responsible for

@@ -95,7 +95,7 @@ async def test_a_watch_of_a_missing_topic_is_refused_and_a_cancelled_one_is_remo
     await watch.next()
     watch.cancel()
     resolver = broker._resolver
-    await eventually(lambda: not resolver._by_topic and not resolver._topic_of and resolver._watches == 0)
+    await eventually(lambda: not resolver._by_topic and not resolver._topic_of and not resolver._watches)
 
 
 async def test_watches_of_one_topic_share_what_is_known_of_its_shards(broker: Broker, calls: Calls) -> None:

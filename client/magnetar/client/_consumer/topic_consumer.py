@@ -395,7 +395,7 @@ class TopicConsumer:
         """Refreshes the layout until it contains the children of the shard that ended.
 
         One refresh may not be enough, because a broker may respond with a stale layout. Waiting for an update is not
-        enough either, because brokers do not push layouts to a client that uses very many topics.
+        enough either, because a client that uses very many topics may not get all their layouts pushed.
         """
         delays = ExponentialBackoff(random.random)
         with suppress(TimeoutError):

@@ -6,7 +6,8 @@ import asyncio
 import math
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import TypeVar
 
 from magnetar.client._transport.broker_error import BrokerError, unavailable
 from magnetar.client._transport.rpc import BrokerRpc, RpcStream
@@ -29,6 +30,8 @@ SILENCE_S_MAX = 1.0
 """After this long without a response, a request that is safe to duplicate is also sent to another broker."""
 
 KNOWN_BROKERS_MAX = 64
+
+T = TypeVar("T")
 
 
 class NoBroker(InvalidArgument):
@@ -148,6 +151,9 @@ class Brokers:
     def watch(self, address: str, method: str, request: bytes) -> RpcStream:
         return self._rpc.responses(address, method, request)
 
+    def stream(self, address: str, method: str) -> RpcStream:
+        return self._rpc.stream(address, method)
+
     async def is_responding(self, address: str, method: str, request: bytes) -> bool:
         """Returns whether the broker responds to the request within SILENCE_S_MAX."""
         return await self.try_at(address, method, request, SILENCE_S_MAX) is not None
@@ -167,10 +173,15 @@ class Brokers:
         attempt_s: float = math.inf,
         several: bool = False,
         check: str = "",
-        is_stale: Callable[[bytes], bool] | None = None,
         timeout_s: float | None = None,
     ) -> bytes:
-        """Retries `ask`, or `ask_several` if `several` is true, until there is a response. Raises only public errors.
+        """Retries `ask`, or `ask_several` if `several` is true, until there is a response. See `retry`."""
+        if several:
+            return await self.retry(lambda end: self.ask_several(method, request, end, attempt_s, check), timeout_s)
+        return await self.retry(lambda end: self.ask(method, request, end), timeout_s)
+
+    async def retry(self, attempt: Callable[[float], Awaitable[T]], timeout_s: float | None = None) -> T:
+        """Calls `attempt` with the deadline until it raises no BrokerError. Raises only public errors.
 
         Raises:
             ClusterUnavailable: The timeout expired. The default is the client's timeout.
@@ -183,9 +194,7 @@ class Brokers:
         with reporting(lambda: Wait(f"the cluster at {self._preferred}", failure.message if failure else "")):
             while True:
                 try:
-                    if several:
-                        return await self.ask_several(method, request, deadline, attempt_s, check, is_stale)
-                    return await self.ask(method, request, deadline)
+                    return await attempt(deadline)
                 except BrokerError as refused:
                     if refused.no_broker and (failure is None or failure.no_broker):
                         raise NoBroker(refused.message) from None

@@ -115,6 +115,12 @@ class BrokerError(Exception):
         refused.primary = error.primary
         return refused
 
+    def copy(self) -> BrokerError:
+        """Returns an equal error for another caller. A shared exception would collect the tracebacks of all."""
+        other = BrokerError(self.reason, self.message)
+        vars(other).update(vars(self))
+        return other
+
     @property
     def final(self) -> bool:
         """Whether a retry would be rejected too."""

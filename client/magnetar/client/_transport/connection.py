@@ -29,6 +29,7 @@ from magnetar.client._core.stored_sequences import StoredSequences
 from magnetar.client._transport.broker_error import (
     PROTOCOL_VIOLATION,
     UNAUTHENTICATED,
+    UNAVAILABLE,
     BrokerError,
     ClientEnded,
     unavailable,
@@ -71,6 +72,9 @@ Brokers reject a frame with 100,000 ranges.
 
 HANDSHAKE_S_MAX = 5.0
 """The timeout for the handshake. After the handshake, gRPC's keepalive detects an unresponsive broker."""
+
+UNREACHABLE_S = 0.1
+"""For this long after a broker could not be reached, the other handles get the same error without a new attempt."""
 
 PROTOCOL_VERSION = 2
 CLIENT_NAME = "magnetar-python"
@@ -149,6 +153,11 @@ class BrokerStream(ABC, Generic[HandleT]):
     def is_ready(self) -> bool:
         """Whether the handshake is complete and the stream has not ended."""
         return self._ready.done() and self._over is None
+
+    @property
+    def failure(self) -> BrokerError | None:
+        """The error with which the stream ended before its handshake was complete, if any."""
+        return self._over if not self._ready.done() or self._ready.exception() else None
 
     async def ready(self) -> None:
         """Waits for the handshake to complete. Raises BrokerError if it fails."""
@@ -542,7 +551,13 @@ class Streams(Generic[StreamT]):
         self._kind: Callable[[BrokerRpc, str, Callable[[], None]], StreamT] = kind
         self._rpc = rpc
         self._streams: dict[str, StreamT] = {}
+        self._unreachable: dict[str, BrokerError] = {}
         self._stopped = False
+
+    def check_reachable(self, address: str) -> None:
+        """Raises the error of a connection attempt that has just failed. A client may have thousands of handles."""
+        if (failure := self._unreachable.get(address)) is not None and not self._stopped:
+            raise failure.copy()
 
     def ready_at(self, address: str) -> StreamT | None:
         """Returns the stream to this broker if it is ready, and None otherwise."""
@@ -565,4 +580,7 @@ class Streams(Generic[StreamT]):
             await asyncio.wait(tasks)
 
     def _forget(self, address: str) -> None:
-        self._streams.pop(address, None)
+        failure = self._streams.pop(address).failure
+        if failure is not None and failure.reason == UNAVAILABLE and not self._stopped:
+            self._unreachable[address] = failure
+            asyncio.get_running_loop().call_later(UNREACHABLE_S, self._unreachable.pop, address, None)

@@ -1,13 +1,9 @@
 """Topic layouts: a topic's shards and their owners, as last reported by the brokers.
 
 A layout is only a hint; the broker that receives a request decides whether it owns the shard. While the client uses a
-topic, a broker pushes the layout on every change. The client prefers a broker that serves no shard of the topic (a
-"bystander"), because if a shard's owner crashes, a bystander is still there to report the new owner. A producer or
-consumer that gets a response that contradicts its layout requests a new layout, and concurrent requests share one call.
-Both pushed and requested layouts go to all listeners of the topic.
-
-If there is no bystander, a second watch at another broker reports when the pushing broker has left the cluster. A
-consumer that only waits for messages could not tell a frozen broker from a quiet topic otherwise.
+topic, a broker pushes the layout on every change (`layout_feed.py`, or `layout_watch.py` for older brokers). A producer
+or consumer that gets a response that contradicts its layout requests a new layout, and concurrent requests share one
+call (`bulk_lookups.py`). Both pushed and requested layouts go to all listeners of the topic.
 """
 
 from __future__ import annotations
@@ -15,35 +11,27 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import random
 import re
-from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple
 
 from magnetar.client._transport.bootstrap import ATTEMPT_S_MAX, Brokers
-from magnetar.client._transport.broker_error import UNSUPPORTED, BrokerError, unavailable
-from magnetar.client._transport.rpc import BROKER_SERVICE, RpcStream
+from magnetar.client._transport.bulk_lookups import Lookups
+from magnetar.client._transport.layout_feed import LayoutFeed
+from magnetar.client._transport.layout_watch import LayoutWatch
+from magnetar.client._transport.rpc import BROKER_SERVICE
 from magnetar.client.errors import TopicNotFound
-from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.shielding import shield
 from magnetar.v1 import broker_pb2, metadata_pb2
 
 WATCHES_MAX = 100
-"""The maximum number of topics with pushed layouts.
+"""The maximum number of topics whose layouts older brokers push.
 
 Each topic needs its own call, and a connection carries at most 256 concurrent calls. For further
 topics, the client requests the layout when something fails.
 """
-
-WATCH_RETRY_S_MAX = 1.0
-WATCH_STEADY_S = 1.0
-"""If a watch lasted at least this long before it ended, it is reopened without a backoff delay."""
-
-SECOND_WATCH_S = 0.5
-"""The delay before a second watch is opened. By then the first watch has moved to a bystander, if there is one."""
 
 CONFIRM_S = 0.5
 """How long a broker has to confirm that it owns a shard. After that the client assumes that the broker hangs."""
@@ -137,6 +125,13 @@ class Layout:
         return {shard.shard_id: shard.open for shard in self.shards}
 
 
+class PushedLayout(NamedTuple):
+    """A layout, and the address of the broker that pushes its changes."""
+
+    layout: Layout
+    source: str
+
+
 class Layouts:
     """The layouts of the topics that this client uses."""
 
@@ -149,7 +144,10 @@ class Layouts:
 
         Each has a unique key for fast removal, because a program may have a thousand producers on hundreds of shards.
         """
-        self._watches: dict[str, tuple[_Watch, asyncio.Task[None]]] = {}
+        self._lookups = Lookups(brokers, lambda: ATTEMPT_S_MAX)
+        self._feed = LayoutFeed(brokers, self._receive, self._feed_supported)
+        self._pushed: dict[str, Layout] = {}
+        self._watches: dict[str, tuple[LayoutWatch, asyncio.Task[None]]] = {}
         self._can_watch = True
 
     async def get(
@@ -192,16 +190,8 @@ class Layouts:
         await self._get(broker_pb2.ResolveRequest(topic=topic, accepts_stale=True, position_shards=shard_ids), None)
 
     async def _get(self, request: broker_pb2.ResolveRequest, timeout_s: float | None) -> Layout:
-        response = await self._brokers.call(
-            BROKER_SERVICE + "Resolve",
-            request.SerializeToString(),
-            attempt_s=ATTEMPT_S_MAX,
-            several=True,
-            is_stale=self._is_stale,
-            timeout_s=timeout_s,
-        )
-        resolved = broker_pb2.ResolveResponse.FromString(response)
-        return replace(self._learn(resolved), is_stale=resolved.stale)
+        resolved = await self._brokers.retry(partial(self._lookups.resolve, request), timeout_s)
+        return replace(self._learn(resolved.layout), is_stale=resolved.stale)
 
     async def refresh(self, topic: str) -> Layout:
         """Fetches the layout in a single attempt, and also passes it to the listeners. May raise BrokerError."""
@@ -230,43 +220,42 @@ class Layouts:
         return None if response is None else Layout.of(broker_pb2.ResolveResponse.FromString(response).layout)
 
     def suspect(self, topic: str) -> None:
-        """Handles a stall: requests the layout, and checks that the broker that pushes it still responds."""
+        """Handles a stall: requests the layout, and checks that an older broker that pushes it responds."""
         self.ask(topic)
         if (watched := self._watches.get(topic)) is not None:
             watched[0].suspect()
 
     def listen(self, topic: str, listener: Callable[[Layout], None]) -> Callable[[], None]:
         """Calls the listener with each new layout of the topic. Returns a function that removes the listener."""
+        if topic not in self._listeners and self._can_watch:
+            self._feed.add(topic)
+            if not self._feed.is_supported:
+                self._watch(topic)
         key, listeners = object(), self._listeners.setdefault(topic, {})
         listeners[key] = listener
-        if topic not in self._watches and len(self._watches) < WATCHES_MAX and self._can_watch:
-            watch = _Watch(self._brokers, topic)
-            self._watches[topic] = watch, asyncio.create_task(self._watch(topic, watch), name=f"watch {topic}")
 
         def end() -> None:
             listeners.pop(key, None)
             if not listeners and self._listeners.get(topic) is listeners:
                 del self._listeners[topic]
-                if (watched := self._watches.pop(topic, None)) is not None:
-                    watched[1].cancel()
+                self._pushed.pop(topic, None)
+                self._feed.remove(topic)
+                self._unwatch(topic)
 
         return end
 
     async def stop(self) -> None:
-        """Cancels all watches and all `according_to` calls."""
+        """Ends the pushes, the bulk lookups and all `according_to` calls."""
         tasks = [*(task for _, task in self._watches.values()), *self._confirming.values()]
         self._watches = {}
         self._can_watch = False
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.gather(*tasks, self._feed.stop(), self._lookups.stop(), return_exceptions=True)
 
     async def _refresh(self, topic: str) -> Layout:
-        request = broker_pb2.ResolveRequest(topic=topic, accepts_stale=True).SerializeToString()
-        response = await self._brokers.ask_several(
-            BROKER_SERVICE + "Resolve", request, math.inf, ATTEMPT_S_MAX, is_stale=self._is_stale
-        )
-        layout = self._learn(broker_pb2.ResolveResponse.FromString(response))
+        resolved = await self._lookups.resolve(broker_pb2.ResolveRequest(topic=topic, accepts_stale=True), math.inf)
+        layout = self._learn(resolved.layout)
         self._notify(topic, layout)
         return layout
 
@@ -280,188 +269,36 @@ class Layouts:
             # Mark the error as retrieved. Any callers that waited receive it too.
             task.exception()
 
-    def _is_stale(self, response: bytes) -> bool:
-        """Returns whether the response is stale. If so, learns its brokers, which may have a current layout."""
-        resolved = broker_pb2.ResolveResponse.FromString(response)
-        if resolved.stale:
-            self._learn(resolved)
-        return resolved.stale
-
-    def _learn(self, response: broker_pb2.ResolveResponse | broker_pb2.WatchLayoutResponse) -> Layout:
-        layout = Layout.of(response.layout)
-        self._brokers.learn([*response.brokers, *(shard.owner for shard in layout.shards)])
+    def _learn(self, reported: broker_pb2.Layout) -> Layout:
+        layout = Layout.of(reported)
+        self._brokers.learn(dict.fromkeys(shard.owner for shard in layout.shards))
         return layout
 
     # --- pushed layouts ---
 
-    async def _watch(self, topic: str, watch: _Watch) -> None:
-        """Watches the layout on one broker after another until the last listener is removed."""
-        loop = asyncio.get_running_loop()
-        delays = ExponentialBackoff(random.random, max_s=WATCH_RETRY_S_MAX)
-        try:
-            while self._can_watch:
-                began = loop.time()
-                try:
-                    async for response in watch.responses():
-                        self._notify(topic, self._learn(response))
-                except BrokerError as refused:
-                    if refused.reason == UNSUPPORTED:
-                        self._can_watch = False
-                if loop.time() - began >= WATCH_STEADY_S:
-                    delays.reset()
-                # Without a pause, the client would bounce between two brokers that each see the other as a bystander.
-                await asyncio.sleep(delays.next_s(at_once=True))
-                if watch.exhausted:
-                    watch.start_over()
-        except Exception:
-            log.exception("watching a layout failed (topic=`%s`)", topic)
-        finally:
-            await watch.close()
+    def pushed(self, topic: str) -> PushedLayout | None:
+        """Returns the last pushed layout, if a broker is known to push the topic's changes."""
+        source = self._feed.source(topic)
+        return PushedLayout(self._pushed[topic], source) if source else None
 
+    def _receive(self, reported: broker_pb2.Layout) -> None:
+        layout = self._learn(reported)
+        if layout.topic in self._listeners:
+            self._pushed[layout.topic] = layout
+            self._notify(layout.topic, layout)
 
-class _Watch:
-    """A topic's layout, watched at one of the brokers."""
+    def _feed_supported(self, is_supported: bool) -> None:
+        for topic in self._listeners:
+            (self._unwatch if is_supported else self._watch)(topic)
 
-    def __init__(self, brokers: Brokers, topic: str) -> None:
-        self._brokers = brokers
-        self._request = broker_pb2.WatchLayoutRequest(topic=topic).SerializeToString()
-        self._probe = broker_pb2.ResolveRequest(topic=topic).SerializeToString()
-        self._owners: frozenset[str] = frozenset()
-        self._listed: list[str] = []
-        """The brokers that the latest push listed."""
-        self._tried: set[str] = set()
-        self._silent: set[str] = set()
-        self._better: str | None = None
-        """The address of a bystander (a broker that serves no shard of the topic) that has just responded, if any."""
-        self._address = ""
-        self._stream: RpcStream | None = None
-        self._suspecting: asyncio.Task[None] | None = None
+    def _watch(self, topic: str) -> None:
+        if len(self._watches) < WATCHES_MAX:
+            watch = LayoutWatch(self._brokers, topic)
+            self._watches[topic] = watch, asyncio.create_task(watch.run(self._receive), name=f"watch {topic}")
 
-    @property
-    def exhausted(self) -> bool:
-        """Whether every known broker has been tried and none keeps pushing layouts."""
-        return all(address in self._tried for address in self._brokers.known())
-
-    def start_over(self) -> None:
-        self._tried.clear()
-        self._silent.clear()
-
-    async def responses(self) -> AsyncIterator[broker_pb2.WatchLayoutResponse]:
-        """Yields the next broker's pushes until its stream ends or a better broker is found. May raise BrokerError."""
-        address = self._next()
-        self._better = None
-        self._tried.add(address)
-        self._address = address
-        stream = self._stream = self._brokers.watch(address, BROKER_SERVICE + "WatchLayout", self._request)
-        second: asyncio.Task[None] | None = None
-        try:
-            async with asyncio.timeout(ATTEMPT_S_MAX):
-                frame = await stream.read()
-            while frame is not None:
-                response = broker_pb2.WatchLayoutResponse.FromString(frame)
-                yield response
-                self._owners = frozenset(shard.owner for shard in response.layout.shards)
-                self._tried = {address}
-                if second is not None and self._listed != list(response.brokers):
-                    second.cancel()  # The broker of the second watch may be the one that has frozen.
-                    await asyncio.wait({second})
-                    second = None
-                self._listed = list(response.brokers)
-                if second is None and response.second_watch and address in self._owners and len(response.brokers) > 1:
-                    second = asyncio.create_task(self._leave_when_replaced(address, stream))
-                frame = await self._following(stream, address)
-        except TimeoutError:
-            raise unavailable(f"the broker does not respond (broker=`{address}`)") from None
-        finally:
-            self._stream = None
-            if second is not None:
-                second.cancel()
-            await stream.close()
-            if second is not None:
-                await asyncio.wait({second})
-
-    async def _leave_when_replaced(self, address: str, stream: RpcStream) -> None:
-        """Keeps the second watch, and moves to its broker when that broker no longer lists the one at `address`."""
-        delays = ExponentialBackoff(random.random, first_s=SECOND_WATCH_S, max_s=ATTEMPT_S_MAX)
-        while True:
-            await asyncio.sleep(delays.next_s())
-            others = [other for other in self._listed if other != address]
-            if others and await self._reports_gone(other := random.choice(others), address):
-                self._better = other
-                self._silent.add(address)
-                await stream.close()
-                return
-
-    async def _reports_gone(self, witness: str, address: str) -> bool:
-        """Waits until the witness no longer lists the broker. Returns False if the watch ends first."""
-        second = self._brokers.watch(witness, BROKER_SERVICE + "WatchLayout", self._request)
-        try:
-            with suppress(BrokerError):
-                while (frame := await second.read()) is not None:
-                    response = broker_pb2.WatchLayoutResponse.FromString(frame)
-                    if address not in (*response.brokers, *(shard.owner for shard in response.layout.shards)):
-                        return True
-            return False
-        finally:
-            await second.close()
-
-    def suspect(self) -> None:
-        """Checks that the watched broker responds, and switches to another broker if not.
-
-        The check is needed because a hung broker does not close its connections.
-        """
-        if self._stream is not None and (self._suspecting is None or self._suspecting.done()):
-            self._suspecting = asyncio.create_task(self._leave_if_silent(self._address, self._stream))
-
-    async def close(self) -> None:
-        """Cancels the liveness check of the watched broker."""
-        if self._suspecting is not None:
-            self._suspecting.cancel()
-            await asyncio.gather(self._suspecting, return_exceptions=True)
-
-    async def _leave_if_silent(self, address: str, stream: RpcStream) -> None:
-        is_responding = await self._brokers.is_responding(address, BROKER_SERVICE + "Resolve", self._probe)
-        if not is_responding and stream is self._stream:
-            self._silent.add(address)
-            await stream.close()
-
-    async def _following(self, stream: RpcStream, address: str) -> bytes | None:
-        """Returns the next frame, or None if the stream ends or the watch should move from an owner to a bystander.
-
-        The current watch stays open while the bystander is probed. The bystander may not respond at all, because a
-        broker that has just crashed also serves no shards.
-        """
-        bystanders = self._bystanders() if address in self._owners else []
-        if not bystanders:
-            return await stream.read()
-        reading = asyncio.create_task(stream.read())
-        probing = asyncio.create_task(
-            self._brokers.is_responding(bystanders[0], BROKER_SERVICE + "Resolve", self._probe)
-        )
-        try:
-            await asyncio.wait({reading, probing}, return_when=asyncio.FIRST_COMPLETED)
-            if not probing.done():
-                return reading.result()
-            if probing.result():
-                self._better = bystanders[0]
-                return None
-            self._silent.add(bystanders[0])
-            return await reading
-        finally:
-            for task in (reading, probing):
-                task.cancel()
-            await asyncio.gather(reading, probing, return_exceptions=True)
-
-    def _next(self) -> str:
-        untried = [address for address in self._brokers.known() if address not in self._tried]
-        return self._better or next(iter(self._bystanders() or untried or self._brokers.known()))
-
-    def _bystanders(self) -> list[str]:
-        """Returns the brokers not known to serve a shard of the topic, shuffled to spread clients across them."""
-        unfit = self._owners | self._tried | self._silent
-        known = [address for address in self._brokers.known() if address not in unfit]
-        random.shuffle(known)
-        return known
+    def _unwatch(self, topic: str) -> None:
+        if (watched := self._watches.pop(topic, None)) is not None:
+            watched[1].cancel()
 
 
 def _may_be_typo(topic: str, similar: str) -> bool:

@@ -10,6 +10,9 @@ names the owner, the link connects there immediately. A final (non-retriable) re
 the link retries indefinitely. Timeouts do not end the link either: if work is pending and there is no progress for
 `timeout` seconds, `_timed_out` reports this to the application and the link continues.
 
+When a broker fails, thousands of links lose their handles at once. While layouts are pushed, these links wait for the
+new owner to be announced, and look it up only now and then. Their timeouts restart while the others are recovering.
+
 A new layout (the list of a topic's shards and their owners) may name a different owner. A link that is not open, or
 whose owner is unresponsive, moves to the new owner immediately. Any other link first waits HINT_GRACE_S for another
 layout or a redirect. It then asks its current broker repeatedly, and stays for as long as that broker confirms that it
@@ -21,6 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
@@ -34,6 +38,7 @@ from magnetar.client._transport.broker_error import (
     CONNECTION_LIMIT,
     NOT_OWNER,
     OUT_OF_ORDER,
+    UNAVAILABLE,
     WRONG_SHARD,
     BrokerError,
     TasksCancelled,
@@ -59,6 +64,15 @@ SILENCE_S = 1.0
 that pushes it.
 """
 
+PUSH_WAIT_S = 0.5
+"""A link that cannot reach the owner waits between this time and twice as long for a pushed layout to name another."""
+
+LOOKUP_EVERY = 3
+"""While layouts are pushed, a link looks the owner up only before every third attempt, in case the pushes lag."""
+
+TIMEOUTS_MAX = 5
+"""While other links keep recovering, a link that has not recovered yet waits up to this multiple of its timeout."""
+
 LIMIT_REFUSALS_MAX = 3
 """A new producer or consumer fails after a broker has rejected it this many times because of a connection limit. The
 retries give the broker time to notice that another connection has just closed. The limit no longer applies once any
@@ -75,6 +89,13 @@ The timeout then restarts.
 log = logging.getLogger("magnetar.client")
 
 
+@dataclass(slots=True)
+class Recoveries:
+    """`last_at` is when a link last made progress after it had waited at least SILENCE_S for a new handle."""
+
+    last_at: float = -math.inf
+
+
 @dataclass(frozen=True, slots=True)
 class LinkContext(Generic[StreamT]):
     """The dependencies of a `ShardLink`: the known brokers, the layouts, the streams to brokers, and the timeout."""
@@ -85,6 +106,7 @@ class LinkContext(Generic[StreamT]):
     timeout_s: float
     admitted: asyncio.Event = field(default_factory=asyncio.Event)
     """Set once a broker has opened any link with this context."""
+    recoveries: Recoveries = field(default_factory=Recoveries)
 
     def within(self, timeout: float | None) -> LinkContext[StreamT]:
         """Returns the context for a new producer or consumer. None keeps the timeout. May raise InvalidArgument."""
@@ -113,6 +135,9 @@ class ShardLink(ABC, Generic[StreamT]):
         self._check_at = 0.0
         self._stopped = False
         self._limit_refusals = 0
+        self._attempts = 0
+        """The number of attempts to open the handle since the last progress."""
+        self._resolves = 0
         self._unlisten: Callable[[], None] | None = None
         self._known_owner = owner
         self._owner_changed = asyncio.Event()
@@ -149,6 +174,10 @@ class ShardLink(ABC, Generic[StreamT]):
     def start(self) -> None:
         if self._task is None and not self._stopped:
             self._unlisten = self._cluster.layouts.listen(self.topic, self._layout_changed)
+            if (pushed := self._cluster.layouts.pushed(self.topic)) is not None:
+                # A producer starts its link with the first message, and the owner may have changed since.
+                self._layout_changed(pushed.layout)
+                self._owner = self._known_owner
             self._task = asyncio.create_task(self._run(), name=f"{type(self).__name__} {self.topic} {self.shard_id}")
             self._task.add_done_callback(self._task_ended)
 
@@ -200,6 +229,7 @@ class ShardLink(ABC, Generic[StreamT]):
 
     async def _attempt(self) -> BrokerError:
         """Opens the handle on the owner, waits until the handle ends, and returns the reason."""
+        self._attempts += 1
         try:
             address = self._connecting_to = self._owner or await self._resolve()
             self._owner = ""
@@ -209,6 +239,9 @@ class ShardLink(ABC, Generic[StreamT]):
             stream = self._cluster.streams.ready_at(address) or await self._connect(address)
             self._number = self._open(stream)
         except BrokerError as error:
+            if self._connecting_to and error.reason == UNAVAILABLE and self._cluster.layouts.pushed(self.topic):
+                error = error.copy()
+                error.retry_after_s = PUSH_WAIT_S * (1 + random.random())
             return error
         finally:
             self._connecting_to = ""
@@ -228,6 +261,7 @@ class ShardLink(ABC, Generic[StreamT]):
 
     async def _connect(self, address: str) -> StreamT:
         """Connects to a broker. Raises BrokerError, with NOT_OWNER if a layout names another owner meanwhile."""
+        self._cluster.streams.check_reachable(address)
         connecting = asyncio.ensure_future(self._cluster.streams.at(address))
         changed = asyncio.ensure_future(self._owner_changed.wait())
         try:
@@ -257,6 +291,9 @@ class ShardLink(ABC, Generic[StreamT]):
         self._forget_hint()
         stream = self._stream
         here = (self._connecting_to,) if stream is None else (stream.address, stream.registered)
+        if not location.owner and here == ("",) and self._waiting():
+            self._owner_changed.set()  # The shard is free, and a request makes a broker open it before idle shards.
+            return
         if not location.owner or location.owner in here:
             self._owner_changed.clear()
             return
@@ -293,6 +330,12 @@ class ShardLink(ABC, Generic[StreamT]):
         return location is not None and location.owner in (stream.address, stream.registered)
 
     async def _resolve(self) -> str:
+        self._resolves += 1
+        pushed = self._cluster.layouts.pushed(self.topic)
+        may_wait = self._resolves % LOOKUP_EVERY and self._last_error.reason in (UNAVAILABLE, NOT_OWNER)
+        if pushed is not None and may_wait and pushed.layout.shard(self.shard_id) is not None:
+            self._layout_changed(pushed.layout)
+            return self._known_owner or pushed.source
         layout = await self._cluster.layouts.refresh(self.topic)
         if layout.shard(self.shard_id) is None:
             raise unavailable(f"the shard is not in the topic's layout (topic=`{self.topic}` shard=`{self.shard_id}`)")
@@ -341,7 +384,11 @@ class ShardLink(ABC, Generic[StreamT]):
 
     def _progressed(self) -> None:
         """Records that the broker has completed some pending work."""
-        self._progress_at = self._loop.time()
+        before, self._progress_at = self._progress_at, self._loop.time()
+        if self._attempts:
+            self._attempts = self._resolves = 0
+            if self._timer is not None and self._progress_at - before >= SILENCE_S:
+                self._cluster.recoveries.last_at = self._progress_at
         self._delays.reset()
 
     def _cause(self) -> BrokerError:
@@ -363,6 +410,11 @@ class ShardLink(ABC, Generic[StreamT]):
         self._check_at = self._loop.time() + wait_s
         self._timer = self._loop.call_later(wait_s, self._check_progress)
 
+    def _deadline(self) -> float:
+        timeout_s = self._cluster.timeout_s
+        began = max(self._progress_at, self._cluster.recoveries.last_at) if self._attempts else self._progress_at
+        return min(began + timeout_s, self._progress_at + TIMEOUTS_MAX * timeout_s)
+
     def _check_progress(self) -> None:
         self._timer = None
         if self._stopped or not self._waiting():
@@ -375,7 +427,7 @@ class ShardLink(ABC, Generic[StreamT]):
                 now - self._check_at, self.topic,
             )  # fmt: skip
             self._progress_at = now
-        remaining_s = self._progress_at + self._cluster.timeout_s - now
+        remaining_s = self._deadline() - now
         if remaining_s <= 0.0:
             self._timed_out(self._cause())
             self._progress_at, remaining_s = now, self._cluster.timeout_s

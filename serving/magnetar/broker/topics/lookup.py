@@ -8,7 +8,9 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from magnetar.broker.server.rejections import rejection_of
 from magnetar.broker.server.similar_names import KnownTopicNames
+from magnetar.broker.topics.following import FollowedLayouts, Listener
 from magnetar.catalog.companion_topics import Role
 from magnetar.catalog.errors import RETRY_AFTER_MS, NameNotFound, checked_name, topic_name
 from magnetar.catalog.geo_topics import check_claim
@@ -16,7 +18,7 @@ from magnetar.catalog.policy import rules_of
 from magnetar.catalog.shard_history import why_foreign
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Anchor, SubscriptionType, TopicPurpose, TopicRecord
-from magnetar.node.authorization import Resource, Rule
+from magnetar.node.authorization import Resource, Rule, requirement
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import AddressFor, Context, RpcError, ServerStream, invalid_argument, unavailable
 from magnetar.placement.ownership import Ownership
@@ -29,7 +31,18 @@ from magnetar.wire.names import REDRIVE, schedule_of
 from magnetar.wire.slots import SLOTS
 
 WATCHES_MAX = 10_000
-"""Maximum number of layout watches that one broker serves."""
+"""Maximum number of `WatchLayout` calls that one broker serves."""
+
+FOLLOWERS_MAX = 20_000
+"""Maximum number of `FollowLayouts` streams that one broker serves."""
+LISTENERS_MAX = 1_000_000
+"""Maximum number of followed topics, summed over all streams. Clients look further topics up when a request fails."""
+
+LOOKUPS_MAX = 100
+"""Maximum number of lookups in one call."""
+LOOKUPS_S = 3.0
+"""A call with several lookups responds after this time, so that one slow lookup does not make all of them time out."""
+RESULTS_BYTES_MAX = 4 << 20
 
 PUSHED_SHARDS_PER_S_MAX = 1_000_000
 """Rate limit on layout updates for one topic, in shard entries per second summed over all its watchers.
@@ -80,7 +93,10 @@ class Resolver:
         self._ownership = ownership
         self._address = address
         self._brokers = brokers
-        self._by_topic: defaultdict[str, dict[asyncio.Event, None]] = defaultdict(dict)
+        self._by_topic: defaultdict[str, dict[Listener, None]] = defaultdict(dict)
+        self._listeners = 0
+        self._followers: dict[FollowedLayouts, None] = {}
+        self._watches: dict[asyncio.Event, None] = {}
         self._watched: dict[str, TopicRecord] = {}
         """The newest record of each watched topic, shared by all watches of the topic.
 
@@ -88,7 +104,6 @@ class Resolver:
         """
         self._topic_of: dict[int, str] = {}
         """The topic of each shard that is listed in `_watched`."""
-        self._watches = 0
         self.invites_second_watch = False
         """Whether clients are told to keep a second watch, as long as there is room for it."""
         self._shared: dict[tuple[str, AddressFor], tuple[int, float, bytes]] = {}
@@ -96,7 +111,48 @@ class Resolver:
 
     @rpc("Resolve", needs=Rule.TOPIC, changes=Changes.ROUTINE)
     async def resolve(self, request: broker_pb2.ResolveRequest, context: Context) -> bytes:
-        """Returns a topic's layout, creating the topic if requested.
+        """Returns a topic's layout, creating the topic if requested."""
+        record = await self._look_up(request, context)
+        is_stale = self._ownership.session is None and request.accepts_stale
+        return self._encode_response(record, context) + (_STALE if is_stale else b"")
+
+    @rpc("ResolveTopics", needs=Rule.TOPIC, changes=Changes.ROUTINE)
+    async def resolve_topics(
+        self, request: broker_pb2.ResolveTopicsRequest, context: Context
+    ) -> broker_pb2.ResolveTopicsResponse:
+        """Carries out several lookups concurrently, so that they can share their calls to the metadata store."""
+        if len(request.lookups) > LOOKUPS_MAX:
+            raise invalid_argument(f"a call has at most {LOOKUPS_MAX} lookups (lookups=`{len(request.lookups)}`)")
+        if self._ownership.session is not None:
+            self._ownership.require_session()  # This fails if the broker is stopping.
+        tasks = [asyncio.create_task(self._result(lookup, context)) for lookup in request.lookups]
+        try:
+            finished = (await asyncio.wait(tasks, timeout=LOOKUPS_S))[0] if tasks else set()
+        finally:
+            for task in tasks:
+                task.cancel()
+        is_stale, size_bytes = self._ownership.session is None, 0
+        response = broker_pb2.ResolveTopicsResponse(brokers=self._some_brokers(context), stale=is_stale)
+        for task in tasks:
+            result = response.results.add()
+            outcome = task.result() if task in finished else None
+            if isinstance(outcome, common_pb2.Error):
+                result.error.CopyFrom(outcome)
+            elif outcome is not None and size_bytes < RESULTS_BYTES_MAX:
+                size_bytes += result.layout.MergeFromString(self._layout(outcome, context))
+        return response
+
+    async def _result(self, request: broker_pb2.ResolveRequest, context: Context) -> TopicRecord | common_pb2.Error:
+        try:
+            context.check(*requirement(Rule.TOPIC, request))
+            return await self._look_up(request, context)
+        except Exception as error:
+            if (refused := rejection_of(error)) is None:
+                raise
+            return context.for_caller(refused).to_error()
+
+    async def _look_up(self, request: broker_pb2.ResolveRequest, context: Context) -> TopicRecord:
+        """Returns the record of the requested topic.
 
         The topic is created only if the caller may publish to it, because older clients request the creation of every
         topic that they read, and a read permission must not create topics.
@@ -118,7 +174,7 @@ class Resolver:
         is_stale = self._ownership.session is None and request.accepts_stale
         if creates and not is_stale and role is not None and role.purpose is TopicPurpose.DEAD_LETTERS:
             await self._keep_dead_letters(topic, context)
-        return self._encode_response(record, context) + (_STALE if is_stale else b"")
+        return record
 
     async def _existing(self, topic: str, context: Context) -> TopicRecord:
         """Returns the topic's record. Never raises NameNotFound, for which `CallGuard` would search the store."""
@@ -191,14 +247,18 @@ class Resolver:
     async def watch_layout(self, request: broker_pb2.WatchLayoutRequest, stream: ServerStream) -> None:
         """Sends the layout, and again after each change, until the client leaves or the topic is deleted."""
         topic = topic_name(request.topic)
-        if self._watches >= WATCHES_MAX:
+        if len(self._watches) >= WATCHES_MAX:
             raise unavailable(
                 f"this broker has reached its limit of {WATCHES_MAX} layout watches: use another broker",
                 retry_after_ms=RETRY_AFTER_MS,
             )
         changed = asyncio.Event()
-        self._watches += 1
-        self._by_topic[topic][changed] = None
+
+        def listener(_topic: str) -> None:
+            changed.set()
+
+        self._watches[changed] = None
+        self.add_listener(topic, listener)
         try:
             sent = 0
             while True:
@@ -208,33 +268,86 @@ class Resolver:
                 self._watch_shards(record)
                 before, sent = sent, await self._send_new(record, stream, sent)
                 if sent != before:
-                    watches = len(self._by_topic[topic])
-                    await asyncio.sleep(watches * len(record.shards) / PUSHED_SHARDS_PER_S_MAX)
+                    await asyncio.sleep(self.push_pause_s(record))
                 await changed.wait()
         finally:
-            self._watches -= 1
-            del self._by_topic[topic][changed]
-            if not self._by_topic[topic]:
-                del self._by_topic[topic]
-                self._forget_shards(topic)
+            del self._watches[changed]
+            self.remove_listener(topic, listener)
+
+    @rpc("FollowLayouts", needs=Rule.TOPIC, changes=Changes.NOTHING)
+    async def follow_layouts(self, stream: ServerStream) -> None:
+        """Sends the layouts of the client's topics until the client leaves or this broker loses its session."""
+        if len(self._followers) >= FOLLOWERS_MAX:
+            raise unavailable(
+                f"this broker has reached its limit of {FOLLOWERS_MAX} streams of layouts: use another broker",
+                retry_after_ms=RETRY_AFTER_MS,
+            )
+        follower = FollowedLayouts(self, self._topics, stream)
+        self._followers[follower] = None
+        try:
+            await follower.run()
+        finally:
+            del self._followers[follower]
+
+    @property
+    def has_room(self) -> bool:
+        """Whether a stream may follow another topic."""
+        return self._listeners < LISTENERS_MAX
+
+    def add_listener(self, topic: str, listener: Listener) -> None:
+        self._listeners += listener not in self._by_topic[topic]
+        self._by_topic[topic][listener] = None
+
+    def remove_listener(self, topic: str, listener: Listener) -> None:
+        self._listeners -= 1
+        del self._by_topic[topic][listener]
+        if not self._by_topic[topic]:
+            del self._by_topic[topic]
+            self._forget_shards(topic)
+
+    def layout_to_push(self, record: TopicRecord, context: Context) -> bytes:
+        """Returns the encoded layout of a topic that has listeners. They are notified when its owners change."""
+        self._watch_shards(record)
+        return self._layout(record, context)
+
+    def push_pause_s(self, record: TopicRecord) -> float:
+        """Returns how long a stream must wait after it has sent this layout. See PUSHED_SHARDS_PER_S_MAX."""
+        return len(self._by_topic[record.topic]) * len(record.shards) / PUSHED_SHARDS_PER_S_MAX
+
+    def describe_brokers(self, context: Context) -> bytes:
+        """Returns a FollowLayoutsResponse with the brokers. Raises RpcError if this broker has no usable session."""
+        self._ownership.require_session()
+        me = self._ownership.me
+        address = context.address_for(me.address) if me is not None else ""
+        return broker_pb2.FollowLayoutsResponse(
+            brokers=self._some_brokers(context), address=address
+        ).SerializeToString()
 
     def topic_changed(self, topic: str) -> None:
         self._shared.clear()
-        for changed in self._by_topic.get(topic, ()):
-            changed.set()
+        self._notify(topic)
 
     def owners_changed(self, shards: Iterable[int]) -> None:
         self._shared.clear()
-        for topic in {self._topic_of[shard] for shard in shards if shard in self._topic_of}:
-            for changed in self._by_topic[topic]:
-                changed.set()
+        for topic in dict.fromkeys(self._topic_of[shard] for shard in shards if shard in self._topic_of):
+            self._notify(topic)
+
+    def brokers_changed(self) -> None:
+        self._shared.clear()
+        for changed in self._watches:
+            changed.set()
+        for follower in self._followers:
+            follower.wake()
 
     def everything_changed(self) -> None:
         """Makes every watch recheck its layout, because changes may have been missed or the session was lost."""
-        self._shared.clear()
-        for watches in self._by_topic.values():
-            for changed in watches:
-                changed.set()
+        self.brokers_changed()
+        for topic in self._by_topic:
+            self._notify(topic)
+
+    def _notify(self, topic: str) -> None:
+        for listener in self._by_topic.get(topic, ()):
+            listener(topic)
 
     def _some_brokers(self, context: Context) -> list[str]:
         """Returns the addresses of some brokers that this caller can reach."""
@@ -246,7 +359,7 @@ class Resolver:
         `sent` is the hash of the last response. Keeping a full copy for each client would take too much memory.
         """
         response = self._encode_response(record, stream)
-        if self.invites_second_watch and self._watches < WATCHES_MAX // 2:
+        if self.invites_second_watch and len(self._watches) < WATCHES_MAX // 2:
             response += broker_pb2.WatchLayoutResponse(second_watch=True).SerializeToString()
         if hash(response) != sent:
             await stream.write(response)
