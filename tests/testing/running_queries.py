@@ -218,7 +218,8 @@ class Run:
         columns = ResultColumns(self.state, self.pipeline.sinks, self.reports.append)
         self.queries = Queries(self.pipeline, self.state, columns)
         for topic in self.queries.without_columns:
-            self.queries.learn(topic, [InputRow(payload_of(row)) for row in self._first.get(topic.split("/")[2], ())])
+            first = [one if isinstance(one, tuple) else (None, one) for one in self._first.get(topic.split("/")[2], ())]
+            self.queries.learn(topic, [InputRow(payload_of(row), key) for key, row in first])
         self.advance(None)
 
     def advance(self, now_us: int | None) -> None:

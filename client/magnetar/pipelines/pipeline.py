@@ -9,6 +9,7 @@ import inspect
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeVar, overload
@@ -28,7 +29,7 @@ from magnetar.pipelines._model.steps import (
     TableInput,
     Unmatched,
 )
-from magnetar.pipelines.sinks import Sink, can_delete, checked_key, key_columns
+from magnetar.pipelines.sinks import Sink, can_delete, can_take_key, checked_key, key_columns
 from magnetar.wire.names import NAME_LENGTH_MAX, TopicName
 
 if TYPE_CHECKING:
@@ -67,6 +68,8 @@ class Pipeline:
         self._declared: set[str] = set()
         self._inputs: dict[str, StreamInput | TableInput] = {}
         """Inputs declared by `stream` and `table`, or read by a query. Keys are lowercase because SQL ignores case."""
+        self._mirrored: set[str] = set()
+        """The undeclared topics that queries read as tables, because their names have dots."""
         self._views: dict[str, str] = {}
         self._python_functions: dict[str, PythonFunction] = {}
 
@@ -220,6 +223,7 @@ class Pipeline:
         """
         from magnetar.pipelines._model.plan import tables_in
 
+        query = self._without_dotted_names(query)
         read = {one.lower() for text in (query, *self._views.values()) for one in tables_in(text)}
         if _sql_name("", name or "-").lower() in {*read, *self._inputs, *self._views}:
             raise InvalidArgument(f"a view needs a name that no topic, view or earlier query uses (name=`{name}`)")
@@ -287,20 +291,22 @@ class Pipeline:
 
         With `every="1 minute"`, the query runs once for each minute and sees only the rows of that minute. Without
         `every`, each row of a stream produces its results once. If the query combines rows, as GROUP BY does, it is a
-        running query: its results are kept up to date by upserts and deletions.
+        running query: its results are kept up to date by upserts and deletions. So is a query that reads only tables.
 
         Example:
             pipeline.sql("SELECT * FROM clicks WHERE user_id = 7", to="mine")
 
         Args:
-            query: A SELECT statement in DuckDB's dialect. Its table names refer to topics or views.
+            query: A SELECT statement in DuckDB's dialect. Its table names refer to topics or views. A name with dots,
+                such as `shop.public.orders`, refers to a mirrored table.
             to: The topic or sink that receives the results, as in `each`.
             every: The interval between the starts of consecutive windows. It may be in months, such as "1 month".
             over: The length of a window. Must be a multiple of `every`, which is the default.
             within: For each stream name, how long before and after a window the stream's rows are visible. Required for
                 all streams of the query except one.
             key: The column whose value becomes the key of a result. By default, results have no key and stay in order.
-                A running query may have several key columns, and by default is keyed by its groups or partitions.
+                A running query may have several key columns, and by default is keyed by its groups, its partitions or
+                the primary key of its table.
             name: The name of the step. Defaults to the name of the target.
             errors: What happens to a row for which the query fails, or whose result the target cannot accept. "stop"
                 ends the run. "dead-letter" sends the row to the topic `<stream>.<pipeline>.dead`, and is allowed only
@@ -311,8 +317,8 @@ class Pipeline:
             per: The column or columns, such as "user_id", that group the rows. Each group has its own sessions.
             unmatched: What a keyed copy of a stream does with a row that has no result, for example because of WHERE.
                 "delete" deletes its key, and "keep" leaves the key's earlier result. The default keeps and reports it.
-            append_only: Whether a running query is meant to ignore the deletions in its streams, and to count each
-                update as a new row. Otherwise it reports that.
+            append_only: Whether a query that combines rows is meant to ignore the deletions in its streams, and to
+                count each update as a new row. Otherwise it reports that.
             strict: Whether a valid row of a topic with a schema stops the run if it does not fit its column.
 
         Raises:
@@ -324,17 +330,52 @@ class Pipeline:
         if name is None:
             name = _name_after(target if target in self.sinks else TopicName.parse(target).topic)
         around = {stream: microseconds("within", duration) for stream, duration in (within or {}).items()}
+        query = self._without_dotted_names(query)
         step = SqlStep(
             checked_name("step", name), query, target, None, (), (), within_us=around, errors=_errors(errors)
         )
-        step = _with_windows(self._with_inputs(step), window_size(every, over, timezone), session, per)
+        step, size = self._with_inputs(step), window_size(every, over, timezone)
+        if size is not None and step.tables and not step.streams and not step.histories:
+            step, size = self._with_table_windows(step, size), None
+        step = _with_windows(step, size, session, per)
         step = self._with_unmatched(self._with_key(self._with_views(step), key, ttl), unmatched)
-        if append_only and not (step.is_running and step.streams):
-            raise InvalidArgument("append_only= applies only to a query without windows that combines stream rows")
+        if append_only and not ((step.is_running or step.every_us) and step.streams):
+            raise InvalidArgument("append_only= applies only to a query that combines the rows of streams")
         if strict and errors != "stop":
             raise InvalidArgument('strict=True stops at the rows that errors="dead-letter" skips: pass only one')
         self._add(replace(step, is_append_only=append_only, is_strict=strict))
         self._inputs |= {one.name.lower(): one for one in step.inputs}
+
+    def _without_dotted_names(self, query: str) -> str:
+        from magnetar.pipelines._model.sql.dotted_names import without_dotted_names
+
+        return without_dotted_names(query, self._mirrored_table)
+
+    def _mirrored_table(self, dotted: str) -> str:
+        """Returns the name in SQL of the table with this dotted name, and declares it if necessary."""
+        topic, name = full_topic(dotted), re.sub(r"\W", "_", dotted)
+        known = [one for one in self._inputs.values() if TopicName.parse(one.topic).topic == dotted]
+        if not known:
+            self._declare(TableInput(name, topic))
+            self._declared.remove(topic)  # Only the mirror may create the topic.
+            self._mirrored.add(topic)
+            return name
+        found = next((one for one in known if one.topic == topic), known[0])
+        if not isinstance(found, TableInput):
+            raise InvalidArgument(
+                f"{dotted} means the current rows of a table, but the pipeline reads this topic as a stream: remove "
+                f"its stream(), or write the name of the stream (stream=`{found.name}`)"
+            )
+        return found.name
+
+    def _with_table_windows(self, step: SqlStep, size: WindowSize) -> SqlStep:
+        """Rewrites a query with windows that reads only tables as a running query. Raises InvalidArgument."""
+        from magnetar.pipelines._model.sql.table_windows import window_columns, windowed_table, with_table_windows
+        from magnetar.pipelines._model.sql.views import with_views
+
+        table, added = windowed_table(step.tables), window_columns(size)
+        query = with_views(step.query, self._views, lambda name: added if name.lower() == table.name.lower() else [])
+        return replace(step, query=with_table_windows(query, table, size))
 
     def _with_inputs(self, step: SqlStep) -> SqlStep:
         """Completes a step with the topics that its query reads. Raises InvalidArgument."""
@@ -386,10 +427,12 @@ class Pipeline:
         is_changing = forms.is_changing(forms.tree)
         if (sink := self.sinks.get(step.target)) is not None:
             keys = sink.key
-            if is_changing and not can_delete(sink):
+            if is_changing and can_take_key(sink):
+                self.sinks[step.target] = copy(sink)  # It gets its key once the columns are known.
+            elif is_changing and not can_delete(sink):
                 raise InvalidArgument(
-                    "the results of this query change, so its target must replace rows: write to a table that was "
-                    f'given key=, or add every="1 minute" to get final results (target=`{step.target}`)'
+                    "the results of this query change, so its target must replace rows: write to a table that can have "
+                    f"a key, or read a stream row by row or in windows to get final results (target=`{step.target}`)"
                 )
         if (ttl_us := None if ttl is None else microseconds("ttl", ttl)) == 0:
             raise InvalidArgument("ttl= must be longer than zero: leave it out to keep all keys")
@@ -524,6 +567,12 @@ class Pipeline:
                     'unmatched="delete" would delete the results of another step with the same input and target: '
                     f"combine the steps in one query (steps=`{other.name}, {step.name}`)"
                 )
+        writers = [one for one in (*self.steps, step) if one.target == step.target]
+        is_shared = len(writers) > 1 and step.target in self.sinks
+        if is_shared and any(isinstance(one, SqlStep) and one.is_changing and not one.keys for one in writers):
+            raise InvalidArgument(
+                f"several steps write to a table whose rows change: pass key= to the table (target=`{step.target}`)"
+            )
         self.steps.append(step)
 
 

@@ -96,7 +96,6 @@ def test_what_needs_windows_is_refused_where_it_is_declared(pipeline, query, wha
         ("CREATE TABLE x(a INT)", "must be a SELECT statement"),
         ("SELECT 1; SELECT 2", "must be a single SELECT statement"),
         ("SELECT 1", "the query reads no topic"),
-        ("FROM web.clicks", 'pipeline.stream("tenant/namespace/clicks")'),
         ("FROM found", "only the results of earlier steps"),
     ],
 )
@@ -111,7 +110,7 @@ def test_order_by_names_a_column_that_there_is(pipeline):
 
 
 def test_a_query_with_windows_reads_a_stream(pipeline):
-    with pytest.raises(InvalidArgument, match="the query reads no stream: a "):
+    with pytest.raises(InvalidArgument, match=r"the query reads no stream, so .* needs a time column"):
         pipeline.sql("FROM users", to="found", every="1 minute")
 
 

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from magnetar.client import InvalidArgument
-from magnetar.pipelines import DuckDB, Parquet, Pipeline
+from magnetar.pipelines import Parquet, Pipeline
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime.removed_steps import drop_steps
 from magnetar.pipelines._sql.running import partitions
@@ -269,8 +269,7 @@ def test_an_unsupported_query_is_refused_with_the_reason_before_any_row(query, r
 
 
 def test_changing_results_need_a_table_with_a_key(tmp_path):
-    for target in (Parquet(tmp_path), DuckDB(tmp_path / "db", "counts")):
-        with pytest.raises(InvalidArgument, match="its target must replace rows"):
-            Pipeline("p").sql("SELECT k, count(*) FROM s GROUP BY k", to=target)
+    with pytest.raises(InvalidArgument, match="its target must replace rows"):
+        Pipeline("p").sql("SELECT k, count(*) FROM s GROUP BY k", to=Parquet(tmp_path))
     with pytest.raises(InvalidArgument, match="ttl= applies only"):
         run_of("FROM s", ttl="1 day")

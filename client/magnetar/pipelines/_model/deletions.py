@@ -18,7 +18,7 @@ from typing import Any
 from uuid import UUID
 
 from magnetar.pipelines._model.evolution.names import respelled
-from magnetar.pipelines._model.json_values import key_text, object_of, text_of
+from magnetar.pipelines._model.json_values import key_text, object_of, text_of, to_json
 
 PLACES_MAX = 100
 """The most digits on either side of the point with which a number in a key is written in another form."""
@@ -54,6 +54,16 @@ def named_values(key: str | bytes | None, columns: Sequence[str]) -> dict[str, A
             if found.keys() == set(columns) and None not in found.values():
                 return found
     return None
+
+
+def renamed_key(key: str | bytes | None, names: Mapping[str, str]) -> str | bytes | None:
+    """Returns a message key that is a JSON object with its fields renamed. The keys of `names` are lowercase."""
+    if names and isinstance(key, str) and key.startswith("{"):
+        with suppress(ValueError):
+            return to_json(
+                {names.get(name.lower(), name): one for name, one in object_of(key.encode()).items()}
+            ).decode()
+    return key
 
 
 def has_key(result: Mapping[str, Any], columns: Sequence[str], key: str | bytes | None) -> bool:

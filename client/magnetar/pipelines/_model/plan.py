@@ -174,11 +174,6 @@ def _read_tables(node: Any, defined: frozenset[str], names: dict[str, str]) -> N
 
 def _add_table(node: _Node, defined: frozenset[str], names: dict[str, str]) -> None:
     name = node["table_name"]
-    if node["schema_name"]:
-        raise InvalidArgument(
-            f"a query must refer to a topic by the last part of its name; declare the topic with "
-            f'pipeline.stream("tenant/namespace/{name}"): table=`{node["schema_name"]}.{name}`'
-        )
     if name.lower() not in defined:
         names.setdefault(name.lower(), name)
 

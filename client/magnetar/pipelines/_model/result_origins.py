@@ -5,7 +5,7 @@ Pure: DuckDB only parses the query and does not run it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, TypeAlias
 
 from magnetar.pipelines._model.plan import syntax_tree
@@ -22,6 +22,13 @@ def named_columns(query: str) -> dict[str, FieldPath]:
         if name := name.lower() or "".join(path[-1:]):
             found[name] = found.get(path[-1], path) if path else ()
     return found
+
+
+def renamed_columns(query: str, names: Sequence[str]) -> dict[str, str]:
+    """Returns those of the result columns that are a field under another name, by the field's lowercase name."""
+    origins = named_columns(query) if names else {}
+    paths = {name: origins.get(name.lower(), ()) for name in names}
+    return {path[-1]: name for name, path in paths.items() if path and path[-1] != name.lower()}
 
 
 def _selected(node: Any) -> Iterator[tuple[str, dict[str, Any]]]:

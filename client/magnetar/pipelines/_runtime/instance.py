@@ -41,7 +41,7 @@ from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines._runtime.run_state import Role, RunOptions, RunStatistics
 from magnetar.pipelines._runtime.sources import PipelineSources
 from magnetar.pipelines._runtime.steps import StepsOfRun
-from magnetar.pipelines._runtime.topic_schemas import TopicSchemas
+from magnetar.pipelines._runtime.topic_schemas import TopicSchemas, check_mirrored
 from magnetar.pipelines._state.changelog import RUN, PipelineLog, count_instances
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.counters import DEAD_LETTERS, MISSING_ROWS
@@ -139,6 +139,8 @@ class PipelineInstance:
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
         if not await self._open(tables, streams, state_epoch):
             return
+        with self._waiting.on("the schemas of the topics are fetched"):
+            await check_mirrored(self._client, self._pipeline)
         if self._pipeline.queries and not await self._learn_columns():
             return
         self._sources.update_shards()
@@ -214,10 +216,11 @@ class PipelineInstance:
         with self._waiting.on("the pipeline's subscriptions are checked"):
             await skip_former_results(self._client, self._pipeline, self._state, self._publishing)
         missing = await self._missing_topics()
-        await self._sources.open(tables, EARLIEST)
         if missing:
+            await self._sources.subscribe([topic for topic in tables if topic not in missing], EARLIEST)
             await self._sources.subscribe([topic for topic in streams if topic not in missing], start)
         else:
+            await self._sources.open(tables, EARLIEST)
             await self._sources.open(streams, start)
         # Open the targets after the subscriptions, so that the subscriptions retain the rows and show the lag while a
         # target is unavailable.
@@ -235,6 +238,7 @@ class PipelineInstance:
                 if self._options.stopping or not self._options.wait:
                     return False
                 await asyncio.sleep(IDLE_S)
+            await self._sources.open(tables, EARLIEST)
             await self._sources.open(streams, start)
         return True
 

@@ -11,6 +11,7 @@ from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.evolution.versions import document_fields
 from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
 from magnetar.pipelines._model.json_values import object_of
+from magnetar.pipelines._model.result_origins import renamed_columns
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._model.topic_schema import Shape
 from magnetar.pipelines._state.checkpoint import StateRow
@@ -61,7 +62,9 @@ class MirroredRows:
             step.is_running or step.every_us or topic in (one.topic for one in step.tables)
         ):
             return [one.key for one in step.tables if one.topic == topic and one.key]
-        return self._columns.key_columns(step)
+        columns = self._columns.key_columns(step)
+        renamed = renamed_columns(step.query, columns) if isinstance(step, SqlStep) else {}
+        return [*renamed, *(name for name in columns if name not in renamed.values())]
 
     def note_results(self, step: EachStep, row: InputRow, results: Sequence[StepResult]) -> None:
         """Tells the sink in which fields a function has passed on JSON that it would otherwise take for a string."""

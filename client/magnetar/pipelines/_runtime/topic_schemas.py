@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from magnetar.client import Client, Message
+from magnetar.client import Client, InvalidArgument, Message
 from magnetar.client.schema import schema_id_of
 from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.topic_schema import TopicSchema
 from magnetar.pipelines._runtime.rows import by_batch
+from magnetar.pipelines.pipeline import Pipeline
 
 IDS_MAX = 10_000
 """Number of schema ids that are remembered. A forgotten id only causes another request."""
@@ -42,6 +43,19 @@ class TopicSchemas:
             self._mirrored.add(topic)
             self._seen = {one for one in self._seen if one[0] != topic}
         return schema
+
+
+async def check_mirrored(client: Client, pipeline: Pipeline) -> None:
+    """Raises InvalidArgument if a dotted name in a query refers to an undeclared topic that is no mirrored table.
+
+    Such a topic may hold events, of which a table would keep only the last one of each key.
+    """
+    for topic in sorted(pipeline._mirrored.intersection(pipeline.topics) - {*pipeline._own_topics}):
+        if (await TopicSchemas(client).newest(topic)).shape.source_type != TABLE:
+            raise InvalidArgument(
+                "a name with dots means a mirrored table, but no mirror writes to this topic: declare it with table(), "
+                f"or with stream() and a name= for the query (topic=`{topic}`)"
+            )
 
 
 def _schema_ids(messages: Sequence[Message]) -> Iterator[tuple[str, int]]:

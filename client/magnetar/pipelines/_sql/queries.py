@@ -31,7 +31,8 @@ from magnetar.pipelines._sql.opaque_fields import source_types
 from magnetar.pipelines._sql.query_plans import inputs_of
 from magnetar.pipelines._sql.query_results import target_type
 from magnetar.pipelines._sql.row_queries import RowQuery, check_columns, explained
-from magnetar.pipelines._sql.running.step import RunningStep
+from magnetar.pipelines._sql.running.step import RunningStep, history_notice
+from magnetar.pipelines._sql.running.table_keys import learn_table_key
 from magnetar.pipelines._sql.tables import LOADED_ROWS, Table
 from magnetar.pipelines._sql.window_steps import WindowStep
 from magnetar.pipelines._sql.windows import LATE
@@ -90,7 +91,13 @@ class Queries:
         }
         plain = [step for step in pipeline.queries if step.every_us is None]
         self._steps = [RowQuery(step, self._connection, results) for step in plain if not step.is_running]
-        self._running = [RunningStep(step, state, self._connection, results) for step in plain if step.is_running]
+        self._running = [
+            RunningStep(step, state, self._connection, results, pipeline.sinks.get(step.target))
+            for step in plain
+            if step.is_running
+        ]
+        self._unreported = [step for step in pipeline.queries if step.every_us and not step.is_append_only]
+        """The queries with windows that would be reported for reading a mirrored table as a stream."""
         with_windows = [step for step in pipeline.queries if step.every_us is not None]
         try:
             self.windows = [WindowStep(step, state, self._connection, results) for step in with_windows]
@@ -124,6 +131,7 @@ class Queries:
             columns = TopicColumns.decode(stored).declared(of.columns, of.time)
             if topic in self._tables and "format" not in json.loads(stored):
                 columns = self._tables[topic].widened(columns)
+            self._learn_key(topic, ())
             self._use(topic, columns)
         except InvalidArgument as error:
             raise InvalidArgument(f"{error} topic=`{topic}`") from None
@@ -231,16 +239,24 @@ class Queries:
         if isinstance(of, TableInput) and of.key is None:
             without_key = [(index, NO_KEY) for index, row in enumerate(full) if row.key is None]
             check_sample(topic, len(full), without_key)
+        self._learn_key(topic, full)
         self._use(topic, found)
         self._check(topic)
         for numbers in self._shared(topic):
             numbers.check_rows(*_converted(found, full))
         return True
 
+    def _learn_key(self, topic: str, rows: Sequence[InputRow]) -> None:
+        """Lets the running queries inherit the key columns of a table, once its first row has shown them."""
+        if topic in self._tables and topic not in self._own_topics and learn_table_key(self._state, topic, rows):
+            for one in self._running:
+                one.use(self._columns)
+
     def handle(self, topic: str, rows: Sequence[InputRow]) -> QueryResults:
         """Returns the results of these rows, in order. Raises StepFailed, which leaves the state partly changed."""
         if topic not in self._columns and not self.learn(topic, rows[:SAMPLE_ROWS]):
             return QueryResults([], [])
+        self._learn_key(topic, rows)
         if topic in self._unchecked:
             self._check_first(topic, rows)
         results: dict[str, list[StepResult]] = {}
@@ -352,6 +368,9 @@ class Queries:
         for joined in (one for step in self._queries if topic in step.topics for one in step.tables):
             if joined.topic in self._columns and self._columns[joined.topic].is_mirrored:
                 self._tables[joined.topic].check_complete()
+        for step in [one for one in self._unreported if topic in one.topics and self._columns[topic].is_mirrored]:
+            self._unreported.remove(step)
+            self._results.report(history_notice(step, topic))
         dead = {index: reason for step in self.windows for index, reason in step.add(topic, table, rows)}
         queries = [query for query in self._steps if topic in query.streams]
         running = [one for one in self._running if topic in one.step.topics]

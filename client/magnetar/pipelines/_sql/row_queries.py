@@ -18,9 +18,11 @@ import pyarrow.compute as pc
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, OWN, TIME
+from magnetar.pipelines._model.deletions import renamed_key
 from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
 from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.plan import row_by_row
+from magnetar.pipelines._model.result_origins import renamed_columns
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.sql.python_functions import function_failure
 from magnetar.pipelines._model.steps import SqlStep
@@ -60,6 +62,8 @@ class RowQuery:
         self._connection = connection
         self._results = results
         self._reports_unmatched = step.unmatched is None and bool(results.key_columns(step))
+        self._renamed = {} if step.tables else renamed_columns(step.query, results.key_columns(step))
+        """The key columns of the results by the names that they have in the keys of the messages."""
 
     def use(self, columns: Mapping[str, str]) -> None:
         """Sets the columns of the topics. Must be called before the other methods, and whenever the columns change."""
@@ -105,10 +109,11 @@ class RowQuery:
         produced = (one for output in outputs for one in zip(*output, strict=True))
         found: list[StepResult] = []
         for index, values, result in merge(produced, ((at, None, None) for at in deletions), key=itemgetter(0)):
+            key = renamed_key(rows.key(index), self._renamed)
             if result is None:
-                found += self._results.passed_on(self.step, rows[index])
+                found += self._results.passed_on(self.step, rows[index]._replace(key=key))
             else:
-                self._results.note_keys(self.step, rows.key(index), [values])
+                self._results.note_keys(self.step, key, [values])
                 found.append(result)
             if deletes and rows.payloads[index] not in DELETIONS:
                 self._check_deletable(rows, index)

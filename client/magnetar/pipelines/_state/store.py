@@ -10,6 +10,7 @@ The state is divided into *spaces*, each of which maps keys to values:
 - `result-columns`: The columns of the results, by sink.
 - `result-keys`: Whether the results of a step have had the keys of their input messages, by step.
 - `table/<topic>`: The newest row, by key.
+- `table-keys`: The key columns that were found for a table, by topic. See `_sql/running/table_keys.py`.
 - `deleted/<topic>`: The recently deleted keys of a table with partitions. See `table_order.py`.
 - `windows/<step>`: The first row that an open window contains, by shard. The key `closed` holds the end of the last
   closed window. For the key `begins`, see `_sql/first_windows.py`.
@@ -37,6 +38,7 @@ PIPELINE, POSITIONS, WINDOWS = "pipeline", "position/", "windows/"
 TABLES, DELETED, VERSIONS, RUNNING = "table/", "deleted/", "versions/", "running/"
 COUNTS, RESULTS, DROPPED = "counts", "result/", "dropped"
 COLUMNS, RESULT_COLUMNS, RESULT_KEYS = "columns", "result-columns", "result-keys"
+TABLE_KEYS = "table-keys"
 
 SOURCE_KEYS = "source-keys"
 """The space with the key columns that the last row of each mirrored topic had."""

@@ -145,3 +145,13 @@ def checked_key(key: str | Sequence[str] | None) -> str | tuple[str, ...] | None
 def can_delete(sink: Sink) -> bool:
     """Returns whether a sink has a key and its `write` method takes deletions."""
     return sink.key is not None and "deleted" in inspect.signature(sink.write).parameters
+
+
+def can_take_key(sink: Sink) -> bool:
+    """Returns whether a sink has no key, and could delete rows if `set_key` gave it one."""
+    return vars(sink).get("key", "") is None and "deleted" in inspect.signature(sink.write).parameters
+
+
+def set_key(sink: Sink, columns: Sequence[str]) -> None:
+    """Gives a sink the key that its query determines."""
+    vars(sink)["key"] = checked_key(list(columns))

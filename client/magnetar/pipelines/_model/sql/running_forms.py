@@ -112,7 +112,7 @@ class RunningForms:
         """Raises InvalidArgument if the query has a form that cannot be kept up to date."""
         if self.is_static(self.tree):
             raise InvalidArgument("the query reads no topic: name a stream or a table after FROM")
-        for one in nodes(self.tree):
+        for one in nodes(_without_load_times(self.tree)):
             name = one.get("function_name") or ".".join(column_path(one))
             if name in _CLOCKS and ("function_name" in one or name.startswith(("current_", "local"))):
                 raise unsupported(
@@ -201,6 +201,29 @@ def running_forms(query: str, streams: Collection[str]) -> RunningForms | None:
         return None
     forms.check()
     return forms
+
+
+def _without_load_times(query: Node) -> Node:
+    """Returns a query without the result columns that may read the clock, as `now() AS loaded_at` does.
+
+    Such a column tells when its result was computed. It must neither depend on a row nor decide which results exist.
+    """
+    if query["type"] != "SELECT_NODE" or query["modifiers"]:
+        return query
+    names = {name for one in nodes(query) for name in column_path(one)}
+
+    def is_load_time(at: int, item: Node) -> bool:
+        reads_row = any(
+            one.get("class") in ("STAR", "SUBQUERY", "WINDOW") or is_aggregate(one) or {*column_path(one)} - _CLOCKS
+            for one in nodes(item)
+        )
+        is_grouped_by = at in map(integer, query["group_expressions"])
+        return not reads_row and not is_grouped_by and item["alias"].lower() not in names
+
+    return {
+        **query,
+        "select_list": [one for at, one in enumerate(query["select_list"], 1) if not is_load_time(at, one)],
+    }
 
 
 def _is_top_list(query: Node) -> bool:

@@ -85,8 +85,6 @@ def check_streams(streams: Sequence[str], within: Mapping[str, int]) -> None:
     """Raises InvalidArgument unless exactly one of a query's streams is divided into windows."""
     if unknown := within.keys() - set(streams):
         raise InvalidArgument(f"within= must name streams of the query: stream=`{min(unknown)}` streams=`{streams}`")
-    if not streams:
-        raise InvalidArgument("the query reads no stream: a table cannot be divided into windows")
     windowed = [one for one in streams if one not in within]
     if not windowed:
         raise InvalidArgument(

@@ -107,13 +107,14 @@ class _Part(NamedTuple):
     key: Sequence[Node] | None = None
 
 
-def plan(context: Context, step: SqlStep, empty: Mapping[str, pa.Table]) -> Plan:
+def plan(context: Context, step: SqlStep, empty: Mapping[str, pa.Table], keys: Mapping[str, Sequence[str]]) -> Plan:
     """Plans the query of a step. Raises InvalidArgument or duckdb.Error.
 
     Args:
         empty: For each topic, a table without rows that has the topic's columns and INDEX.
+        keys: For each table, its key columns, or an empty sequence if they are unknown.
     """
-    planner = _Planner(context, step, empty)
+    planner = _Planner(context, step, empty, keys)
     try:
         part = planner.query(planner.forms.tree, {})
         feed = planner.feed(part.tree)
@@ -132,8 +133,10 @@ def plan(context: Context, step: SqlStep, empty: Mapping[str, pa.Table]) -> Plan
 
 
 class _Planner:
-    def __init__(self, context: Context, step: SqlStep, empty: Mapping[str, pa.Table]) -> None:
-        self._context, self._empty = context, empty
+    def __init__(
+        self, context: Context, step: SqlStep, empty: Mapping[str, pa.Table], keys: Mapping[str, Sequence[str]]
+    ) -> None:
+        self._context, self._empty, self._table_keys = context, empty, keys
         self._inputs = {one.name.lower(): one for one in step.inputs}
         self.forms = RunningForms(step.query, {one.name.lower() for one in step.streams})
         self.operators: dict[str, Operator] = {}
@@ -205,7 +208,7 @@ class _Planner:
         of = self._inputs[source["table_name"].lower()]
         is_table = isinstance(of, TableInput)
         found = self._add(Source(self._context, self._name(), of.topic, self._empty[of.topic], is_table=is_table), None)
-        key = [column(alias, of.key)] if isinstance(of, TableInput) and of.key and not is_renamed else None
+        key = None if is_renamed else [column(alias, name) for name in self._table_keys.get(of.topic, ())] or None
         return _Part({**found, "alias": alias, "column_name_alias": source["column_name_alias"]}, key)
 
     def _joined_subqueries(self, query: Node) -> list[Node]:
@@ -322,7 +325,7 @@ class _Planner:
             )
         is_one_to_one = is_subquery_join(join)
         operator = Join(self._context, name, feeds, join["join_type"], condition, pairs, is_subquery=is_one_to_one)
-        key = parts[0].key if is_one_to_one else None
+        key = parts[0].key if is_one_to_one else _join_key(join["join_type"], parts[0].key, parts[1].key, pairs)
         self._add(operator, None if key is None else [column(name, *one["column_names"]) for one in key])
         return dict(rest)
 
@@ -352,6 +355,17 @@ class _Lifted:
 
     def rewrite(self, tree: Any, *operator: str) -> Any:
         return rewritten(tree, lambda one: self.reference(one, *operator))
+
+
+def _join_key(
+    type: str, left: Sequence[Node] | None, right: Sequence[Node] | None, pairs: Sequence[tuple[str, str]]
+) -> Sequence[Node] | None:
+    """Returns the columns that identify a row of a join, given those of its sides and the equalities between them."""
+    for own, other, at, outer in ((left, right, 1, "LEFT"), (right, left, 0, "RIGHT")):
+        has_one_partner = other is not None and {*map(expression_text, other)} <= {pair[at] for pair in pairs}
+        if own is not None and has_one_partner and type in ("INNER", outer):
+            return own
+    return [*left, *right] if left is not None and right is not None and type == "INNER" else None
 
 
 def _without(source: Node, join: Node, replacement: Node) -> Node:

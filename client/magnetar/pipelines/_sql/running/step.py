@@ -21,18 +21,21 @@ from magnetar.pipelines._model.columns import INDEX, TIME, TopicColumns, to_rows
 from magnetar.pipelines._model.functions import StepFailed, StepResult, step_result
 from magnetar.pipelines._model.json_values import to_json
 from magnetar.pipelines._model.row_group import RowGroup
-from magnetar.pipelines._model.steps import SqlStep
+from magnetar.pipelines._model.steps import SqlStep, TableInput
 from magnetar.pipelines._sql.query_results import rows_of
 from magnetar.pipelines._sql.result_forms import ResultForms
 from magnetar.pipelines._sql.row_queries import NOT_OF_A_ROW, explained
 from magnetar.pipelines._sql.running.definition import check_unchanged, definition_of
+from magnetar.pipelines._sql.running.grouping import Grouping
 from magnetar.pipelines._sql.running.keyed_state import StepState
 from magnetar.pipelines._sql.running.operators import Change, Context, Event
 from magnetar.pipelines._sql.running.planner import Plan, plan
+from magnetar.pipelines._sql.running.table_keys import set_table_key, table_key
 from magnetar.pipelines._sql.running.upserts import Upserts
 from magnetar.pipelines._state.outbox import is_sink
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import POSITIONS, PipelineState
+from magnetar.pipelines.sinks import Sink, set_key
 from magnetar.runtime.clock import wall_clock_us
 
 _FAILURES = (duckdb.Error, ArithmeticError, TypeError, ValueError)
@@ -41,18 +44,40 @@ StoredRows = Callable[[str], Iterable[tuple[pa.Table, Sequence[str]]]]
 """Returns the stored rows of a table in chunks, each with the keys of its rows."""
 
 
+def history_notice(step: SqlStep, topic: str) -> str:
+    """Returns the notice for a query that combines the rows of a changing table, which it reads as a stream."""
+    time = "" if step.is_running else " and time="
+    return (
+        "the query reads a changing table as a stream, so its results keep deleted and replaced rows: declare the "
+        f"topic with table(){time} instead of stream(), or pass append_only=True to sql() if that is intended "
+        f"(step=`{step.name}` topic=`{topic}`)"
+    )
+
+
 class RunningStep:
-    """Applies the rows of a step's topics to its operators, and returns the results."""
+    """Applies the rows of a step's topics to its operators, and returns the results.
+
+    Args:
+        sink: The step's target if it is a sink. A sink without a key gets the key that the query determines.
+    """
 
     def __init__(
-        self, step: SqlStep, state: PipelineState, connection: duckdb.DuckDBPyConnection, results: ResultColumns
+        self,
+        step: SqlStep,
+        state: PipelineState,
+        connection: duckdb.DuckDBPyConnection,
+        results: ResultColumns,
+        sink: Sink | None = None,
     ) -> None:
+        self._sink = sink
         self.step, self._results, self._pipeline_state = step, results, state
         self._context = Context(connection.cursor(), StepState(state, step.name), step.ttl_us)
         self.forms = ResultForms(step, connection)
         self._columns: Mapping[str, TopicColumns] = {}
         self._planned: tuple[Plan, Upserts] | None = None
         self._definition = ""
+        self._awaits_key = False
+        """Whether the key of the results is unknown because the step's tables have had no row yet."""
         self._reported: set[str] = set()
 
     def use(self, columns: Mapping[str, TopicColumns]) -> None:
@@ -92,7 +117,8 @@ class RunningStep:
             try:
                 if twice := [name for name, count in Counter(map(str.lower, names)).items() if count > 1]:
                     raise InvalidArgument(f"two columns of the results are named {twice[0]}: rename one with AS")
-                found = plan(self._context, self.step, empty)
+                keys = {one.topic: self._table_key(one) for one in self.step.tables}
+                found = plan(self._context, self.step, empty, keys)
                 key = self._key_of(found)
             except InvalidArgument as error:
                 raise InvalidArgument(f"{error} (step=`{self.step.name}`)") from None
@@ -101,14 +127,31 @@ class RunningStep:
             )
             if stored := self._context.state.facts.get("definition"):
                 check_unchanged(self.step.name, stored, self._definition)
-            # The JSON values 1 and "1" differ for SQL, but have the same message key.
-            is_unique = found.key is not None and {*found.key} <= {*key}
-            is_unique = is_unique and all(str(found.feed.columns[name]) != "JSON" for name in key)
+            if self._sink is not None and key and not self.step.keys:
+                set_key(self._sink, key)
+            elif self._sink is None and found.feed.is_changing and not self._awaits_key:
+                set_table_key(self._pipeline_state, self.step.target, key)
+            is_unique = self._is_unique(found, key)
             upserts = Upserts(
                 self._context.state, self.step.name, key, is_sink=is_sink(self.step.target), is_unique=is_unique
             )
             self._planned = found, upserts
         return self._planned
+
+    def _table_key(self, table: TableInput) -> Sequence[str]:
+        found = [table.key] if table.key else table_key(self._pipeline_state, table.topic) or []
+        return found if {*map(str.lower, found)} <= {*map(str.lower, self._columns[table.topic].types)} else []
+
+    def _is_unique(self, found: Plan, key: Sequence[str]) -> bool:
+        """Returns whether the query ensures that no two results have the same key."""
+        if found.key is None or not {*found.key} <= {*key}:
+            return False
+        # The primary key of a mirrored table may change, and its former columns then no longer identify a row.
+        is_inherited = any(one.key is None and self._table_key(one) for one in self.step.tables)
+        if is_inherited and not any(isinstance(one, Grouping) for one in found.operators):
+            return False
+        # The JSON values 1 and "1" differ for SQL, but have the same message key.
+        return all(str(found.feed.columns[name]) != "JSON" for name in key)
 
     def _key_of(self, found: Plan) -> Sequence[str]:
         """Returns the key columns of the results. Raises InvalidArgument if changing results have none."""
@@ -117,12 +160,23 @@ class RunningStep:
                 raise InvalidArgument(f"the results have no column {name}, which is specified by key=")
         if self.step.keys or not found.feed.is_changing:
             return self.step.keys
-        if found.key is None:
+        self._awaits_key = found.key is None and not self.step.streams and all(map(self._is_empty, self.step.topics))
+        if found.key is None and not self._awaits_key:
             raise InvalidArgument(
-                "the results of this query change, so they need a key: select the columns of GROUP BY, or those of "
-                "PARTITION BY and the row number, or name the columns that identify a result with key="
+                "the results of this query change, so they need a key: select the primary key of the table, the "
+                "columns of GROUP BY, or those of PARTITION BY and the row number, or name the columns that identify a "
+                f"result with key={' in the target' if self._sink else ''}"
             )
-        return found.key
+        if found.key == [] and self._sink is not None:
+            raise InvalidArgument(
+                "the single result of this query changes, so its target must replace rows: select a constant such as "
+                '1 AS id, and pass key="id" to the table'
+            )
+        return found.key or ()
+
+    def _is_empty(self, topic: str) -> bool:
+        """Returns whether a topic is a mirrored table that has had no row from which to learn its primary key."""
+        return self._columns[topic].is_mirrored and table_key(self._pipeline_state, topic) is None
 
     def begin(self, stored_rows: StoredRows) -> list[StepResult]:
         """Prepares the state for the next rows. A new step starts with the rows that its tables already have.
@@ -130,7 +184,7 @@ class RunningStep:
         Must be called before the next rows change those tables. Raises StepFailed.
         """
         found, facts = self._plan()[0], self._context.state.facts
-        if (stored := facts.get("definition")) == self._definition:
+        if (stored := facts.get("definition")) == self._definition or self._awaits_key:
             return []
         facts.changes["definition"] = self._definition
         if stored is not None and not json.loads(stored)["expires"]:
@@ -160,11 +214,7 @@ class RunningStep:
             return
         if self._columns[topic].is_mirrored or any(rows.key(index) is not None for index in deletions):
             self._reported.add(topic)
-            self._results.report(
-                "the query reads a changing table as a stream, so its results keep deleted and replaced rows: declare "
-                "the topic with table() and run `magnetar pipelines reset` with an emptied target, or pass "
-                f"append_only=True to sql() if that is intended (step=`{self.step.name}` topic=`{topic}`)"
-            )
+            self._results.report(history_notice(self.step, topic))
 
     def add(
         self, topic: str, table: pa.Table, rows: RowGroup, dead: dict[int, str], keys: Mapping[int, str] | None = None

@@ -1,0 +1,47 @@
+"""Finds the key columns of tables that were declared without `key=`, so that results can inherit them.
+
+The messages of a mirrored table have a JSON object with the primary key as their key. A topic that receives the results
+of a running query has the key of those results.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import chain, islice
+
+from magnetar.pipelines._model.deletions import has_key
+from magnetar.pipelines._model.functions import InputRow
+from magnetar.pipelines._model.json_values import object_of
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.store import TABLE_KEYS, TABLES, PipelineState
+
+
+def table_key(state: PipelineState, topic: str) -> list[str] | None:
+    """Returns the key columns of a table. The list is empty if no columns are its key, and None if that is unknown."""
+    row = state.rows(TABLE_KEYS).get(topic)
+    return None if row is None else list(json.loads(row.value))
+
+
+def set_table_key(state: PipelineState, topic: str, columns: Sequence[str]) -> None:
+    if table_key(state, topic) != list(columns):
+        state.put(TABLE_KEYS, topic, StateRow(json.dumps(list(columns)).encode()))
+
+
+def learn_table_key(state: PipelineState, topic: str, rows: Sequence[InputRow] = ()) -> bool:
+    """Takes the key columns from the last of these rows, or from a stored row. Returns whether they were new."""
+    if table_key(state, topic) is not None:
+        return False
+    stored = (InputRow(row.value, key) for key, row in islice(state.rows(TABLES + topic).items(), 1))
+    if (last := next((row for row in chain(reversed(rows), stored) if row.payload), None)) is None:
+        return False
+    columns: list[str] = []
+    with suppress(ValueError):
+        names = list(object_of(str(last.key).encode()))
+        has_fields = last.sent is not None and {*names} <= object_of(last.payload).keys()
+        columns = names if has_fields or has_key(object_of(last.payload), names, last.key) else []
+    set_table_key(state, topic, columns)
+    return True
