@@ -274,7 +274,7 @@ class Broker:
         geo = GeoParts(self, settings, store, keyspace, self.topics, self._owners, self.tasks, registry, now_us, rng)
         self.geo = GeoReplication(geo, peer_transport, self._groups)
         self.changes: ChangeFanOut = self._change_fan_out()
-        self.api = self._api(store, keyspace)
+        self.api: BrokerApi = self._api(store, keyspace)
         self._native: NativeStreams = NativeStreams(self.api)
 
     def _clock_task(
@@ -373,18 +373,6 @@ class Broker:
             lambda shard: self.changes.shard_received(shard),
         )
         self.accounts = Accounts(self.topics.limits, self.metrics.limits)
-        self._lookup = Lookup(
-            self.topics,
-            self.served,
-            self.view,
-            self.ownership,
-            self.peers,
-            lambda: self.address,
-            lambda: self.is_cut_off,
-        )
-        self._publishing = Publishing(
-            self._lookup, self.topics, self.access, self.features, self.budget, self.settings.max_message_bytes
-        )
         self.topics.on_policy = self.served.revisit
         records = ClusterRecords(store, keyspace)
         stored = StoredLags(
@@ -498,11 +486,23 @@ class Broker:
         return self.settings.failure_detection and bool(self.address)
 
     def _api(self, store: MetadataStore, keyspace: Keyspace) -> BrokerApi:
+        lookup = Lookup(
+            self.topics,
+            self.served,
+            self.view,
+            self.ownership,
+            self.peers,
+            lambda: self.address,
+            lambda: self.is_cut_off,
+        )
+        publishing = Publishing(
+            lookup, self.topics, self.access, self.features, self.budget, self.settings.max_message_bytes
+        )
         limits, geo = LimitAdmin(self.topics.limits, store, keyspace), self.geo
         return BrokerApi(
-            lookup=self._lookup,
-            publishing=self._publishing,
-            consuming=Consuming(self._lookup, self.accounts, self.features),
+            lookup=lookup,
+            publishing=publishing,
+            consuming=Consuming(lookup, self.accounts, self.features),
             transactions=self.transactions,
             groups=GroupServices(
                 self.group_reports.measure,
@@ -677,10 +677,10 @@ class Broker:
     # --- what the components use ---
 
     async def shard(self, topic: str, shard_id: int) -> ServedShard:
-        return await self._lookup.shard(topic, shard_id)
+        return await self.api.lookup.shard(topic, shard_id)
 
     def next_opening(self) -> int:
-        return self._publishing.next_opening()
+        return self.api.publishing.next_opening()
 
     async def delete_topic(self, topic: str) -> None:
         await self.deletions.delete(topic)

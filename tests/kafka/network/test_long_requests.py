@@ -84,7 +84,7 @@ async def test_a_topic_or_group_that_a_request_names_often_is_described_once(cli
 async def test_a_partition_that_a_request_names_often_is_opened_once(client, broker, monkeypatch):
     opened = []
 
-    async def open_shard(topic, shard_id, shard=broker.shard):
+    async def open_shard(topic, shard_id, shard=broker.api.lookup.shard):
         opened.append(shard_id)
         return await shard(topic, shard_id)
 
