@@ -94,6 +94,12 @@ LEASES = "leases"
 STAMPS = "stamps"
 """Brokers store stamps and bookies store watermarks, which reveal a return to a snapshot."""
 
+MAINTENANCE = "maintenance"
+"""The repair settings can put bookies in maintenance, and say how long all bookies keep deleted ledgers."""
+
+PROBES = "probes"
+"""Brokers tell bookies that they reach them. Nothing durable depends on this, so bookies rely on it at any level."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -121,11 +127,13 @@ FEATURE_LEVELS = {
     OLDER_VALUES: 8,
     STAMPS: 8,
     BALANCING: 8,
+    MAINTENANCE: 9,
+    PROBES: 9,
 }
 """The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)
-BOOKIE_FEATURES = (PLACEMENT, BALANCING)
+BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE)
 """The features that bookies must support, too.
 
 Bookies rewrite ledger records during repair, and an older bookie would drop the fields that it does not know.
