@@ -14,6 +14,7 @@ import pytest
 
 from magnetar.cli.verbs import run_command_line
 from magnetar.node.rpc import unavailable
+from testing.geo_admin import topic_when
 from testing.geo_links import publish
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 
@@ -116,6 +117,29 @@ async def test_a_peer_is_removed_only_when_no_namespace_uses_it(regions: Regions
     assert "not replicated" in await geo.run(regions.east, f"status {NAMESPACE}", 1)
     await geo.run(regions.east, "peer remove west")
     assert await geo.json(regions.east, "peer list") == []
+
+
+async def test_verify_names_what_is_not_replicated(regions: Regions, geo: Commands) -> None:
+    admin = (await regions.east.client()).admin
+    await admin.topics.policy(TOPIC, geo_subscriptions="billing")
+    await admin.topics.create(f"{NAMESPACE}/local")
+    await admin.topics.policy(f"{NAMESPACE}/local", geo="off")
+    await topic_when(regions.east, lambda one: not one.geo.is_linked, f"{NAMESPACE}/local")
+    for name in ("billing", "audit"):
+        await admin.subscriptions.create(TOPIC, name)
+    await geo.run(regions.east, f"status {NAMESPACE} --wait")
+    shown = await geo.run(regions.east, f"verify {NAMESPACE} --max-lag 20s")
+    assert "The replicated parts match, but replication leaves out 1 topic and 1 subscription" in shown
+    found = await geo.json(regions.east, f"verify {NAMESPACE} --max-lag 20s")
+    assert [one["subject"] for one in found["differences"]] == [f"{NAMESPACE}/local", f"{TOPIC}/audit"]
+
+
+async def test_resume_names_the_topics_that_stay_stopped(regions: Regions, geo: Commands) -> None:
+    assert "is resumed\n" in await geo.run(regions.east, f"resume {NAMESPACE}")
+    await regions.east.broker.topics.mark_diverged(TOPIC)
+    shown = await geo.run(regions.east, f"resume {NAMESPACE} --merge")
+    assert f"except for what stays stopped\nwarning: {TOPIC} stays stopped" in shown
+    assert f"geo reseed {TOPIC}" in shown
 
 
 async def test_the_exit_code_of_verify_tells_lag_from_divergence(regions: Regions, geo: Commands) -> None:

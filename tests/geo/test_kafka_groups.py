@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from magnetar.broker.geo.groups import group_of, subscription_of
+from magnetar.broker_api.groups import group_of, subscription_of
 from magnetar.client import EARLIEST, LATEST, Client
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -279,6 +279,7 @@ async def test_a_group_switches_after_replication_was_turned_off_and_on(sides: t
     assert await east.committed() == offset
     verified = await east.geo.verify(NAMESPACE, max_lag=PATIENCE_S)
     assert (verified.differences, verified.compared["subscription"]) == ((), 1)
+    assert verified.unreplicated_subscriptions == ()
     await east.geo.switch(NAMESPACE, "west")
     assert await west.committed() == offset
 

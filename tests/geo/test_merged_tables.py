@@ -9,7 +9,7 @@ from magnetar.wire.names import LINK
 from testing.broker_world import eventually
 from testing.geo_admin import call, enable, paired, refused, topic_when, until
 from testing.geo_links import drained, open_shards, restart, statuses
-from testing.geo_world import TOPIC, Regions, Site
+from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 
 
 async def change(site: Site, **values: bytes | None) -> None:
@@ -68,6 +68,8 @@ async def test_a_key_that_both_clusters_changed_stops_the_topic(apart: Regions, 
         await topics.split(TOPIC)
     await merge(apart)
     await is_stopped(apart)
+    [warning] = (await (await apart.east.client()).admin.geo.resume(NAMESPACE, merge=True)).warnings
+    assert f"geo reseed {TOPIC}" in warning
     await has_table(apart.east, bob=b"0")
 
 

@@ -121,10 +121,12 @@ class ConfigureGeoRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., is_paused: bool = ..., bytes_per_s: _Optional[int] = ..., merge: bool = ..., dry_run: bool = ...) -> None: ...
 
 class ConfigureGeoResponse(_message.Message):
-    __slots__ = ("record",)
+    __slots__ = ("record", "warnings")
     RECORD_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     record: _geo_pb2.GeoNamespaceRecord
-    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, record: _Optional[_Union[_geo_pb2.GeoNamespaceRecord, _Mapping]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SwitchPrimaryRequest(_message.Message):
     __slots__ = ("namespace", "to", "timeout_ms", "dry_run", "can_wait")

@@ -208,7 +208,8 @@ def resume(
     changed = run_with_client(
         server, timeout, lambda client: client.admin.geo.resume(namespace, merge=merge, dry_run=dry_run)
     )
-    _show_change(changed, f"sending {namespace} to {changed.peer} {{is}} resumed", dry_run, output)
+    exception = ", except for what stays stopped" if changed.warnings else ""
+    _show_change(changed, f"sending {namespace} to {changed.peer} {{is}} resumed{exception}", dry_run, output)
 
 
 @app.command()

@@ -20,15 +20,18 @@ from magnetar.cli.framework.command import (
     run_with_client,
 )
 from magnetar.cli.framework.differences import Difference, Report, Severity
-from magnetar.cli.framework.output import note
+from magnetar.cli.framework.output import note, number_of
 from magnetar.cli.framework.progress import progress_bar
 from magnetar.cli.framework.quantities import parse_byte_limit
 
 if TYPE_CHECKING:
-    from magnetar.client import GeoVerifyProgress
+    from magnetar.client import GeoVerification, GeoVerifyProgress
 
 LINE_S = 10.0
 """The interval between two lines of progress if stderr is not a terminal."""
+
+REPLICATE_TOPIC = "if the peer needs the topic, run `magnetar topics policy TOPIC --geo on` at the primary"
+REPLICATE_SUBSCRIPTION = "if its consumers must continue at the peer, add it to the policy's --geo-subscriptions"
 
 
 def verify(
@@ -59,7 +62,17 @@ def verify(
     report.compared.update(found.compared)
     for one in found.differences:
         report.add(Difference(Severity(one.severity), one.kind, one.subject, one.detail, one.remedy))
-    report.finish(output)
+    for name in found.unreplicated_topics:
+        report.add(Difference(Severity.NOTICE, "topics", name, "not replicated", REPLICATE_TOPIC))
+    for name in found.unreplicated_subscriptions:
+        report.add(Difference(Severity.NOTICE, "subscriptions", name, "not replicated", REPLICATE_SUBSCRIPTION))
+    report.finish(output, _verdict(found))
+
+
+def _verdict(found: GeoVerification) -> str:
+    counts = {"topic": len(found.unreplicated_topics), "subscription": len(found.unreplicated_subscriptions)}
+    left_out = " and ".join(number_of(count, noun) for noun, count in counts.items() if count)
+    return f"The replicated parts match, but replication leaves out {left_out}" if left_out else "The copies match"
 
 
 def _label(found: GeoVerifyProgress) -> str:

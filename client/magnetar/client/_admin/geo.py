@@ -201,6 +201,7 @@ class Geo(AdminCalls):
         # Some builds of Python lack sqlite3, which nothing else in the client needs.
         from magnetar.client._admin.geo_verify.namespace import compare_namespace
         from magnetar.client._admin.geo_verify.session import Session
+        from magnetar.client._admin.geo_verify.unreplicated import Listing
 
         namespace, limit, wait_s = checked_namespace(namespace), _rate(rate), seconds_of(max_lag)
         if wait_s is None or not 0 <= wait_s < math.inf:
@@ -219,14 +220,15 @@ class Geo(AdminCalls):
                 break
         else:
             raise OrderRefused(f"the copy at {status.peer} cannot be read: {status.peer_problem}")
-        return await compare_namespace(Session(call, namespace, status.peer, limit, wait_s, on_progress), topic)
+        session = Session(call, namespace, status.peer, limit, wait_s, on_progress)
+        return await compare_namespace(session, Listing(self._brokers, self._lifetime), topic)
 
     async def pause(self, namespace: str, *, dry_run: bool = False) -> GeoChange:
         """Stops sending messages from this cluster. Producers continue, and the topics keep the unsent messages."""
         return await self._configure(namespace, pb.ConfigureGeoRequest(is_paused=True, dry_run=dry_run))
 
     async def resume(self, namespace: str, *, merge: bool = False, dry_run: bool = False) -> GeoChange:
-        """Ends a pause.
+        """Ends a pause. The result has a warning for each topic that stays stopped because of a conflict.
 
         Args:
             merge: Lets the former primary deliver its unsent messages to compacted topics after a failover, although
@@ -351,7 +353,8 @@ class Geo(AdminCalls):
 
     async def _configure(self, namespace: str, request: pb.ConfigureGeoRequest) -> GeoChange:
         request.namespace = checked_namespace(namespace)
-        return _change((await self._call("ConfigureGeo", request, pb.ConfigureGeoResponse)).record)
+        response = await self._call("ConfigureGeo", request, pb.ConfigureGeoResponse)
+        return _change(response.record, *response.warnings)
 
 
 def _change(record: geo_pb2.GeoNamespaceRecord, *warnings: str) -> GeoChange:

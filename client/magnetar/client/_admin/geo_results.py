@@ -176,6 +176,9 @@ class GeoVerification:
         result: The most serious severity, or `ok` if there are at most notices.
         compared: How many things were compared, by a singular noun such as `message`.
         differences: The differences, the most serious first.
+        unreplicated_topics: This cluster's topics that are not replicated, and so were not compared.
+        unreplicated_subscriptions: The same for the subscriptions and Kafka groups of replicated topics, each as
+            `TOPIC/NAME`.
     """
 
     namespace: str
@@ -183,6 +186,8 @@ class GeoVerification:
     result: str
     compared: dict[str, int]
     differences: tuple[GeoDifference, ...]
+    unreplicated_topics: tuple[str, ...] = ()
+    unreplicated_subscriptions: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

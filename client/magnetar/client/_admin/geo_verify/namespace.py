@@ -10,6 +10,7 @@ from magnetar.client._admin.geo_verify.checks import WAIT
 from magnetar.client._admin.geo_verify.digest_table import DigestTable
 from magnetar.client._admin.geo_verify.session import DIVERGENCE, LAG, NOTICE, PEER, SIDES, UNKNOWN, Session
 from magnetar.client._admin.geo_verify.topic import TopicComparison
+from magnetar.client._admin.geo_verify.unreplicated import Listing, unreplicated_subscriptions
 from magnetar.client.errors import ClientClosed, ClusterUnavailable, MagnetarError, OrderRefused
 
 FAILURES_MAX = 3
@@ -19,7 +20,8 @@ AGAIN = "verify again"
 SEVERITIES = DIVERGENCE, UNKNOWN, LAG, NOTICE
 
 
-async def compare_namespace(session: Session, only: str | None) -> GeoVerification:
+async def compare_namespace(session: Session, listing: Listing, only: str | None) -> GeoVerification:
+    contents = await listing.contents(session.namespace, only)
     topics = sorted({name for side in SIDES for name in await _topics(session, side)})
     if only is not None and only not in topics:
         raise OrderRefused(f"the namespace has no such replicated topic: see `magnetar geo status` (topic=`{only}`)")
@@ -28,7 +30,8 @@ async def compare_namespace(session: Session, only: str | None) -> GeoVerificati
     found = sorted(session.differences, key=lambda one: SEVERITIES.index(one.severity))
     result = next((one.severity for one in found if one.severity != NOTICE), "ok")
     compared = {noun: session.compared[noun] for noun in ("topic", "message", "key", "subscription", "subject")}
-    return GeoVerification(session.namespace, session.names[PEER], result, compared, tuple(found))
+    left_out = tuple(sorted(contents.keys() - topics)), unreplicated_subscriptions(contents, session.replicated)
+    return GeoVerification(session.namespace, session.names[PEER], result, compared, tuple(found), *left_out)
 
 
 async def _topics(session: Session, side: int) -> list[str]:

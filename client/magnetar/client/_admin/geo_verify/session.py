@@ -42,6 +42,8 @@ class Session:
         self.names = "this cluster", peer
         self.compared: Counter[str] = Counter()
         self.differences: list[GeoDifference] = []
+        self.replicated: dict[str, set[str]] = {}
+        """The names of the replicated subscriptions of each topic that was described."""
         self.progress = GeoVerifyProgress("", 0, 0, 0, 0)
 
     async def ask(self, side: int, **query: Any) -> pb.CopyFacts:

@@ -55,6 +55,8 @@ class TopicComparison:
             copies = self._copies = await self._describe()
             if not any(copy.origin for copy in copies):
                 return []
+            if not any(copy.is_schedule for copy in copies):
+                self._session.replicated[self._topic] = {one.name for copy in copies for one in copy.subscriptions}
             found = list(checks.of_definitions(self._topic, copies, self._session.names))
             if not _has_lag(found):
                 break

@@ -29,6 +29,9 @@ CONFIRM_S = 2.0
 UNPROTECTED_MAX = 1_000
 """The maximum number of unprotected subscriptions in a response."""
 
+STOPPED_MAX = 20
+"""The maximum number of stopped topics that a response names."""
+
 ALL_OF_TOPIC = "(all subscriptions)"
 
 BYTES_PER_S_MIN = 1_000
@@ -98,7 +101,20 @@ class NamespaceAdmin:
             )
 
         record = await self._change(namespace, change, dry_run=request.dry_run)
-        return pb.ConfigureGeoResponse(record=namespace_to_message(record))
+        resumes = request.HasField("is_paused") and not request.is_paused
+        warnings = await self._still_stopped(record) if resumes else ()
+        return pb.ConfigureGeoResponse(record=namespace_to_message(record), warnings=warnings)
+
+    async def _still_stopped(self, record: GeoNamespace) -> list[str]:
+        """Returns the conflicts that neither resuming nor accepting a merge resolves."""
+        if record.conflict:
+            return [f"all topics stay stopped: {record.conflict}"]
+        topics = self._parts.topics.beginning_with(f"{record.namespace}/")
+        stopped = [one async for one, _ in topics if one.geo.is_linked and not one.is_hidden and why_stopped(one)]
+        warnings = [f"{one.topic} stays stopped: {why_stopped(one)}" for one in stopped[:STOPPED_MAX]]
+        if len(stopped) > STOPPED_MAX:
+            warnings.append(f"{len(stopped):,} topics stay stopped in all: see `magnetar geo status`")
+        return warnings
 
     @rpc("FailOver", needs=Rule.ADMIN, changes=Changes.AUDITED)
     async def fail_over(self, request: pb.FailOverRequest, _context: Context) -> pb.FailOverResponse:
