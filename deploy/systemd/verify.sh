@@ -1,5 +1,5 @@
 #!/bin/sh
-# Lints the units in this folder with systemd-analyze. The path of magnetar is replaced by a command that exists here.
+# Lints the units in this folder with systemd-analyze. The path of the program is replaced by a command that exists here.
 # Any output of `verify` counts as a failure, because it exits with 0 even for a misspelt key. `security` fails if a
 # unit's exposure score is above 2.0.
 set -eu
@@ -8,7 +8,7 @@ cd "$(dirname "$0")"
 copies="$(mktemp -d)"
 trap 'rm -rf "$copies"' EXIT
 for unit in *.service; do
-    sed 's#/opt/magnetar/bin/magnetar#/bin/true#' "$unit" >"$copies/$unit"
+    sed 's#^ExecStart=[^ ]*#ExecStart=/bin/true#' "$unit" >"$copies/$unit"
     found="$(systemd-analyze verify --man=no --recursive-errors=no "$copies/$unit" 2>&1)" || true
     [ -z "$found" ] || { echo "$found"; exit 1; }
     verdict="$(systemd-analyze security --offline=true --no-pager --threshold=20 "$copies/$unit" 2>&1)" \

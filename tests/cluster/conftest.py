@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from cluster.harness import Cluster
 from cluster.load import Judge, Load, row, table
+from cluster.units import confined_programs
 
 from magnetar.client.sync import Client
 
@@ -59,7 +60,8 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
 def shared_cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Of a metadata store and so many bookies, for all tests that ask for such a one: see `on`."""
     kind, bookies = request.param
-    with Cluster(tmp_path_factory.mktemp("cluster"), metadata=kind, bookies=bookies) as cluster:
+    folder = tmp_path_factory.mktemp("cluster")
+    with Cluster(folder, metadata=kind, bookies=bookies, programs=confined_programs()) as cluster:
         yield cluster
 
 

@@ -131,7 +131,8 @@ def test_systemd_runs_a_cluster_that_survives_kills_and_restarts(booted: Host) -
     assert booted.run(f"{magnetar} read orders") == "hello\n"
     assert '"level": "error"' not in booted.run("journalctl --unit magnetar-broker@broker0 --output cat")
 
-    booted.run("echo 'MAGNETAR_BROKER__LISTEN=nowhere' >/etc/magnetar/wrong.env; systemctl start magnetar-broker@wrong")
+    booted.run("echo 'MAGNETAR_BROKER__LISTEN=nowhere' >/etc/magnetar/wrong.env")
+    assert booted.attempt("systemctl start magnetar-broker@wrong").returncode
     booted.wait_for("systemctl is-failed magnetar-broker@wrong")
     assert booted.run("systemctl show --value --property NRestarts magnetar-broker@wrong") == "0\n"
 

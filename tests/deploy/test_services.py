@@ -28,7 +28,7 @@ DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
 COMPOSE = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
 SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]
 ROLES = {name: service for name, service in SERVICES.items() if service.get("command")}
-UNITS = {path.name: path for path in (DEPLOY / "systemd").glob("*.service")}
+UNITS = {path.name: path for path in (DEPLOY / "systemd").glob("*.service") if "etcd" not in path.name}
 ROLE_UNITS = sorted(UNITS.keys() - {"magnetar-pipeline@.service"})
 STATE_ROOT = "/var/lib"
 BOOKIE_DISTRUSTS_ITS_DISK = 70
@@ -259,6 +259,8 @@ def test_a_unit_is_confined_to_its_directory(name: str) -> None:
     assert service["ProtectSystem"] == "strict"
     assert service["KillMode"] == "mixed"
     assert ("StateDirectory" in service) == ("broker" not in name)
+    assert ("LogsDirectory" in service) == ("broker" in name)
+    assert (service["Type"] == "notify") == (name in ROLE_UNITS)
 
 
 def test_units_and_compose_wait_equally_long_for_a_stop() -> None:

@@ -13,6 +13,8 @@ import sys
 import threading
 import time
 
+from magnetar.roles.systemd import NOTIFY_SOCKET
+
 MAGNETAR = (sys.executable, "-m", "magnetar.cli.main")
 
 PARENT = "MAGNETAR_PARENT"
@@ -25,8 +27,9 @@ PR_SET_PDEATHSIG = 1
 
 
 def child_environment(**defaults: str) -> dict[str, str]:
-    """Returns the environment for a child process that must exit with this process."""
-    return {**defaults, **os.environ, PARENT: str(os.getpid())}
+    """Returns the environment for a child that must exit with this process, and must not notify systemd."""
+    inherited = {name: value for name, value in os.environ.items() if name != NOTIFY_SOCKET}
+    return {**defaults, **inherited, PARENT: str(os.getpid())}
 
 
 def end_with_parent() -> None:

@@ -29,6 +29,7 @@ from magnetar.node.logs import configure_logging
 from magnetar.node.settings import BrokerSettings
 from magnetar.roles.child import MAGNETAR, child_environment
 from magnetar.roles.process import RoleError
+from magnetar.roles.systemd import notify_ready
 from magnetar.rpc.address import PORT_MAX, split_address
 
 RESTARTS_MAX = 5
@@ -96,7 +97,9 @@ async def _supervise(workers: Sequence[Worker]) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, stop, number)
     tasks = [asyncio.create_task(worker.run(), name=worker.id) for worker in workers]
+    notifying = asyncio.create_task(_notify_when_serving(workers), name="notify systemd")
     await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+    notifying.cancel()
     for worker in workers:
         if not received:
             worker.stop()
@@ -110,6 +113,12 @@ async def _supervise(workers: Sequence[Worker]) -> None:
         signal.raise_signal(received[-1])
 
 
+async def _notify_when_serving(workers: Sequence[Worker]) -> None:
+    for worker in workers:
+        await worker.served.wait()
+    notify_ready()
+
+
 class Worker:
     """Runs and restarts one worker process. Call `run` once; `stop` may be called at any time."""
 
@@ -118,7 +127,8 @@ class Worker:
         self._command = command
         self._process: asyncio.subprocess.Process | None = None
         self._stopping = asyncio.Event()
-        self._served = False
+        self.served = asyncio.Event()
+        """Set once the worker has started serving for the first time."""
         self._startup_error = b""
         """The last message that a worker printed before it began to serve.
 
@@ -138,7 +148,7 @@ class Worker:
             code = await self._run_once()
             if self._stopping.is_set() and code in (0, -signal.SIGTERM):
                 return
-            if not self._served:
+            if not self.served.is_set():
                 reason = self._startup_error.removeprefix(LINE_START).decode(errors="replace").strip()
                 raise RoleError(f"worker {self.id} did not start: {reason or 'see its log'}")
             if self._stopping.is_set():
@@ -180,14 +190,14 @@ class Worker:
 
     async def _forward_output(self, output: asyncio.StreamReader) -> None:
         async for line in _lines(output):
-            self._served = True
+            self.served.set()
             _write(sys.stderr, self._held_back())
             _write(sys.stdout, line)
 
     async def _forward_errors(self, errors: asyncio.StreamReader) -> None:
         async for line in _lines(errors):
             _write(sys.stderr, self._held_back())
-            if line.startswith(LINE_START) and not self._served:
+            if line.startswith(LINE_START) and not self.served.is_set():
                 self._startup_error = line
             else:
                 _write(sys.stderr, line)

@@ -16,6 +16,7 @@ from magnetar.cli.framework.command import EXIT_ERROR, EXIT_USAGE, Output, fail
 from magnetar.cli.framework.output import drop_unwritten, emit_json, emit_table, note
 from magnetar.cli.servers.installation import server_missing
 from magnetar.roles.child import end_with_parent
+from magnetar.roles.systemd import notify_ready
 
 if TYPE_CHECKING:
     from magnetar.roles.process import Ready
@@ -97,7 +98,7 @@ def needs_server(extra: str = "server") -> Iterator[None]:
 
 @contextmanager
 def announcing() -> Iterator[None]:
-    """Wraps a server's ready message, so that the server keeps running even if its output goes to a full disk."""
+    """Wraps a server's ready message, and notifies systemd. The server keeps running if its output is a full disk."""
     try:
         yield
         sys.stdout.flush()
@@ -105,6 +106,7 @@ def announcing() -> Iterator[None]:
         raise  # The process that started the server has exited.
     except OSError:
         drop_unwritten()
+    notify_ready()
 
 
 def print_ready(ready: Ready, output: Output) -> None:
