@@ -140,7 +140,7 @@ def test_json_rows_are_sent_as_they_are_written() -> None:
     [
         (b"{", None, "line 2 is not JSON"),
         (b"\xff", None, "line 2: this is not UTF-8 .*--encoding"),
-        (b"[" * 200_000, None, "line 2 is not JSON"),
+        pytest.param(b"[" * 100_000 + b"]" * 100_000, None, "line 2 has too many levels of nested", id="nested"),
         (b"[1]", "k", "line 2 is not a JSON object: it has no field 'k'"),
         (b'{"k":"\\ud800"}', "k", "line 2: the key is not valid Unicode"),
     ],

@@ -22,6 +22,7 @@ from decimal import Decimal
 
 from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.later_headers import LaterHeaders
+from magnetar.cli.input.odd_rows import OddRows
 from magnetar.cli.input.table import FENCE, IS_FENCE, UNKNOWN, Header, HeaderSearch
 
 ROW_BYTES_MAX = 16 << 20
@@ -57,6 +58,7 @@ class Rows:
         header: The header of a CSV file, once it has been found.
         second_header: The line number of the first message, if its key equals the name of the key column.
         later_headers: The check for the headers of concatenated files, once the first header has been found.
+        odd_rows: The check for rows of units and totals.
         objects_in_first: The number of objects in the first JSON value, if that is an array of objects.
         failure: The reason why nothing can be read after the rows that were returned last.
         line: The number of the last complete line.
@@ -81,6 +83,7 @@ class Rows:
         self.header: Header | None = None
         self.second_header: int | None = None
         self.later_headers: LaterHeaders | None = None
+        self.odd_rows = OddRows(UNKNOWN)
         self.objects_in_first = 0
         self.failure: MalformedInput | None = None
         self.line = 0
@@ -134,6 +137,7 @@ class Rows:
                         self._any_row = True
                         self._search.check_first_row(self.header, number, row)
                         self.second_header = number if self.header.is_name_of_key(key) else None
+                    self.odd_rows.offer(number, row)
                     yield number, self.header.as_json(number, row) if self._sent_as is SentAs.json else row, key
         if not data:
             self._end()
@@ -209,6 +213,7 @@ class Rows:
         if self.header is None:
             return
         self._blank = BLANK + self.header.dialect.separators
+        self.odd_rows = OddRows(self.header.dialect)
         uses_names = self._key_column is not None or self._sent_as is SentAs.json
         self.later_headers = LaterHeaders(
             self.header, row, is_line_given=self._search.line is not None, uses_names=uses_names
@@ -268,6 +273,8 @@ def _is_rounded(key: str, row: bytes, column: str) -> bool:
 def _why_no_json(row: bytes, error: Exception) -> str:
     if row.startswith(FENCE):
         return IS_FENCE
+    if isinstance(error, RecursionError):
+        return "has too many levels of nested arrays or objects: flatten the value, or send it with --format lines"
     if not isinstance(error, json.JSONDecodeError):
         return f"is not JSON: {error}"
     cause = f"is not JSON: {error.msg} at character {error.colno}"

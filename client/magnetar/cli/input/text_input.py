@@ -132,7 +132,7 @@ class TextInput:
             )
         if self._reading.key_column is not None and not self._rows.any_key:
             found.append(f"no message has a key: {self._reading.key_column!r} has no value in any of them")
-        return found
+        return found + self._rows.odd_rows.notes()
 
     def later_headers(self) -> list[str]:
         """Returns notes on the rows so far that were skipped as headers, or sent although they look like one."""
