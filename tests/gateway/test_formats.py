@@ -43,7 +43,7 @@ def test_lines_are_published_unchanged_however_the_file_was_saved():
         (b"1 2", b"", "line 1 is not JSON"),
         (b'1\n{"price": NaN}', b"", "line 2: JSON has no NaN"),
         (b'{"id": 1, "price": -Infinity}', b"key_field=id", "line 1: JSON has no -Infinity"),
-        (b"[" * 100_000, b"", "line 1 is not JSON"),
+        pytest.param(b"1\n" + b"[" * 100_000 + b"]" * 100_000, b"", "line 2 has too many levels", id="nested"),
         (b"\n \n", b"", "no messages"),
         (b'{"id": 1}\n{"id": 1.5}', b"key_field=id", "line 2: the key field"),
         (b'{"id": "\\ud800"}', b"key_field=id", "line 1"),

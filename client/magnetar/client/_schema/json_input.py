@@ -43,7 +43,9 @@ def json_converter(schema: Schema, named: Mapping[str, Schema]) -> Callable[[byt
 def _parsed(text: bytes, **options: Any) -> Any:
     try:
         return json.loads(text.decode(), **options)
-    except (ValueError, ArithmeticError, RecursionError) as error:
+    except RecursionError:
+        raise SchemaMismatch("the value has too many levels of nested arrays or objects: flatten it") from None
+    except (ValueError, ArithmeticError) as error:
         raise SchemaMismatch(f"the value is not JSON: {error}") from None
 
 

@@ -111,7 +111,12 @@ def _parsed_lines(body: bytes, convert: Callable[[Any], T] | None) -> tuple[list
                 values.append(convert(value))
         except InvalidArgument as error:
             raise InvalidArgument(f"line {number}: {error}") from None
-        except (ValueError, RecursionError):
+        except RecursionError:
+            raise InvalidArgument(
+                f"line {number} has too many levels of nested arrays or objects: flatten the value, or use another "
+                "Content-Type to publish the body as one message"
+            ) from None
+        except ValueError:
             raise InvalidArgument(
                 f"line {number} is not JSON in UTF-8: put one complete JSON value on each line, or use another "
                 "Content-Type to publish the body as one message"
