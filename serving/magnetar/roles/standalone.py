@@ -14,7 +14,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.bookie.storage.cookies import BookieStartError
+from magnetar.bookie.storage.cookies import OLD_METADATA, BookieStartError
 from magnetar.broker.broker import Broker
 from magnetar.http_api.schemas import SchemaRest
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
@@ -63,6 +63,12 @@ always fits into its queue and the bookie never rejects an add as BUSY.
 
 FIXED_SETTINGS = ("cluster", "metadata", "metadata_user", "metadata_password_file", "metadata_wait_s", "new_cluster")
 """The broker settings that select a metadata store and a cluster. A standalone server sets them itself."""
+
+MIXED_DIRECTORY = (
+    "the metadata is older than the stored messages, as after a backup was copied over an existing directory: copy the "
+    "backup into an empty directory and use that as --data-dir, or see the manual's page on backing up metadata"
+)
+"""Replaces a bookie's advice, which is meant for a cluster of separate servers."""
 
 START_ERRORS = (
     BookieStartError,
@@ -146,7 +152,7 @@ def run_standalone(
                 if broken is not None:
                     raise StandaloneError(broken)
         except START_ERRORS as error:
-            raise StandaloneError(str(error)) from None
+            raise StandaloneError(str(error).replace(OLD_METADATA, MIXED_DIRECTORY)) from None
         finally:
             await parts.close_in_time()
 

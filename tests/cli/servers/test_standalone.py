@@ -74,6 +74,22 @@ def read(magnetar: Any, where: dict[str, Any], *options: str) -> str:
     return str(ran.out)
 
 
+def test_a_backup_that_was_copied_over_newer_data_is_refused_with_advice_that_works(
+    magnetar: Any, start: Start, tmp_path: Path
+) -> None:
+    data, backup = tmp_path / "data", tmp_path / "backup"
+    for rows in (b"a\n", b"b\n"):
+        server, where = start(data)
+        send(magnetar, where, rows)
+        assert server.end().code == 0
+        if not backup.exists():
+            shutil.copytree(data, backup)
+    shutil.copytree(backup, data, dirs_exist_ok=True)
+    assert refused(magnetar, data, "copy the backup into an empty directory")
+    _, where = start(shutil.copytree(backup, tmp_path / "empty"))
+    assert read(magnetar, where, "--no-wait") == "a\n"
+
+
 @pytest.mark.parametrize("sign", [signal.SIGINT, signal.SIGTERM])
 def test_it_stops_cleanly_and_the_data_stays(magnetar: Any, start: Start, tmp_path: Path, sign: int) -> None:
     server, where = start(tmp_path, "--bookies", 3)
