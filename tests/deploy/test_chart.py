@@ -42,6 +42,20 @@ def settings_of(variant: str, role: str) -> Any:
     return load_settings(SETTINGS[role], role, environment=variables).settings
 
 
+def test_the_write_ahead_log_can_have_a_volume_of_its_own() -> None:
+    def claims(variant: str) -> dict[str, Any]:
+        found = of_kind(variant, "StatefulSet")["magnetar-bookie"]["spec"]["volumeClaimTemplates"]
+        return {one["metadata"]["name"]: one["spec"] for one in found}
+
+    assert (list(claims("default")), settings_of("default", "bookie").wal_dir) == (["data"], "")
+    assert list(claims("log volume")) == ["data", "wal"]
+    assert claims("log volume")["wal"]["storageClassName"] == "fast"
+    _, _, container = next(one for one in workloads("log volume") if one[0] == "bookie")
+    # The root of a volume is not empty, because it has lost+found.
+    mounted_at = Path(settings_of("log volume", "bookie").wal_dir).parent
+    assert {"name": "wal", "mountPath": str(mounted_at)} in container["volumeMounts"]
+
+
 @every_variant
 @pytest.mark.parametrize("role", ["bookie", "broker"])
 def test_servers_have_settings_that_they_take_and_ports_that_they_open(variant: str, role: str) -> None:
@@ -105,6 +119,7 @@ def test_every_pod_is_confined(variant: str) -> None:
         assert container["resources"]["requests"]["memory"] == container["resources"]["limits"]["memory"]
         mounted = {mount["name"] for mount in container["volumeMounts"]}
         claims = {"data"} if component in ("metadata", "bookie") else set()
+        claims |= {"wal"} if (variant, component) == ("log volume", "bookie") else set()
         assert mounted == {volume["name"] for volume in pod["volumes"]} | claims
 
 

@@ -40,6 +40,7 @@ VARIANTS: dict[str, list[str]] = {
         "outside.domain=mq.example.com,outside.networks={203.0.113.0/24},outside.annotations.kind=internal,"
         "console.url=https://console.example.com,console.ingress.tlsSecret=console",
     ],
+    "log volume": ["--set", "bookies.walVolume.size=10Gi,bookies.walVolume.storageClass=fast"],
     "gateways": ["--set", "gateway.replicas=2"],
     "secured gateways": [
         "--set",

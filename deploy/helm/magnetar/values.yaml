@@ -28,6 +28,8 @@ bookies:
   # Use 4 or more in production: the data of a lost bookie is re-replicated only if there is a spare bookie.
   replicas: 3
   volume: {size: 50Gi, storageClass: ""}
+  # A second volume for the write-ahead log, such as {size: 10Gi, storageClass: fast}. It needs 2 GB plus memory_bytes.
+  walVolume: {}
   memory: 1Gi
   cpu: 250m
   # Additional settings from deploy/settings/bookie.toml, such as memory_bytes: 256MiB

@@ -157,7 +157,7 @@ affinity:
 
 {{- define "magnetar.claim" -}}
 metadata:
-  name: data
+  name: {{ .name | default "data" }}
 spec:
   accessModes: [ReadWriteOnce]
   {{- with .storageClass }}

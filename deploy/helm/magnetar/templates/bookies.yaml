@@ -65,6 +65,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             {{- $settings := dict "id" "$(POD_NAME)" "cluster" .Values.cluster "metadata" (include "magnetar.metadata" .) }}
             {{- $_ := set $settings "data_dir" "/var/lib/magnetar/bookie" }}
+            {{- if .Values.bookies.walVolume }}
+            {{- $_ := set $settings "wal_dir" "/var/lib/magnetar-wal/bookie" }}
+            {{- end }}
             {{- $_ := set $settings "http_listen" "0.0.0.0:7661" }}
             {{- if .Values.backup.schedule }}
             {{- $_ := set $settings "keep_deleted_s" .Values.backup.keepDeletedSeconds }}
@@ -87,6 +90,9 @@ spec:
           {{- include "magnetar.resources" .Values.bookies | nindent 10 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/magnetar}
+            {{- if .Values.bookies.walVolume }}
+            - {name: wal, mountPath: /var/lib/magnetar-wal}
+            {{- end }}
             - {name: tmp, mountPath: /tmp}
             - {name: failure, mountPath: /run/magnetar}
             {{- include "magnetar.tlsMount" $part | nindent 12 }}
@@ -98,3 +104,6 @@ spec:
         {{- include "magnetar.tlsVolume" $part | nindent 8 }}
   volumeClaimTemplates:
     - {{- include "magnetar.claim" .Values.bookies.volume | nindent 6 }}
+    {{- with .Values.bookies.walVolume }}
+    - {{- include "magnetar.claim" (merge (dict "name" "wal") .) | nindent 6 }}
+    {{- end }}
