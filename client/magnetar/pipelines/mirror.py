@@ -20,7 +20,6 @@ from magnetar.runtime.extras import install_command
 if TYPE_CHECKING:
     from magnetar.pipelines._mirror.run import MirrorRun
 
-TABLES_MAX = 200
 RETRY_S = 1.0
 STANDBY_S = 30.0
 """How long a run with `wait=False` waits for another instance to stop, or retries during an outage."""
@@ -47,6 +46,9 @@ class PostgresMirror:
         *,
         namespace: str = "public/default",
         report: Callable[[str], None] = log.info,
+        exclude_tables: Sequence[str] = (),
+        exclude_columns: Sequence[str] = (),
+        include_columns: Sequence[str] = (),
     ) -> None:
         """Validates the arguments, without connecting.
 
@@ -55,27 +57,40 @@ class PostgresMirror:
             name: Identifies the mirror. The table `public.items` goes to the topic `<name>.public.items`, and the
                 replication slot and the publication are called `magnetar_<name>`.
             dsn: The address of the database, such as `postgresql://ann@db.example/shop`.
-            tables: The names of the tables, as in SQL.
+            tables: The names of the tables, as in SQL. `public.*` stands for the present and future tables of a schema.
             namespace: The namespace of the topics.
             report: Receives a line of text for each snapshot, outage and other event.
+            exclude_tables: The tables to leave out of a schema.
+            exclude_columns: The columns to leave out, such as `users.password`, or `*.password` for all tables. They
+                stay excluded after a rename, and in later runs.
+            include_columns: The values of an earlier run's `exclude_columns` that no longer apply.
 
         Raises:
             InvalidArgument: An argument is not valid, or psycopg is not installed.
         """
         _check_usable(name)
-        if isinstance(tables, str) or len(tables) > TABLES_MAX:
-            raise InvalidArgument(f"tables must be a list of at most {TABLES_MAX} names")
         import psycopg
 
         from magnetar.pipelines._mirror.run import MirrorRun
+        from magnetar.pipelines._mirror.selection import TABLES_MAX, Selection
 
+        if isinstance(tables, str) or len(tables) > TABLES_MAX:
+            raise InvalidArgument(f"tables must be a list of at most {TABLES_MAX} names")
+        if any(isinstance(one, str) for one in (exclude_tables, exclude_columns, include_columns)):
+            raise InvalidArgument("exclude_tables, exclude_columns and include_columns must be lists of names")
+        if both := {*exclude_columns} & {*include_columns}:
+            raise InvalidArgument(f"a column is both excluded and included: remove one option (column=`{min(both)}`)")
         try:
             psycopg.conninfo.conninfo_to_dict(dsn)
         except psycopg.Error:  # The library's message may quote the password.
             raise InvalidArgument(
                 "the database address is not valid: use one such as postgresql://ann@db.example/shop"
             ) from None
-        self._run: MirrorRun = MirrorRun(client, name, dsn, tuple(tables), checked_namespace(namespace), report)
+        namespace = checked_namespace(namespace)
+        chosen = map(tuple, (tables, exclude_tables, exclude_columns, include_columns))
+        self._run: MirrorRun = MirrorRun(
+            client, name, dsn, Selection(f"{namespace}/{name}.", *chosen), namespace, report
+        )
 
     @staticmethod
     def trigger_sql(name: str) -> str:
@@ -102,15 +117,23 @@ class PostgresMirror:
         Raises:
             MagnetarError: The server or a table cannot be mirrored.
         """
+        from magnetar.pipelines._mirror.topics import StateTopic
+
+        run = self._run
         with _database_errors():
             async with AsyncExitStack() as stack:
-                database = await self._run.database(stack)
-                found = await self._run.check(database)
+                database = await run.database(stack)
+                found = await run.check(database)
                 for one in found.values():
                     one.check_snapshot()
-                if found:
-                    await database.publish([one.table for one in found.values()], dry_run=True)
-                    self._run.report_once(await database.guard_writes(dry_run=True))
+                tables = [one.table for one in found.values()]
+                if run.selection.exclude_columns:
+                    state = await StateTopic(run.client, run.state_topic).load()
+                    stored = state.exclusions_in(await database.identity())
+                    run.report_once(run.selection.notices(await run.selection.exclusions(database, stored, tables)))
+                if run.selection.tables:
+                    await database.publish(tables, dry_run=True)
+                    run.report_once(await database.guard_writes(dry_run=True))
                 return {one.table.name: topic for topic, one in found.items()}
 
     async def run(self, *, wait: bool = True, resnapshot: bool = False) -> int:
@@ -131,7 +154,7 @@ class PostgresMirror:
         from magnetar.pipelines._mirror.cleanup import clean_up
         from magnetar.pipelines._mirror.run import Created
 
-        if not self._run.tables:
+        if not self._run.selection.tables:
             raise InvalidArgument("a mirror needs at least one table")
         self._run.created = Created()
         try:
@@ -146,6 +169,7 @@ class PostgresMirror:
     async def _run_sessions(self, *, wait: bool, resnapshot: bool) -> int:
         import psycopg
 
+        from magnetar.pipelines._mirror.giving_way import GaveWay
         from magnetar.pipelines._mirror.session import InUse, MirrorSession, Restart
 
         run, shown, failed_at = self._run, "", None
@@ -159,6 +183,10 @@ class PostgresMirror:
                     return run.counts.total() - before
                 except Restart:
                     problem = ""
+                except GaveWay:
+                    problem = ""
+                    run.report("a migration was waiting for the mirror, which has released its locks and will resume")
+                    await asyncio.sleep(RETRY_S)
                 except (InUse, psycopg.errors.ObjectInUse):
                     problem = "another instance of this mirror is running"
                 except RetriableError as error:

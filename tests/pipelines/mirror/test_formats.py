@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from magnetar.pipelines._mirror.exclusions import Exclusion
 from magnetar.pipelines._mirror.pgoutput import UNCHANGED, Change, parse
 from magnetar.pipelines._mirror.requirements import is_synchronous
 from magnetar.pipelines._mirror.state import Landmark, MirrorFailed, MirrorState, Position, TableState
@@ -30,7 +31,16 @@ def test_the_stored_forms_are_fixed():
     position = Position(0x16_0000_00AB, 2, 1)
     assert (position.text, Position.parse("16/AB:2:1")) == ("16/AB:2:1", position)
     with pytest.raises(MirrorFailed, match="newer version"):
-        MirrorState.decode(b'{"format":2}')
+        MirrorState.decode(b'{"format":3}')
+
+
+def test_a_state_with_exclusions_has_a_format_that_earlier_versions_refuse():
+    exclusion = Exclusion("t.x", ("x",), ("public.t",), (9,), ((9, 2),))
+    state = MirrorState("1/5", 300, {"a": TableState(TABLE._replace(excluded=frozenset([2])), 200, 3, 4)})
+    state.exclusions = [exclusion]
+    stored = STORED[:-1].replace(b'"format":1', b'"format":2')
+    stored += b',"exclusions":[["t.x",["x"],["public.t"],[9],[[9,2]]]],"excluded":{"a":[2]}}'
+    assert (state.encode(), MirrorState.decode(stored)) == (stored, state)
 
 
 def test_an_update_tells_null_from_an_unchanged_value():

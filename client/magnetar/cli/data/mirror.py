@@ -40,7 +40,17 @@ NamespaceOption = Annotated[str, typer.Option(help="The tenant/namespace of the 
 def run(
     name: NameArgument,
     dsn: DsnArgument,
-    table: Annotated[list[str], typer.Option(help="A table to mirror. Repeat the option for each table.")],
+    table: Annotated[list[str], typer.Option(help="A table to mirror, or 'public.*' for a schema. Can be repeated.")],
+    exclude_table: Annotated[
+        list[str] | None, typer.Option(help="A table to leave out of a schema. Can be repeated.")
+    ] = None,
+    exclude_column: Annotated[
+        list[str] | None,
+        typer.Option(help="A column to leave out, such as users.password or '*.password'. Can be repeated."),
+    ] = None,
+    include_column: Annotated[
+        list[str] | None, typer.Option(help="Undo the --exclude-column of an earlier run. Can be repeated.")
+    ] = None,
     namespace: NamespaceOption = "public/default",
     no_wait: Annotated[
         bool, typer.Option("--no-wait", "-e", help="Exit once the topics have the committed transactions.")
@@ -64,8 +74,13 @@ def run(
     if print_trigger:
         _print_trigger(name, output)
         return
+    chosen = {"exclude_tables": exclude_table, "exclude_columns": exclude_column, "include_columns": include_column}
+
+    def create(client: Client) -> PostgresMirror:
+        return _mirror(client, name, dsn, table, namespace, **{option: one or [] for option, one in chosen.items()})
+
     if dry_run:
-        topics = run_with_client(server, timeout, lambda client: _mirror(client, name, dsn, table, namespace).check())
+        topics = run_with_client(server, timeout, lambda client: create(client).check())
         if output is Output.json:
             emit_json({"mirror": name, "topics": topics})
         else:
@@ -73,7 +88,7 @@ def run(
         return
 
     async def body(client: Client) -> int:
-        mirror = _mirror(client, name, dsn, table, namespace)
+        mirror = create(client)
         if http_port is not None:
             note(f"metrics: {_serve_metrics(mirror, http_port)}")
         running = asyncio.create_task(mirror.run(wait=not no_wait, resnapshot=resnapshot))
@@ -133,8 +148,12 @@ def _mirror_class() -> type[PostgresMirror]:
     return PostgresMirror
 
 
-def _mirror(client: Client, name: str, dsn: str, tables: list[str], namespace: str) -> PostgresMirror:
-    return _mirror_class()(client, name, dsn, tables, namespace=namespace, report=lambda text: note(printable(text)))
+def _mirror(
+    client: Client, name: str, dsn: str, tables: list[str], namespace: str, **chosen: list[str]
+) -> PostgresMirror:
+    return _mirror_class()(
+        client, name, dsn, tables, namespace=namespace, report=lambda text: note(printable(text)), **chosen
+    )
 
 
 def _serve_metrics(mirror: PostgresMirror, port: int) -> str:

@@ -39,6 +39,21 @@ FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = to_r
 """
 """Returns a table's id, schema, name, whether it is partitioned, its file and lineage, and then `TableFacts`."""
 
+TABLE_NAME = """
+SELECT format('%%I.%%I', nspname, relname) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE c.oid = to_regclass(%(name)s)
+"""
+
+SCHEMA_TABLES = """
+SELECT format('%%I.%%I', nspname, relname),
+  p.oid IS NULL OR (pg_has_role(pubowner, 'usage') AND pg_has_role(relowner, 'usage')) OR puballtables
+    OR EXISTS (SELECT FROM pg_publication_rel WHERE (prpubid, prrelid) = (p.oid, c.oid))
+    OR EXISTS (SELECT FROM pg_publication_namespace WHERE (pnpubid, pnnspid) = (p.oid, n.oid))
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace LEFT JOIN pg_publication p ON pubname = %(publication)s
+WHERE n.oid = ANY (%(schemas)s::oid[]) AND relkind IN ('r', 'p') AND NOT relispartition ORDER BY c.oid
+"""
+"""Returns the tables of some schemas, the oldest first, and whether each is in the publication or can be added."""
+
 IDENTITY = """LATERAL (
   SELECT array_agg(attname::text) AS names, array_agg(attname::text)
     FILTER (WHERE attgenerated <> '' AND current_setting('server_version_num')::int >= 180000) AS computed

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import secrets
 from collections.abc import AsyncIterator, Collection, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from magnetar.pipelines._mirror import catalog, write_guard
+from magnetar.pipelines._mirror.giving_way import transaction_that_gives_way
 from magnetar.pipelines._mirror.pgoutput import TOKEN_PREFIX, Values, lsn_of
 from magnetar.pipelines._mirror.requirements import (
     SESSION,
@@ -31,7 +33,25 @@ LOCK_TIMEOUT_MS = 500
 This is less than the default `deadlock_timeout`, so in a deadlock the mirror gives way before a migration is cancelled.
 """
 
+_BRIEF_WAITS = f"SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}"
+
 _CLIENT = {"connect_timeout": 10, "keepalives_idle": 30, "keepalives_interval": 10, "keepalives_count": 3}
+
+
+class TableRefused(MirrorFailed):
+    """A table cannot be mirrored. `problem` has the cause and the remedy."""
+
+    def __init__(self, problem: str, table: str = "") -> None:
+        super().__init__(f"{problem} (table=`{table}`)" if table else problem)
+        self.problem = problem
+
+
+class NoSuchTable(TableRefused):
+    """No table has this name."""
+
+
+class TableChanged(Exception):
+    """A migration has changed or locked a table since the snapshot began."""
 
 
 class FoundTable(NamedTuple):
@@ -74,11 +94,12 @@ class Database:
     """The source database.
 
     Args:
+        dsn: The address for further connections.
         name: The name of both the publication and the replication slot.
     """
 
-    def __init__(self, connection: psycopg.AsyncConnection[Any], name: str) -> None:
-        self._connection, self.name = connection, name
+    def __init__(self, connection: psycopg.AsyncConnection[Any], dsn: str, name: str) -> None:
+        self._connection, self._dsn, self.name = connection, dsn, name
 
     async def _rows(self, query: str, **values: Any) -> list[Any]:
         cursor = await self._connection.execute(query, values or None)
@@ -94,7 +115,8 @@ class Database:
     async def check(self) -> ServerFacts:
         """Raises MirrorFailed if the database cannot be mirrored."""
         facts = ServerFacts(*(await self._rows(catalog.SERVER, name=self.name))[0])
-        _refuse(facts.problems())
+        for problem in facts.problems():
+            raise MirrorFailed(problem)
         return facts
 
     async def try_lock(self) -> bool:
@@ -103,21 +125,44 @@ class Database:
         return bool((await self._rows("SELECT pg_try_advisory_lock(%(number)s)", number=number))[0][0])
 
     async def table(self, name: str) -> FoundTable:
-        """Returns the current definition of a table. Raises MirrorFailed if the table cannot be mirrored."""
-        async with self._connection.transaction():
-            # Otherwise the key could come from before an ALTER TABLE, and the columns from after it.
-            await self._rows("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-            return await self._table(name)
+        """Returns the current definition of a table. Raises TableRefused if the table cannot be mirrored."""
+        while True:  # This lasts as long as a migration has locked one of the table's partitions.
+            with suppress(psycopg.errors.LockNotAvailable):
+                async with self._connection.transaction():
+                    # Otherwise the key could come from before an ALTER TABLE, and the columns from after it.
+                    await self._rows(f"SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; {_BRIEF_WAITS}")
+                    return await self._table(name)
+            await asyncio.sleep(LOCK_TIMEOUT_MS / 1000)
+
+    async def _named(self, query: str, name: str, **values: Any) -> list[Any]:
+        """Runs a query that parses a name from the user. A malformed name gives no rows."""
+        try:
+            return await self._rows(query, name=name, **values)
+        except (psycopg.errors.InvalidName, psycopg.errors.SyntaxError, psycopg.errors.InvalidParameterValue):
+            return []
+
+    async def name_parts(self, name: str) -> list[str]:
+        """Returns the unquoted parts of a name in SQL, or an empty list if it is malformed."""
+        return [part for (parts,) in await self._named("SELECT parse_ident(%(name)s)", name) for part in parts]
+
+    async def table_name(self, name: str) -> str:
+        """Returns the name of a table as `Table.name` has it, or an empty string if the table does not exist."""
+        return "".join(full for (full,) in await self._named(catalog.TABLE_NAME, name))
+
+    async def tables_in(self, schemas: Sequence[str]) -> list[tuple[str, bool]]:
+        """Returns the result of `catalog.SCHEMA_TABLES`. Raises MirrorFailed if a schema does not exist."""
+        query, oids = "SELECT oid FROM pg_namespace WHERE oid = to_regnamespace(%(name)s)", []
+        for name in schemas:
+            if not (found := await self._named(query, name)):
+                raise MirrorFailed(
+                    f"""the schema does not exist: write its name as in SQL, such as '"Sales".*' (schema=`{name}`)"""
+                )
+            oids.append(found[0][0])
+        return await self._rows(catalog.SCHEMA_TABLES, schemas=oids, publication=self.name)
 
     async def _table(self, name: str) -> FoundTable:
-        try:
-            found = await self._rows(catalog.TABLE, name=name, publication=self.name)
-        except (psycopg.errors.InvalidName, psycopg.errors.SyntaxError):
-            found = []
-        if not found:
-            raise MirrorFailed(
-                f"""the table does not exist: write its name as in SQL, such as 'sales."Orders"' (table=`{name}`)"""
-            )
+        if not (found := await self._named(catalog.TABLE, name, publication=self.name)):
+            raise NoSuchTable("""the table does not exist: write its name as in SQL, such as 'sales."Orders"'""", name)
         oid, schema, plain, is_partitioned, file, lineage, *rest = found[0]
         facts = TableFacts(*rest)
         _refuse(facts.problems(await self._parts(oid)), facts.name)
@@ -136,23 +181,38 @@ class Database:
     async def publish(self, tables: Sequence[Table], removed: Collection[int] = (), *, dry_run: bool = False) -> None:
         """Makes the publication send all changes of these tables, and none of the tables with the `removed` ids.
 
-        Raises MirrorFailed or psycopg.Error, and then changes nothing.
+        Raises MirrorFailed, GaveWay or psycopg.Error, and then changes nothing.
         """
-        name, published = quoted(self.name), await self._published()
+        name, published, statements = quoted(self.name), await self._published(), []
         added = [one.name for one in tables if one.oid not in published]
-        listed = ", ".join(f"ONLY {one}" for one in added)
-        async with self._connection.transaction(force_rollback=dry_run):
-            if not await self.has_publication():
-                await self._alter(f"CREATE PUBLICATION {name} FOR TABLE {listed} WITH (publish_via_partition_root)")
-            elif added:
-                await self._alter(f"ALTER PUBLICATION {name} ADD TABLE {listed}")
-            for publication in (self.name, write_guard.guard_name(self.name)):
-                for oid, table, may_remove in await self._rows(catalog.MEMBERS, name=publication):
-                    if oid in removed and may_remove:
-                        await self._alter(f"ALTER PUBLICATION {quoted(publication)} DROP TABLE ONLY {table}")
+        listed = f" TABLE {', '.join(f'ONLY {one}' for one in added)}" if added else ""
+        if not await self.has_publication():
+            statements.append(f"CREATE PUBLICATION {name}{listed and ' FOR'}{listed} WITH (publish_via_partition_root)")
+        elif added:
+            statements.append(f"ALTER PUBLICATION {name} ADD{listed}")
+        for publication in (self.name, write_guard.guard_name(self.name)):
+            for oid, table, may_remove in await self._rows(catalog.MEMBERS, name=publication):
+                if oid in removed and may_remove:
+                    statements.append(f"ALTER PUBLICATION {quoted(publication)} DROP TABLE ONLY {table}")
+        if not statements:
+            await self.check_publication(tables)
+            return
+        async with self._locking(force_rollback=dry_run):
+            for statement in statements:
+                await self._alter(statement)
             for table in added:  # They may have changed since they were checked, and are locked now.
                 await self._table(table)
             await self.check_publication(tables)
+
+    @asynccontextmanager
+    async def _locking(self, *settings: str, force_rollback: bool = False) -> AsyncIterator[None]:
+        """Runs a transaction that locks tables. Raises GaveWay."""
+        watching = await open_connection(self._dsn)
+        try:
+            async with transaction_that_gives_way(self._connection, watching, settings, force_rollback=force_rollback):
+                yield
+        finally:
+            await watching.close()
 
     async def guard_writes(self, *, dry_run: bool = False) -> list[str]:
         """Creates the trigger of `write_guard.py` unless it exists. Returns a notice if it is not in effect."""
@@ -243,26 +303,39 @@ class Database:
         return Landmark(lsn_of(lsn), await self.current_lsn(), token)
 
     @asynccontextmanager
-    async def in_snapshot(self, snapshot: str, tables: Sequence[Table]) -> AsyncIterator[None]:
-        """Makes queries see an exported snapshot, and keeps the tables from being altered. Raises LockNotAvailable."""
-        async with self._connection.transaction():
-            await self._rows("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-            await self._rows(f"SET TRANSACTION SNAPSHOT '{snapshot}'")
-            await self._rows(f"SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}")
-            await self._rows(f"LOCK TABLE {', '.join(map(_source, tables))} IN ACCESS SHARE MODE")
+    async def in_snapshot(self, snapshot: str) -> AsyncIterator[None]:
+        """Makes queries see an exported snapshot. Raises GaveWay."""
+        isolation = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY"
+        async with self._locking(isolation, f"SET TRANSACTION SNAPSHOT '{snapshot}'", _BRIEF_WAITS):
             yield
 
     @asynccontextmanager
-    async def copy(self, table: Table) -> AsyncIterator[AsyncIterator[Values]]:
-        """Yields an iterator over the rows of a table, with their values as text."""
-        query = f"COPY (SELECT {', '.join(quoted(one.name) for one in table.columns)} FROM {_source(table)}) TO STDOUT"
-        async with self._connection.cursor().copy(query) as copy:
-            yield (list(row) async for row in copy.rows())
+    async def copy(self, table: Table, current: Database) -> AsyncIterator[AsyncIterator[Values]]:
+        """Yields the rows of a table in the snapshot, with their values as text. Raises TableChanged.
+
+        The table is locked only meanwhile, so that a migration of one table does not interrupt the copy of another.
+
+        Args:
+            current: A connection outside the snapshot.
+        """
+        names = ", ".join(quoted(one.name) for one in table.published)
+        try:
+            await self._rows(f"SAVEPOINT unlocked; LOCK TABLE {_source(table)} IN ACCESS SHARE MODE")
+            # A table that was rewritten or truncated after the snapshot began would seem to be empty.
+            is_current = (await current.table(table.name)).table._replace(excluded=table.excluded) == table
+        except (psycopg.errors.LockNotAvailable, psycopg.errors.UndefinedTable):
+            is_current = False
+        if is_current:
+            async with self._connection.cursor().copy(f"COPY (SELECT {names} FROM {_source(table)}) TO STDOUT") as copy:
+                yield (list(row) async for row in copy.rows())
+        await self._rows("ROLLBACK TO unlocked; RELEASE unlocked")
+        if not is_current:
+            raise TableChanged
 
 
-def _refuse(problems: Iterable[str], table: str = "") -> None:
+def _refuse(problems: Iterable[str], table: str) -> None:
     for problem in problems:
-        raise MirrorFailed(f"{problem} (table=`{table}`)" if table else problem)
+        raise TableRefused(problem, table)
 
 
 def _source(table: Table) -> str:

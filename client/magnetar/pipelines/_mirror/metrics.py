@@ -29,13 +29,17 @@ class MirrorCollector(Collector):
         confirmed = GaugeMetricFamily(
             "magnetar_mirror_confirmed_time_seconds", "Time at which the slot's position was confirmed", labels=labels
         )
+        skipped = GaugeMetricFamily(
+            "magnetar_mirror_skipped_tables", "Tables of the selected schemas that cannot be mirrored", labels=labels
+        )
+        skipped.add_metric([run.name], run.skipped)
         for (topic, operation), count in dict(run.counts).items():
             messages.add_metric([run.name, topic, operation], count)
         snapshots.add_metric([run.name], run.snapshots)
         if run.lag_bytes is not None and run.confirmed_at is not None:
             lag.add_metric([run.name], run.lag_bytes)
             confirmed.add_metric([run.name], run.confirmed_at)
-        yield from (messages, snapshots, lag, confirmed)
+        yield from (messages, snapshots, skipped, lag, confirmed)
 
 
 def serve_metrics(run: MirrorRun, port: int) -> int:

@@ -6,7 +6,6 @@ The messages are described in the PostgreSQL manual, under "Streaming Replicatio
 from __future__ import annotations
 
 import asyncio
-import socket
 import struct
 import uuid
 from collections.abc import AsyncIterator
@@ -18,6 +17,7 @@ from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus
 
 from magnetar.pipelines._mirror.database import open_connection
+from magnetar.pipelines._mirror.giving_way import disconnect
 from magnetar.pipelines._mirror.pgoutput import lsn_of, lsn_text
 
 STATUS_S = 1.0
@@ -115,8 +115,7 @@ class ChangeStream:
 
     def disconnect(self) -> None:
         """Ends the connection at once. Another task may be using it, and gets psycopg.Error."""
-        with suppress(OSError, psycopg.Error), socket.socket(fileno=socket.dup(self._libpq.socket)) as duplicate:
-            duplicate.shutdown(socket.SHUT_RDWR)
+        disconnect(self._libpq)
 
     def send_status(self) -> None:
         """Repeats the confirmed position, and asks for the server's position."""

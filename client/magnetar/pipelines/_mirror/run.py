@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
-from magnetar.client import Client, InvalidArgument
-from magnetar.client._core.names import full_topic
+from magnetar.client import Client
 from magnetar.pipelines._mirror.database import Database, FoundTable, open_connection
+from magnetar.pipelines._mirror.selection import Selection
 from magnetar.pipelines._mirror.state import MirrorFailed
 
 SLOT_PREFIX = "magnetar_"
@@ -35,12 +34,13 @@ class MirrorRun:
         has_started: Whether a session has got as far as checking the server.
         counts: The published messages by topic and operation.
         lag_bytes: The amount of log after the slot's position, as last measured.
+        skipped: The number of tables in the selected schemas that cannot be mirrored.
     """
 
     client: Client
     name: str
     dsn: str
-    tables: Sequence[str]
+    selection: Selection
     namespace: str
     report: Callable[[str], None]
     waits: bool = True
@@ -52,6 +52,7 @@ class MirrorRun:
     lag_bytes: int | None = None
     confirmed_at: float | None = None
     snapshots: int = 0
+    skipped: int = 0
     created: Created = field(default_factory=Created)
     _notices: set[str] = field(default_factory=set)
 
@@ -73,27 +74,21 @@ class MirrorRun:
         connection = await open_connection(self.dsn)
         stack.push_async_callback(connection.close)
         self.has_connected = True
-        return Database(connection, self.slot)
+        return Database(connection, self.dsn, self.slot)
 
     async def check(self, database: Database) -> dict[str, FoundTable]:
         """Checks the server and the tables, and returns the tables by topic. Raises MagnetarError or psycopg.Error."""
-        server, found, slot = await database.check(), await self._find_tables(database), await database.slot()
+        server, found, slot = await database.check(), await self.find_tables(database), await database.slot()
         if slot is not None and not slot.is_here:
             raise MirrorFailed(f"the slot {self.slot} belongs to another database or program: choose another name")
         if slot is None:
             await (await open_connection(self.dsn, replication="database")).close()
-        for one in found.values():
-            self.report_once(one.facts.notices())
         self.report_once(server.notices())
         return found
 
-    async def _find_tables(self, database: Database) -> dict[str, FoundTable]:
-        found: dict[str, FoundTable] = {}
-        for name in self.tables:
-            one = await database.table(name)
-            topic = re.sub(r"[^\w.-]", "_", ".".join((self.name, *one.parts)), flags=re.ASCII)
-            if (other := found.setdefault(full_topic(f"{self.namespace}/{topic}"), one).table).oid != one.table.oid:
-                raise InvalidArgument(
-                    f"two tables would have the same topic: use two mirrors (tables=`{other.name}, {one.table.name}`)"
-                )
-        return found
+    async def find_tables(self, database: Database) -> dict[str, FoundTable]:
+        """Returns the tables by topic, and reports those that cannot be mirrored. Raises MagnetarError."""
+        found = await self.selection.find(database)
+        self.skipped = len(found.skipped)
+        self.report_once(found.notices)
+        return found.tables

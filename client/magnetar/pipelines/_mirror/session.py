@@ -5,7 +5,7 @@
 2. Take over the topics, and load the state. Check that the database still has the history that the topics were filled
    from. Create the publication, and then the replication slot.
 3. Take one snapshot of the tables that need it: those that were never copied, and those with changes that the
-   replication slot has not sent.
+   replication slot has not sent. The snapshot gives way to migrations, and the next session completes it.
 4. Publish the slot's changes, except those that a table's snapshot or topic already has.
 5. Regularly wait until all messages are confirmed, store the position in the state, and only then advance the slot.
 """
@@ -15,17 +15,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from datetime import timedelta
 
 import psycopg
 
 from magnetar.pipelines._mirror.continuity import SLOT_LSNS_MAX, finds
-from magnetar.pipelines._mirror.database import Database
+from magnetar.pipelines._mirror.database import Database, FoundTable, TableChanged, TableRefused
 from magnetar.pipelines._mirror.pgoutput import Begin, Change, Commit, Event, Relation, Truncate, parse
 from magnetar.pipelines._mirror.replication import ChangeStream, change_stream, exported_snapshot
 from magnetar.pipelines._mirror.run import Created, MirrorRun
+from magnetar.pipelines._mirror.selection import excluding
 from magnetar.pipelines._mirror.state import Landmark, MirrorFailed, MirrorState, Position, TableState
 from magnetar.pipelines._mirror.table_writer import NeedsSnapshot, TableWriter
 from magnetar.pipelines._mirror.tables import Table
@@ -67,11 +68,21 @@ class MirrorSession:
         """The messages of all transactions that ended before this position were passed to the producers."""
 
     async def run(self) -> None:
-        """Returns when the run is complete. Raises InUse, Restart, MagnetarError or psycopg.Error."""
+        """Returns when the run is complete. Raises InUse, Restart, GaveWay, MagnetarError or psycopg.Error."""
         run = self._run
         self._database = await run.database(self._stack)
         found = await run.check(self._database)
         run.has_started = True
+        try:
+            await self._open(found)
+            await self._mirror()
+        except (TableRefused, psycopg.errors.UndefinedTable):
+            if not run.selection.schemas:
+                raise
+            raise Restart from None  # The next session skips the table, or stops if it was named by itself.
+
+    async def _open(self, found: dict[str, FoundTable]) -> None:
+        run, tables = self._run, [one.table for one in found.values()]
         if not await self._database.try_lock():
             run.created = Created()  # The other instance may be using what this one has created.
             raise InUse
@@ -81,10 +92,13 @@ class MirrorSession:
         for name, one in found.items():
             if run.resnapshots or name not in former.tables:
                 one.check_snapshot()
+        await run.selection.exclusions(self._database, former.exclusions_in(identity), tables)
         created = Created() if former.tables else run.created
         await self._store.open(self._stack, created.topics)
         self._state = await self._store.load()
         await self._check_slot(identity)
+        self._state.exclusions = await run.selection.exclusions(self._database, self._state.exclusions, tables)
+        run.report_once(run.selection.notices(self._state.exclusions))
         for name, one in found.items():
             self._writers[one.table.oid] = TableWriter(one.table, TableTopic(run.client, name), run.counts)
             await self._writers[one.table.oid].topic.open(self._stack, created.topics)
@@ -95,12 +109,16 @@ class MirrorSession:
             run.report(f"creating the slot {run.slot}, which waits for the open transactions in PostgreSQL to end")
             created.slot = True
             self._state.confirmed_lsn = await self._database.create_slot()
+
+    async def _mirror(self) -> None:
+        run = self._run
         if missing := [one for one in self._writers.values() if one.topic.name not in self._state.tables]:
             await self._snapshot(missing)
         run.created = Created()
         if not run.waits and run.stop_lsn is None:
             run.stop_lsn = (await self._database.mark()).lsn
-        self._sent_lsn = max(self._state.confirmed_lsn, min(one.snapshot_lsn for one in self._state.tables.values()))
+        oldest_lsn = min((one.snapshot_lsn for one in self._state.tables.values()), default=0)
+        self._sent_lsn = max(self._state.confirmed_lsn, oldest_lsn)
         self._state.note_slot(self._state.confirmed_lsn)
         watched = await run.database(self._stack)
         async with change_stream(run.dsn, run.slot, self._sent_lsn) as stream:
@@ -131,6 +149,7 @@ class MirrorSession:
         run, state, slot = self._run, self._state, await self._database.slot()
         if run.resnapshots or not state.tables:
             self._state = MirrorState(identity, slot.confirmed_lsn if slot else 0)
+            self._state.exclusions = state.exclusions_in(identity)
             await self._store.save(self._state)
             if slot is not None and (run.resnapshots or slot.is_lost):
                 await self._database.drop_slot()
@@ -176,15 +195,27 @@ class MirrorSession:
         run, known, tables = self._run, self._state.tables, [one.table for one in self._writers.values()]
         await self._database.publish(tables, {one.table.oid for one in known.values()} - self._writers.keys())
         run.report_once(await self._database.guard_writes())
+        if run.skipped:
+            async for notice in self._database.unblock_writes():
+                run.report_once([notice])
+        for name in known.keys() - {one.topic.name for one in self._writers.values()}:
+            run.report(f"{known[name].table.name} is no longer mirrored, and {name} keeps its last rows")
         self._state.tables = {}
-        for writer in self._writers.values():
+        for oid, writer in self._writers.items():
             topic = writer.topic
-            await writer.define((await self._database.table(writer.table.name)).table)
+            await writer.define(self._excluding((await self._database.table(writer.table.name)).table))
+            if writer.table.oid != oid:
+                raise Restart
             if (former := known.get(topic.name)) is None:
                 continue
             has_grown = topic.end_offset > former.end_offset
             if topic.end_offset < former.end_offset or (has_grown and topic.last and not topic.last_position):
                 run.report(f"{topic.name} has lost messages, or another program has published to it")
+            elif writer.table.excluded.intersection(one.number for one in former.table.published):
+                run.report(
+                    f"{topic.name} still has the newly excluded column in its earlier messages and schemas: to remove "
+                    "it, stop the mirror, and delete the topic and its schema"
+                )
             elif not writer.table.keeps_rows_of(former.table):
                 run.report(f"{writer.table.name} was altered in a way that may have changed its rows")
             else:
@@ -195,36 +226,32 @@ class MirrorSession:
                 writer.position = max(Position(former.snapshot_lsn), (is_new and topic.last_position) or Position(0))
         await self._store.save(self._state)
 
+    def _excluding(self, table: Table) -> Table:
+        self._state.exclusions, table = excluding(self._state.exclusions, table)
+        return table
+
     async def _snapshot(self, writers: Sequence[TableWriter]) -> None:
-        run, tables = self._run, [one.table for one in writers]
-        run.report(f"taking a snapshot of {', '.join(one.name for one in tables)}")
+        """Raises Restart if a migration has kept it from copying some of the tables."""
+        run, changed = self._run, []
+        run.report(f"taking a snapshot of {', '.join(one.table.name for one in writers)}")
         async with AsyncExitStack() as stack:
             copying = await run.database(stack)
             async with exported_snapshot(run.dsn) as snapshot:
-                try:
-                    await stack.enter_async_context(copying.in_snapshot(snapshot.name, tables))
-                except psycopg.errors.LockNotAvailable:
-                    raise Restart from None
+                await stack.enter_async_context(copying.in_snapshot(snapshot.name))
             self._state.note(await self._database.mark())
-            for table in tables:
-                # A table that was rewritten or truncated after the snapshot began would seem to be empty.
-                if not await self._is_current(table):
-                    raise Restart
             for writer in writers:
-                async with copying.copy(writer.table) as rows:
-                    count = await writer.snapshot(rows, snapshot.lsn)
+                try:
+                    count = await writer.snapshot(copying.copy(writer.table, self._database), snapshot.lsn)
+                except TableChanged:
+                    changed.append(writer)
+                    continue
                 end = writer.topic.end_offset
                 self._state.tables[writer.topic.name] = TableState(writer.table, snapshot.lsn, end, end)
                 await self._store.save(self._state)
                 run.snapshots += 1
                 run.report(f"{writer.table.name}: copied {count:,} row{'s' * (count != 1)} to {writer.topic.name}")
-
-    async def _is_current(self, table: Table) -> bool:
-        # The catalog query can wait behind a TRUNCATE of a partition, which in turn waits for the snapshot's lock.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(LOCK_WAIT_S):
-                return (await self._database.table(table.name)).table == table
-        return False
+        if changed:
+            raise Restart
 
     async def _follow(self, stream: ChangeStream) -> None:
         run, due = self._run, time.monotonic() + CONFIRM_S
@@ -284,32 +311,41 @@ class MirrorSession:
         return Position(self._transaction.lsn, self._changes[oid])
 
     async def _check_columns(self, writer: TableWriter, relation: Relation) -> None:
-        if not writer.table.accepts(relation.columns) or not relation.identity.issuperset(writer.table.key):
-            await self._check_tables([writer])
+        table = writer.table
+        # Changes name their columns, and an excluded column may have taken the name and place of a dropped one.
+        if table.excluded or not table.accepts(relation.columns) or not relation.identity.issuperset(table.key):
+            await self._adopt(writer, await self._database.table(table.name))
         if not writer.table.accepts(relation.columns):
             raise NeedsSnapshot("the columns in its logged changes differ from its current columns")
         if not relation.identity.issuperset(writer.table.key):
             raise NeedsSnapshot("its logged changes identify rows by other columns than its current key")
 
-    async def _check_tables(self, writers: Iterable[TableWriter] | None = None) -> None:
+    async def _check_tables(self) -> None:
         """Adopts the current definitions of the tables. Raises Restart if a table needs a snapshot."""
-        await self._adopt_definitions(writers or self._writers.values())
+        await self._adopt_definitions()
         try:
             await self._database.check_publication([one.table for one in self._writers.values()])
         except MirrorFailed:
-            await self._adopt_definitions(self._writers.values())  # A table may have just lost its key.
+            await self._adopt_definitions()  # A table may have just lost its key.
             raise
 
-    async def _adopt_definitions(self, writers: Iterable[TableWriter]) -> None:
-        for writer in writers:
-            found = await self._database.table(writer.table.name)
-            table, name = found.table, writer.topic.name
-            self._run.report_once(found.facts.notices())
-            if not table.keeps_rows_of(writer.table):
-                raise Restart
-            if table != writer.table:
-                await writer.define(table)
-                self._state.tables[name] = self._state.tables[name]._replace(table=table)
+    async def _adopt_definitions(self) -> None:
+        found = await self._run.find_tables(self._database)
+        if found.keys() != {one.topic.name for one in self._writers.values()}:
+            raise Restart
+        for writer in self._writers.values():
+            await self._adopt(writer, found[writer.topic.name])
+
+    async def _adopt(self, writer: TableWriter, found: FoundTable) -> None:
+        known, name = self._state.exclusions, writer.topic.name
+        table = self._excluding(found.table)
+        if self._state.exclusions != known:
+            await self._store.save(self._state)
+        if not table.keeps_rows_of(writer.table):
+            raise Restart
+        if table != writer.table:
+            await writer.define(table)
+            self._state.tables[name] = self._state.tables[name]._replace(table=table)
 
     async def _confirm(self, stream: ChangeStream) -> None:
         for writer in self._writers.values():

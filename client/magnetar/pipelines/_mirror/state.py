@@ -11,10 +11,13 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from magnetar.client.errors import MagnetarError
+from magnetar.pipelines._mirror.exclusions import Exclusion
 from magnetar.pipelines._mirror.pgoutput import Begin, lsn_of, lsn_text
 from magnetar.pipelines._mirror.tables import Table
 
 FORMAT = 1
+FORMAT_WITH_EXCLUSIONS = 2
+"""Versions that would publish the excluded columns refuse this format."""
 
 
 class MirrorFailed(MagnetarError):
@@ -88,6 +91,7 @@ class MirrorState:
         landmark: It follows all snapshots and confirmed changes. Versions that do not know this field ignore it.
         slot_lsns: In order, the positions that the mirror may have left the slot at. The list is complete from its
             first position on. Versions that do not know this field ignore it.
+        exclusions: The columns that the topics must not get. They are stored before any row of their tables is sent.
     """
 
     database: str = ""
@@ -95,6 +99,11 @@ class MirrorState:
     tables: dict[str, TableState] = field(default_factory=dict)
     landmark: Landmark | None = None
     slot_lsns: list[int] = field(default_factory=list)
+    exclusions: list[Exclusion] = field(default_factory=list)
+
+    def exclusions_in(self, database: str) -> list[Exclusion]:
+        """Returns the exclusions for a database, in which the ids of another database have no meaning."""
+        return [one if database == self.database else one.in_other_database() for one in self.exclusions]
 
     def note_slot(self, lsn: int) -> None:
         """Adds a position of the slot. Of the positions up to the landmark, only the last one is needed."""
@@ -116,20 +125,23 @@ class MirrorState:
         stored |= {"slot_lsns": self.slot_lsns} if self.slot_lsns else {}
         if histories := {topic: one.table.history for topic, one in self.tables.items() if one.table.history}:
             stored["histories"] = histories  # Earlier versions ignore a new key, but not a longer table.
+        excluded = {topic: sorted(one.table.excluded) for topic, one in self.tables.items() if one.table.excluded}
+        if self.exclusions or excluded:
+            stored |= {"format": FORMAT_WITH_EXCLUSIONS, "exclusions": self.exclusions, "excluded": excluded}
         return json.dumps({"format": FORMAT, **stored}, separators=(",", ":")).encode()
 
     @classmethod
     def decode(cls, stored: bytes) -> MirrorState:
-        """Raises MirrorFailed for anything but a state in the current format."""
+        """Raises MirrorFailed for anything but a state in a known format."""
         if not stored.startswith(b'{"format":'):
             raise MirrorFailed("the topic <name>.mirror belongs to another program: choose another name")
         found = json.loads(stored)
-        if found["format"] != FORMAT:
+        if found["format"] not in (FORMAT, FORMAT_WITH_EXCLUSIONS):
             raise MirrorFailed("a newer version of Magnetar has run this mirror: upgrade this installation")
-        histories = found.get("histories", {})
-        tables = {
-            topic: TableState(Table.from_stored(one, histories.get(topic)), *rest)
-            for topic, (one, *rest) in found["tables"].items()
-        }
+        histories, excluded, tables = found.get("histories", {}), found.get("excluded", {}), {}
+        for topic, (one, *rest) in found["tables"].items():
+            table = Table.from_stored(one, histories.get(topic))._replace(excluded=frozenset(excluded.get(topic, ())))
+            tables[topic] = TableState(table, *rest)
         landmark = Landmark(*found["landmark"]) if "landmark" in found else None
-        return cls(found["database"], found["confirmed_lsn"], tables, landmark, found.get("slot_lsns", []))
+        exclusions = list(map(Exclusion.from_stored, found.get("exclusions", ())))
+        return cls(found["database"], found["confirmed_lsn"], tables, landmark, found.get("slot_lsns", []), exclusions)

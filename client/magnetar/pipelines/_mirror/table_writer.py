@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 
 from magnetar.pipelines._mirror.pgoutput import UNCHANGED, Change, Values
@@ -42,22 +43,29 @@ class TableWriter:
         await self.topic.publish(key, row, operation, at, time, new_key)
         self._counts[self.topic.name, operation] += 1
 
-    async def snapshot(self, rows: AsyncIterator[Values], lsn: int) -> int:
-        """Makes the topic equal to a snapshot by publishing the differences. Returns the number of rows."""
+    async def snapshot(self, reading: AbstractAsyncContextManager[AsyncIterator[Values]], lsn: int) -> int:
+        """Makes the topic equal to a snapshot by publishing the differences. Returns the number of rows.
+
+        Args:
+            reading: Locks the table and yields its rows. If the topic has rows, no step inside waits for the broker.
+        """
         known, count, at = await self.topic.rows(), 0, Position(lsn)
-        if not (has_rows := known.mark_all()):
+        try:
+            if not (has_rows := known.mark_all()):
+                self.topic.forget_rows()
+            async with reading as rows:
+                async for values in rows:
+                    key, row, count = self._format.key(values), self._format.payload(values), count + 1
+                    if not has_rows:
+                        await self._publish(key, row, "snapshot", at, None)
+                        continue
+                    known.unmark(key)
+                    if not self._format.is_same(row, known.get(key)):
+                        known.add_changed(key, row)
+            if has_rows:
+                await self._publish_differences(known, at)
+        finally:
             self.topic.forget_rows()
-        async for values in rows:
-            key, row, count = self._format.key(values), self._format.payload(values), count + 1
-            if not has_rows:
-                await self._publish(key, row, "snapshot", at, None)
-                continue
-            known.unmark(key)
-            if not self._format.is_same(row, known.get(key)):
-                known.add_changed(key, row)
-        if has_rows:
-            await self._publish_differences(known, at)
-        self.topic.forget_rows()
         await self.topic.flush()
         self.position = at
         return count
@@ -86,7 +94,7 @@ class TableWriter:
 
     async def change(self, change: Change, at: Position, time: datetime) -> None:
         """Publishes an insert, update or deletion. Raises NeedsSnapshot."""
-        old, new = change.old, change.new
+        old, new = self.table.without_excluded(change.old), self.table.without_excluded(change.new)
         if new is not None and old is not None and UNCHANGED in new:
             # An unchanged long value is never NULL, so NULL in the old row means that the column was not logged.
             new = [was if one is UNCHANGED and was is not None else one for was, one in zip(old, new, strict=True)]

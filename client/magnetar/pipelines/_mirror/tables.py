@@ -66,6 +66,7 @@ class Table(NamedTuple):
             truncated.
         history: None if an earlier version stored the table. It is not part of `to_stored`.
         partitions: The ids of its partitions. They are not stored.
+        excluded: The numbers of the columns that the messages leave out. They are not part of `to_stored`.
     """
 
     oid: int
@@ -77,6 +78,7 @@ class Table(NamedTuple):
     lineage: str
     history: History | None = None
     partitions: frozenset[int] = frozenset()
+    excluded: frozenset[int] = frozenset()
 
     @classmethod
     def from_stored(cls, stored: Sequence[Any], history: Sequence[Any] | None = None) -> Table:
@@ -90,6 +92,16 @@ class Table(NamedTuple):
     @property
     def _stored_columns(self) -> list[tuple[Any, ...]]:
         return [one[:-1] for one in self.columns]
+
+    @property
+    def published(self) -> list[Column]:
+        return [one for one in self.columns if one.number not in self.excluded]
+
+    def without_excluded(self, values: Values | None) -> Values | None:
+        """Returns the values of the published columns, given the values of a change that the table accepts."""
+        if values is None or not self.excluded:
+            return values
+        return [value for one, value in zip(self.columns, values, strict=False) if one.number not in self.excluded]
 
     def accepts(self, columns: Sequence[tuple[str, int, int]]) -> bool:
         """Returns whether changes with these columns are rows of this table. They may lack the newest columns."""
@@ -105,6 +117,8 @@ class Table(NamedTuple):
             return False
         if list(map(_meaning, kept)) != list(map(_meaning, former.columns)):
             return False
+        if self.excluded.difference(one.number for one in added) != former.excluded:
+            return False
         if self.history and former.history:
             was_generated = any(one.number <= former.history.column_count for one in added)
             was_renamed = not self.history.enums.startswith(former.history.enums)
@@ -119,12 +133,13 @@ def _meaning(column: Column) -> Column:
 
 
 class RowFormat:
-    """Builds the messages of a table from the text of its values."""
+    """Builds the messages of a table from the text of the values of its published columns."""
 
     def __init__(self, table: Table) -> None:
-        self._names = [one.name for one in table.columns]
+        columns = table.published
+        self._names = [one.name for one in columns]
         self._types = [
-            column_type(one.base_type, one.base_modifier, one.type_name, is_array=one.is_array) for one in table.columns
+            column_type(one.base_type, one.base_modifier, one.type_name, is_array=one.is_array) for one in columns
         ]
         self._fields = [(f"{quoted(name)}:", type.to_json) for name, type in zip(self._names, self._types, strict=True)]
         self._key_places = [self._names.index(name) for name in table.key]

@@ -1,0 +1,77 @@
+"""The columns that a mirror leaves out of its topics.
+
+A published value cannot be taken back, so every doubt is decided against publishing:
+
+- An exclusion follows its column through renames by the table's id and the column's number. It also keeps every name
+  that it has seen, and so covers a column or table that is created again, and a restored database.
+- It is stored in the mirror's state, and stays in effect if a later run lacks the option.
+- If a table no longer has the column under any known name or number, the mirror stops.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from magnetar.pipelines._mirror.tables import Table
+
+_T = TypeVar("_T", str, int, tuple[int, int])
+
+
+class Exclusion(NamedTuple):
+    """One `--exclude-column`, and what it has matched so far.
+
+    Attributes:
+        option: The text that the user gave.
+        names: The names that the column has had.
+        tables: The names that its table has had. Empty if the exclusion applies to all tables.
+        oids: The ids of that table and of its partitions, each of which becomes a table when it is detached.
+        places: The table's id and the column's number, for each column that has matched.
+    """
+
+    option: str
+    names: tuple[str, ...]
+    tables: tuple[str, ...] = ()
+    oids: tuple[int, ...] = ()
+    places: tuple[tuple[int, int], ...] = ()
+
+    @classmethod
+    def from_stored(cls, stored: Sequence[Any]) -> Exclusion:
+        option, names, tables, oids, places = stored
+        return cls(option, tuple(names), tuple(tables), tuple(oids), tuple(map(tuple, places)))
+
+    def in_other_database(self) -> Exclusion:
+        return self._replace(oids=(), places=())
+
+    def applies_to(self, table: Table) -> bool:
+        return not self.tables or table.name in self.tables or table.oid in self.oids
+
+    def is_missing_from(self, table: Table) -> bool:
+        """Returns whether the table must have the column, which has never been found in it."""
+        return bool(self.tables) and self.applies_to(table) and all(oid != table.oid for oid, _ in self.places)
+
+    def following(self, table: Table) -> Exclusion:
+        """Returns the exclusion with the names and numbers that it matches in a definition of a table."""
+        if not self.applies_to(table):
+            return self
+        found = [one for one in table.columns if one.name in self.names or (table.oid, one.number) in self.places]
+        known = self._replace(places=_with(self.places, ((table.oid, one.number) for one in found)))
+        if not self.tables:  # A rename in one table must not exclude the columns of that name in all others.
+            return known
+        return known._replace(
+            names=_with(self.names, (one.name for one in found)),
+            tables=_with(self.tables, [table.name]),
+            oids=_with(self.oids, [table.oid, *table.partitions]),
+        )
+
+
+def excluded_numbers(exclusions: Collection[Exclusion], table: Table) -> frozenset[int]:
+    """Returns the numbers of a table's excluded columns. The exclusions must have followed this definition."""
+    numbers = {number for one in exclusions for oid, number in one.places if oid == table.oid}
+    return frozenset(one.number for one in table.columns if one.number in numbers)
+
+
+def _with(known: tuple[_T, ...], new: Iterable[_T]) -> tuple[_T, ...]:
+    return tuple(sorted({*known, *new}))
