@@ -32,6 +32,8 @@ from magnetar.bookie.storage.cookies import (
     Identity,
     check_metadata_age,
     establish_identity,
+    is_declared_lost,
+    keep_directory,
     replace_directory,
 )
 from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock
@@ -46,9 +48,10 @@ from magnetar.bookie.storage.entry_store import (
 )
 from magnetar.bookie.storage.rack import check_rack
 from magnetar.bookie.storage.rocksdb import MEMTABLE_SHARE, RocksEntryStore
-from magnetar.bookie.storage.wal_directory import WalUnusable
+from magnetar.bookie.storage.wal_directory import LOST_FILE, WalLost, WalUnusable, declare_lost
 from magnetar.bookie.storage.watermark import OldMetadata, Watermark
 from magnetar.ledger.priority import Priority
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import DamagedRecord, encode_bookie, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BOOKIE_FEATURES
@@ -117,6 +120,9 @@ class Bookie:
         self._loop = asyncio.get_running_loop()
         self._certificate = certificate
         self.failing_tasks: Callable[[], dict[str, str]] = dict
+        self.unreached_by: Callable[[], tuple[str, ...]] = tuple
+        self.is_refilling: Callable[[int], bool] = lambda _floor: False
+        """Returns whether copy tasks are still restoring entries of ledgers below the given id."""
         self.identity = identity
         self._store = store
         self._metadata = metadata
@@ -139,7 +145,9 @@ class Bookie:
         self._state_changed = asyncio.Event()
         self._draining = False
         self._drain = Follower(metadata, keyspace.bookie_drain(settings.id), self._drain_listed, self._drain_changed)
-        self._registered_state: BookieState | None = None
+        self._registered: BookieRegistration | None = None
+        self._keep_deleted_s = settings.keep_deleted_s
+        """The longer one of the bookie's and the cluster's setting, as of the last garbage collection."""
         self._metrics = BookieMetrics(registry, settings.id)
         self._commits = GroupCommit(
             store,
@@ -199,7 +207,9 @@ class Bookie:
         wal_dir = Path(settings.wal_dir) if settings.wal_dir else None
         open_store = open_store or partial(RocksEntryStore.open, wal_dir=wal_dir)
         try:
-            store = await _open(settings, stack, open_store, lock)
+            store = await _open(settings, stack, open_store, lock, partial(is_declared_lost, metadata, keyspace))
+            if store.incomplete and (settings.data_dir / "store" / LOST_FILE).exists():
+                await keep_directory(store, metadata, keyspace, settings.id)
             if replaces_lost:
                 await replace_directory(store, metadata, keyspace, settings.id, settings.lease_s)
             identity = await establish_identity(store, metadata, keyspace, settings.id)
@@ -245,7 +255,7 @@ class Bookie:
 
     @property
     def address(self) -> str:
-        """The address of the gRPC service, or an empty string if the bookie has no service."""
+        """The address of the gRPC service, or an empty string if the bookie has none and advertises none."""
         return self._address
 
     @property
@@ -266,7 +276,9 @@ class Bookie:
     def problems(self) -> list[str]:
         """Returns the reasons why the bookie is not fully usable, for /readyz."""
         problems = self.rollout_problems()
-        if self._disk.state is BookieState.READ_ONLY:
+        if self._disk.is_log_disk_full:
+            problems.append(f"the bookie is read-only: the disk of wal_dir is nearly full ({self.settings.wal_dir})")
+        elif self._disk.state is BookieState.READ_ONLY:
             problems.append("the bookie is read-only: its disk is nearly full; free disk space or add bookies")
         return problems
 
@@ -299,10 +311,12 @@ class Bookie:
             plain_metadata=self.settings.plain_metadata,
             notices=self._notices(),
             gaps_known=self.identity.gaps_known,
-            keep_deleted_s=int(self.settings.keep_deleted_s),
+            keep_deleted_s=int(self._keep_deleted_s),
             disk_full_in_s=self._disk_full_in_s(),
             unknown_copies=self.collector.unknown.copies,
             unknown_bytes=self.collector.unknown.size_bytes,
+            unreached_by=self.unreached_by(),
+            wal_disk_full=self._disk.is_log_disk_full,
         )
 
     def room_bytes(self) -> int:
@@ -350,20 +364,35 @@ class Bookie:
         metrics.stored_bytes.set(usage.stored_bytes)
         metrics.garbage_bytes.set(usage.garbage_bytes)
         metrics.read_only.set(self._disk.state is BookieState.READ_ONLY)
-        metrics.incomplete.set(self.identity.incomplete_below > 0)
-        if self._registered_state not in (None, self.state):
+        metrics.wal_disk_free_bytes.set(self._disk.log_usage.free_bytes)
+        floor = self.identity.incomplete_below
+        metrics.incomplete.set(floor > 0 and (not self.identity.gaps_known or self.is_refilling(floor)))
+        if (before := self._registered) is None:
+            return
+        unreached_by, is_log_disk_full = self.unreached_by(), self._disk.is_log_disk_full
+        if before.state is not self.state:
             # An operator starts and ends a drain, so only a full disk deserves a warning.
-            report = log.warning if BookieState.READ_ONLY in (self._registered_state, self.state) else log.info
-            report("the bookie's state changed", bookie=self.id, state=self.state.name)
+            report = log.warning if BookieState.READ_ONLY in (before.state, self.state) else log.info
+            cause = {"full_disk": self.settings.wal_dir} if is_log_disk_full else {}
+            report("the bookie's state changed", bookie=self.id, state=self.state.name, **cause)
+        if set(unreached_by) - set(before.unreached_by):
+            log.warning("brokers cannot reach this bookie", bookie=self.id, address=self._address, brokers=unreached_by)
+        if (before.state, before.unreached_by, before.wal_disk_full) != (self.state, unreached_by, is_log_disk_full):
             await self._report()
 
     async def collect(self) -> None:
         """Runs one round of garbage collection, which first deletes ledgers and then reclaims space."""
         is_filling = self._disk.usage.used_share >= DISK_PRESSURE_AT
-        self.collector.keep_deleted_us = 0 if is_filling else int(self.settings.keep_deleted_s * 1_000_000)
-        before = self.collector.unknown.copies
-        await self.collector.collect()
-        if self.collector.unknown.copies != before:
+        before = self.collector.unknown.copies, self._keep_deleted_s
+        try:
+            cluster_s = (await ClusterRecords(self._metadata, self._keyspace).repair()).keep_deleted_s
+        except (MetadataError, DamagedRecord) as reason:
+            log.warning("garbage collection cannot read the cluster's settings", bookie=self.id, reason=str(reason))
+        else:
+            self._keep_deleted_s = max(self.settings.keep_deleted_s, cluster_s)
+            self.collector.keep_deleted_us = 0 if is_filling else int(self._keep_deleted_s * 1_000_000)
+            await self.collector.collect()
+        if (self.collector.unknown.copies, self._keep_deleted_s) != before:
             await self._report()
         await self.collector.recover_space(self._disk.usage)
 
@@ -377,6 +406,8 @@ class Bookie:
         self._stack.push("handlers", self.handlers.close)
         if serve_grpc:
             await self._serve(authorizer)
+        else:
+            self._address = self.settings.advertised_address
         await self.check_disk()
         await self._drain.start()
         self._stack.push("drain", self._drain.close)
@@ -435,7 +466,7 @@ class Bookie:
         key = self._keyspace.bookie(self.id)
         record = self.registration_record()
         self._registration = Registration(self._metadata, key, encode_bookie(record), self.settings.lease_s)
-        self._registered_state = record.state
+        self._registered = record
         self._stack.push("registration", self._registration.close)
         try:
             await self._registration.register()
@@ -468,7 +499,7 @@ class Bookie:
         except MetadataError as error:
             log.warning("cannot update the registration, trying again later", bookie=self.id, reason=str(error))
         else:
-            self._registered_state = record.state
+            self._registered = record
 
     def _notices(self) -> tuple[str, ...]:
         failing = (
@@ -556,7 +587,11 @@ class Bookie:
 
 
 async def _open(
-    settings: BookieSettings, stack: Stack, open_store: OpenStore, lock: Callable[[Path], Lock]
+    settings: BookieSettings,
+    stack: Stack,
+    open_store: OpenStore,
+    lock: Callable[[Path], Lock],
+    is_disk_lost: Callable[[str], Awaitable[bool]],
 ) -> EntryStore:
     """Locks the data directory and opens the store in it. Raises BookieStartError."""
     directory = settings.data_dir
@@ -576,13 +611,20 @@ async def _open(
 
     stack.push("lock", unlock)
     try:
-        store = await open_store(directory / "store", settings.memory_bytes)
+        try:
+            store = await open_store(directory / "store", settings.memory_bytes)
+        except WalLost:
+            if not await is_disk_lost(settings.id):
+                raise
+            declare_lost(directory / "store")
+            store = await open_store(directory / "store", settings.memory_bytes)
     except WalUnusable as error:
-        raise BookieStartError(str(error)) from None
+        raise BookieStartError(str(error).replace("forget-disk ID", f"forget-disk {settings.id}")) from None
     except StoreDamaged as damage:
         raise BookieStartError(
-            f"the store is damaged: {damage}; move {directory} away and start with --repair-bookie {settings.id} "
-            "if other bookies hold the data, or restore it from a backup"
+            f"the store is damaged: {damage}; if other bookies hold the data, move {directory} away, run `magnetar "
+            f"bookies forget-disk {settings.id}` and start again (standalone: --repair-bookie {settings.id}); "
+            "otherwise restore it from a backup"
         ) from None
     except StoreUnopenable as error:
         raise BookieStartError(f"the store cannot be opened: {error}; remove the cause and start again") from None

@@ -26,7 +26,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     ReadGroup,
     ReadResult,
 )
-from magnetar.ledger.transport.probe import NO_LEDGER
+from magnetar.ledger.transport.probe import NO_LEDGER, REACHED_BY
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.runtime.tasks import TaskSet
 from magnetar.wire.envelope import DamagedEnvelope, Envelope, verify
@@ -74,6 +74,8 @@ class BookieHandlers:
         self._now_us = now_us
         self._calls = TaskSet()
         self._heartbeats = BrokerHeartbeats()
+        self.on_reached: Callable[[str], None] = lambda _broker: None
+        """Called whenever a broker confirms that it reaches this bookie."""
 
     def add_all(self, groups: Sequence[AddGroup]) -> PendingResult[list[AddResult]]:
         """Queues the groups. Completes after the fsync that covers them, with one result (maybe an error) per group."""
@@ -112,6 +114,9 @@ class BookieHandlers:
             self._heartbeats.heard(query.session, now_s)
             silence_ms = self._heartbeats.silence_ms(query.suspect, now_s)
             return _completed_future(LacResult(EntryOutcome.PROVABLY_NOT, silence_ms=silence_ms))
+        if query.ledger_id == NO_LEDGER and query.token.startswith(REACHED_BY):
+            self.on_reached(query.token.removeprefix(REACHED_BY).decode(errors="replace"))
+            return _completed_future(LacResult(EntryOutcome.PROVABLY_NOT))
         return self._call(self._read_lac(query), unknown_lac)
 
     @property

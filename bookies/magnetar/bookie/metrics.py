@@ -34,7 +34,8 @@ class _Families:
         self.stored_bytes = gauge("stored_bytes", "Size of the store on disk")
         self.garbage_bytes = gauge("garbage_bytes", "Bytes on disk that belong to deleted entries")
         self.disk_free_bytes = gauge("disk_free_bytes", "Free bytes of the disk")
-        self.incomplete = gauge("limbo", "1 if the store is incomplete: acknowledged entries may be missing")
+        self.wal_disk_free_bytes = gauge("wal_disk_free_bytes", "Free bytes of the disk with the write-ahead log")
+        self.incomplete = gauge("limbo", "1 until the bookie has copied back the acknowledged entries that it lost")
         self.read_only = gauge("read_only", "1 if the bookie refuses new entries because its disk is nearly full")
 
 
@@ -60,5 +61,6 @@ class BookieMetrics:
         self.stored_bytes = families.stored_bytes.labels(bookie_id)
         self.garbage_bytes = families.garbage_bytes.labels(bookie_id)
         self.disk_free_bytes = families.disk_free_bytes.labels(bookie_id)
+        self.wal_disk_free_bytes = families.wal_disk_free_bytes.labels(bookie_id)
         self.incomplete = families.incomplete.labels(bookie_id)
         self.read_only = families.read_only.labels(bookie_id)

@@ -7,7 +7,9 @@ Rules:
 1. A bookie is eligible only if it accepts new entries of the ledger: it is WRITABLE, and it has not lost data since the
    ledger's id was allocated. Some ledgers, such as cursor ledgers, may use the disk space that read-only bookies keep
    in reserve. Such a ledger is placed on read-only bookies if there are not enough writable ones.
-2. Each member is placed in the rack that has the fewest members so far. Bookies without a rack count as one rack.
+2. Each member is placed in the rack that has the fewest members so far, and there on the host that has the fewest.
+   Bookies without a rack count as one rack. Within a rack, bookies that a broker cannot reach are the last choice. So
+   are nearly full ones if hosts have several bookies, because a small host would otherwise get a copy of every ledger.
 3. Among equally suitable bookies, the random choice is weighted by free disk space. A weight is capped at
    WEIGHT_RATIO_MAX times the median.
 4. A replacement takes the replica slot of the bookie that it replaces. The other members keep their slots.
@@ -29,11 +31,14 @@ from typing import Protocol
 
 from magnetar.ledger.errors import NotEnoughBookies
 from magnetar.ledger.quorum import Quorum, filled_mask
+from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.racks import fits_rack
 from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, LedgerRecord
 
 WEIGHT_RATIO_MAX = 3
 """Caps a bookie's weight at this multiple of the median, so that one empty bookie does not get most new ledgers."""
+FREE_SHARE_MIN = 0.10
+"""A disk with a smaller free fraction is nearly full."""
 
 
 class Randomness(Protocol):
@@ -68,17 +73,39 @@ def members_possible(bookies: Iterable[BookieRegistration], rack_members_max: in
 
 
 def could_gain_rack(record: LedgerRecord, registered: Collection[BookieRegistration]) -> bool:
-    """Returns whether a new ledger would be fully replicated and span more racks than a fragment of this ledger.
+    """Returns whether a new ledger would be fully replicated, and span more racks or hosts than a fragment of this one.
 
     Fragments with a vacant slot or an unregistered member are ignored, because their racks are not known.
     """
     writable = [bookie for bookie in registered if bookie.state is BookieState.WRITABLE]
     possible = _racks_possible(record, {bookie.rack for bookie in writable})
-    if possible < 2 or members_possible(writable, record.rack_members_max) < record.ensemble_size:
+    if members_possible(writable, record.rack_members_max) < record.ensemble_size:
         return False
     racks = racks_of(registered)
     used = ({racks.get(name) for name in fragment.bookies} for fragment in record.fragments)
-    return any(None not in some and len(some) < possible for some in used)
+    return any(None not in some and len(some) < possible for some in used) or hosts_of(registered).could_spread(record)
+
+
+def unreachable(bookies: Collection[BookieRegistration]) -> dict[str, list[str]]:
+    """Returns the bookies that some brokers cannot reach, each with those brokers.
+
+    A broker that reaches no bookie is ignored, because no choice of bookies helps it.
+    """
+    if not any(bookie.unreached_by for bookie in bookies):
+        return {}
+    isolated = set.intersection(*(set(bookie.unreached_by) for bookie in bookies))
+    return {one.bookie_id: brokers for one in bookies if (brokers := sorted(set(one.unreached_by) - isolated))}
+
+
+def hosts_of(bookies: Collection[BookieRegistration]) -> Hosts:
+    """Returns the hosts of the bookies. Copies may spread to those that are writable, reachable and not nearly full."""
+    cut_off = unreachable(bookies)
+    usable = (one for one in bookies if one.state is BookieState.WRITABLE and not _is_nearly_full(one))
+    return Hosts(bookies, [one.bookie_id for one in usable if one.bookie_id not in cut_off])
+
+
+def _is_nearly_full(bookie: BookieRegistration) -> bool:
+    return bookie.disk_free_bytes < FREE_SHARE_MIN * bookie.disk_total_bytes
 
 
 def lacks_racks(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
@@ -165,7 +192,8 @@ def choose_ensemble(
         ]
     ensemble = [VACANT] * quorum.ensemble_size
     candidates = [bookie for bookie in registered if is_eligible(bookie, ledger_id)]
-    chosen = _draw(ensemble, range(quorum.ensemble_size), candidates, racks_of(registered), rack_members_max, rng, rack)
+    slots, racks = range(quorum.ensemble_size), racks_of(registered)
+    chosen = _draw(ensemble, slots, candidates, registered, racks, rack_members_max, rng, rack)
     for replica, bookie in chosen.items():
         ensemble[replica] = bookie
     if not quorum.can_acknowledge(filled_mask(ensemble)):
@@ -195,13 +223,14 @@ def choose_replacements(
         if is_eligible(bookie, ledger_id) and bookie.bookie_id not in avoid and bookie.bookie_id not in ensemble
     ]
     racks = dict(recorded_racks) | racks_of(registered)
-    return _draw(ensemble, replicas, candidates, racks, rack_members_max, rng)
+    return _draw(ensemble, replicas, candidates, registered, racks, rack_members_max, rng)
 
 
 def _draw(
     ensemble: Sequence[str],
     replicas: Sequence[int],
     candidates: Sequence[BookieRegistration],
+    registered: Sequence[BookieRegistration],
     racks: Mapping[str, str],
     rack_members_max: int,
     rng: Randomness,
@@ -209,17 +238,24 @@ def _draw(
 ) -> dict[int, str]:
     weights = _weights({bookie.bookie_id: bookie for bookie in candidates})
     left, members = sorted(weights), list(ensemble)
-    used = Counter(racks[name] for replica, name in enumerate(ensemble) if name in racks and replica not in replicas)
+    hosts, avoided = Hosts(registered), set(unreachable(registered))
+    if hosts.matter:
+        avoided.update(bookie.bookie_id for bookie in candidates if _is_nearly_full(bookie))
+    staying = [name for replica, name in enumerate(ensemble) if replica not in replicas]
+    in_rack = Counter(racks[name] for name in staying if name in racks)
+    on_host = Counter(hosts.places[name] for name in staying if name in hosts.places)
     drawn: dict[int, str] = {}
     for replica in replicas:
         fitting = [name for name in left if fits_rack(members, replica, name, racks, rack_members_max)]
         if not fitting:
             continue
         preferred = [name for name in fitting if racks[name] == first_rack] if first_rack and not drawn else []
-        fewest = min(used[racks[name]] for name in fitting)
-        name = _weighted(preferred or [name for name in fitting if used[racks[name]] == fewest], weights, rng)
+        ranks = {one: (in_rack[racks[one]], one in avoided, on_host[hosts.places[one]]) for one in preferred or fitting}
+        best = min(ranks.values())
+        name = _weighted([one for one, rank in ranks.items() if rank == best], weights, rng)
         left.remove(name)
-        used[racks[name]] += 1
+        in_rack[racks[name]] += 1
+        on_host[hosts.places[name]] += 1
         drawn[replica] = members[replica] = name
     return drawn
 

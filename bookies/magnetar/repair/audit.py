@@ -8,20 +8,21 @@ Rules for bookies:
 1. A bookie that has a cookie (its permanent identity record) but no session (its live registration) is lost. The
    auditor waits up to `delay_s` for a single lost bookie to return. When a second bookie that holds data is lost, the
    auditor gives up on all lost bookies. To *give up* on a bookie is to stop waiting for it. It counts as given up until
-   it returns.
+   it returns. The auditor waits for a bookie in maintenance until that ends, unless a ledger of the bookie has lost
+   another copy and has too few left.
 2. The copies on a given-up bookie are re-replicated to other bookies, and the copies on a draining bookie are moved
    away. If a rebalancing started the drain, the auditor moves only what is left when the rebalancing has ended.
 
 Rules for copy tasks. A replica slot must be moved if its bookie is given up or draining, or if a rebalancing asks for
 the move. Otherwise the slot may stay on its bookie.
 
-3. To move a replica slot, the auditor assigns a target bookie. It applies three preferences in order: a rack that no
+3. To move a replica slot, the auditor assigns a target bookie. It applies four preferences in order: a rack that no
    other member will be in once the ledger's other tasks are done, the bookie that can take over the slot in the most
-   fragments, and the most free space. If there is no possible target, the task waits and reports this as its problem.
-   It also waits while the best targets have reached their task limit. A drain uses only targets that have room for the
-   copy (see `space.py`).
-4. A target that is lost, draining or full is replaced. A rebalancing move is abandoned instead, because its plan is
-   obsolete.
+   fragments, the host with the fewest members, and the most free space. If there is no possible target, the task waits
+   and reports this as its problem. It also waits while the best targets have reached their task limit. A copy that may
+   wait (see `urgency.py`) goes only to a target that has room for it (see `space.py`) and that the brokers can reach.
+4. A target that is lost, draining, full or unreachable is replaced. A rebalancing move is abandoned instead, because
+   its plan is obsolete.
 5. If a replica slot may stay after all, because its bookie has returned or is no longer draining, its task is removed.
    However, if the bookie is known to lack entries or has returned with an empty disk, the task completes the bookie's
    copy instead.
@@ -38,9 +39,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
-from magnetar.ledger.ensemble import Randomness, choose_replacements
+from magnetar.ledger.ensemble import Randomness, choose_replacements, unreachable
+from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import (
     NO_ENTRY,
@@ -54,17 +56,20 @@ from magnetar.metadata.model.records import (
     RepairSettings,
 )
 from magnetar.metadata.txns.copies import fragments_to_fill, is_named
-from magnetar.repair.space import NO_SPACE, room_bytes
+from magnetar.repair.space import NO_SPACE, copy_bytes, headroom_bytes, room_bytes
+from magnetar.repair.urgency import may_wait
 
 TASKS_MAX = 512
 TARGET_TASKS_MAX = 64
 REASSIGN_US = 10_000_000
 """How long a task waits for a target that has no session, so that a restart does not waste what was already copied."""
-WANTING = frozenset({CopyReason.LOST, CopyReason.UNREPLICATED, CopyReason.SCRUB})
-"""The copy reasons that indicate that a ledger has fewer copies than configured."""
 _MADE_HERE = frozenset({CopyReason.LOST, CopyReason.DRAINING})
 NO_TARGET = "no bookie can accept this copy: start another bookie, or free disk space"
 NO_RACK = "no bookie can accept this copy with strict placement: start a bookie in another rack, or free disk space"
+NO_ROOM = (
+    "repair is waiting, because this copy would leave too little space for new messages: add a bookie or disk space"
+)
+NO_ROUTE = "the brokers cannot reach the bookies that could accept this copy: see `magnetar cluster health`"
 BLOCKED_TASKS_MAX = TASKS_MAX // 2
 """Once this many tasks have no possible target, the rest of TASKS_MAX is kept for other ledgers."""
 
@@ -79,6 +84,8 @@ class AuditSnapshot:
         holding: The known bookies that have no session but store a replica of at least one ledger, or are the target of
             a copy.
         planned: The draining bookies that a running rebalancing is emptying.
+        endangering: The missing bookies with a ledger that has too few copies left. Only needed during maintenance.
+        last_seen: The last registration of each bookie, as far as this process has seen it.
     """
 
     bookies: Mapping[str, BookieRegistration]
@@ -89,6 +96,8 @@ class AuditSnapshot:
     settings: RepairSettings
     now_us: int
     planned: frozenset[str] = frozenset()
+    endangering: frozenset[str] = frozenset()
+    last_seen: Mapping[str, BookieRegistration] = field(default_factory=dict)
 
     @property
     def racks(self) -> dict[str, str]:
@@ -98,6 +107,12 @@ class AuditSnapshot:
     @property
     def missing(self) -> frozenset[str]:
         return self.known - self.bookies.keys()
+
+    @property
+    def excused(self) -> dict[str, int]:
+        """The bookies for which the auditor waits because of their maintenance, each with the time when that ends."""
+        found = self.settings.in_maintenance(self.now_us)
+        return {bookie: until_us for bookie, until_us in found.items() if bookie not in self.endangering}
 
 
 # Bookies.
@@ -110,21 +125,23 @@ def find_losses(cluster: AuditSnapshot) -> dict[str, Loss]:
 
 
 def _loss(cluster: AuditSnapshot, bookie: str, at_once: bool) -> Loss:
-    known = cluster.losses.get(bookie)
+    loss = cluster.losses.get(bookie) or Loss(bookie, cluster.now_us)
+    if not loss.address and (seen := cluster.last_seen.get(bookie)) is not None:
+        loss = replace(loss, address=seen.address, rack=seen.rack)
     # Setting the clock back must not prolong the wait for a lost bookie.
-    since_us = cluster.now_us if known is None else min(known.since_us, cluster.now_us)
-    if known is not None and known.given_up:
-        return replace(known, since_us=since_us)
+    since_us = min(loss.since_us, cluster.now_us)
     waited = cluster.now_us - since_us >= cluster.settings.delay_s * 1_000_000
-    return Loss(bookie, since_us, given_up=cluster.settings.enabled and (waited or at_once))
+    is_due = loss.given_up or (cluster.settings.enabled and (waited or at_once))
+    return replace(loss, since_us=since_us, given_up=is_due and bookie not in cluster.excused)
 
 
 def next_due_us(cluster: AuditSnapshot) -> int | None:
     """Returns when the auditor will next give up on a bookie if nothing changes, or None."""
-    waiting = [loss.since_us for loss in find_losses(cluster).values() if not loss.given_up]
+    waiting = [loss for loss in find_losses(cluster).values() if not loss.given_up]
     if not waiting or not cluster.settings.enabled:
         return None
-    return min(waiting) + int(cluster.settings.delay_s * 1_000_000)
+    delay_us, excused = int(cluster.settings.delay_s * 1_000_000), cluster.excused
+    return min(excused.get(loss.bookie_id, loss.since_us + delay_us) for loss in waiting)
 
 
 def emptied(cluster: AuditSnapshot) -> dict[str, CopyReason]:
@@ -162,7 +179,7 @@ def capacity_for(tasks: Iterable[CopyTask]) -> int:
 
 def is_blocked(task: CopyTask) -> bool:
     """Returns whether the task counts towards TASKS_MAX although no bookie can accept its copy."""
-    return task.reason in _MADE_HERE and task.problem in (NO_TARGET, NO_RACK)
+    return task.reason in _MADE_HERE and task.problem in (NO_TARGET, NO_RACK, NO_ROOM, NO_ROUTE)
 
 
 def needs_decision(cluster: AuditSnapshot, task: CopyTask) -> bool:
@@ -246,8 +263,9 @@ def _is_usable(cluster: AuditSnapshot, task: CopyTask) -> bool:
         # it has no cookie either.
         is_waited_for = loss is not None and not loss.given_up and cluster.now_us - loss.since_us < REASSIGN_US
         return is_waited_for and task.target not in cluster.drains
-    if task.reason is CopyReason.DRAINING and task.problem == NO_SPACE:
-        return False
+    if task.problem and task.reason is not CopyReason.REBALANCE:  # noqa: SIM102
+        if task.problem == NO_SPACE or task.target in unreachable(cluster.bookies.values()):
+            return False
     is_full = target.state is BookieState.READ_ONLY and task.problem != ""
     return task.target not in cluster.drains and not is_full
 
@@ -286,21 +304,31 @@ def _assigned(
     if not cluster.settings.enabled:
         return replace(task, target="", problem="")
     able = [bookie for bookie in _able(cluster) if _to_fill(cluster, record, task.replica_slot, bookie.bookie_id)]
-    size_bytes = max(1, record.bytes_held().get(task.replica_slot, 0))
-    refused = task.target if task.problem == NO_SPACE else ""
-    # The sizes of a target's other copies are not known here. The target itself checks again before it copies.
-    roomy = {bookie.bookie_id for bookie in able if room_bytes(bookie) >= size_bytes} - {refused}
-    if task.reason is CopyReason.DRAINING:
-        able = [bookie for bookie in able if bookie.bookie_id in roomy]
-    best = _best(cluster, task.replica_slot, record, able, others)
-    best = [bookie for bookie in best if bookie.bookie_id in roomy] or best
+    cut_off = unreachable(cluster.bookies.values())
+    roomy = [bookie for bookie in able if _has_room(bookie, task, record)]
+    suitable = [bookie for bookie in roomy if bookie.bookie_id not in cut_off]
+    if not suitable and not may_wait(task, record, cluster.bookies, others):
+        suitable = [bookie for bookie in able if bookie.bookie_id not in cut_off] or able
+    if not suitable:
+        problem = NO_RACK if record.rack_members_max else NO_TARGET
+        if able and (roomy or task.reason is not CopyReason.DRAINING):
+            problem = NO_ROUTE if roomy else NO_ROOM
+        return replace(task, target="", problem=problem)
+    best = _best(cluster, task.replica_slot, record, suitable, others)
     free = [bookie for bookie in best if load[bookie.bookie_id] < TARGET_TASKS_MAX]
     if not free:
-        problem = NO_RACK if record.rack_members_max else NO_TARGET
-        return replace(task, target="", problem="" if able else problem)
+        return replace(task, target="", problem="")
     target = _choose(cluster, task.replica_slot, record, free, rng)
     load[target] += 1
     return replace(task, target=target, problem="")
+
+
+def _has_room(bookie: BookieRegistration, task: CopyTask, record: LedgerRecord) -> bool:
+    """The sizes of a target's other copies are not known here. The target itself checks again before it copies."""
+    if task.problem == NO_SPACE and task.target == bookie.bookie_id:
+        return False
+    kept_bytes = 0 if task.reason is CopyReason.DRAINING else headroom_bytes(bookie)
+    return room_bytes(bookie, kept_bytes) >= max(1, copy_bytes(record, task.replica_slot))
 
 
 def _to_fill(cluster: AuditSnapshot, record: LedgerRecord, replica_slot: str, target: str) -> tuple[int, ...]:
@@ -333,17 +361,19 @@ def _best(
     """Returns the best targets for the replica slot.
 
     Bookies that share a rack with no other member are preferred, if there are any. Among the remaining candidates, it
-    returns the bookies that can take over the slot in the most fragments.
+    returns the bookies that can take over the slot in the most fragments, and then share a host with the fewest.
     """
     leaving = {replica_slot, *emptied(cluster), *cluster.planned, *(task.replica_slot for task in others)}
     joining = {task.target for task in others}
+    hosts = Hosts(cluster.bookies.values())
 
-    def rank(bookie: BookieRegistration) -> tuple[bool, int, int]:
+    def rank(bookie: BookieRegistration) -> tuple[bool, int, int, tuple[int, int]]:
         taken = _to_fill(cluster, record, replica_slot, bookie.bookie_id)
         members = [(set(record.fragments[position].bookies) - leaving) | joining for position in taken]
         racks = [{cluster.bookies[name].rack for name in names if name in cluster.bookies} for names in members]
         shared = sum(bookie.rack in some for some in racks)
-        return shared > 0, -len(taken), shared
+        crowding = max(hosts.crowding(bookie.bookie_id, names) for names in members) if hosts.matter else (0, 0)
+        return shared > 0, -len(taken), shared, crowding
 
     ranks = [rank(bookie) for bookie in able]
     best = min(ranks, default=None)

@@ -15,7 +15,7 @@ A pass runs after each change to the relevant records, and every few seconds:
 
 A sweep over the records of all closed ledgers finds what the index and the watched changes do not reveal: vacant
 replica slots without a task, unknown bookies, and claims without a task. The sweep also counts the ledgers that span
-fewer racks than possible. Only a rebalancing moves those ledgers (see `rebalance/planner.py`).
+fewer racks or hosts than possible. Only a rebalancing moves those ledgers (see `rebalance/planner.py`).
 
 Two auditors may both believe that they are elected. Every transaction is therefore conditional on the auditor still
 being elected, and on the records on which the decision was based. These conditions make the auditor correct; the
@@ -34,7 +34,7 @@ from typing import Any
 
 import structlog
 
-from magnetar.ledger.ensemble import lacks_racks
+from magnetar.ledger.ensemble import hosts_of, lacks_racks
 from magnetar.ledger.quorum import ENSEMBLE_SIZE_MAX
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -48,7 +48,15 @@ from magnetar.metadata.model.codec import (
     encode_loss,
 )
 from magnetar.metadata.model.keyspace import Keyspace, UnknownKey
-from magnetar.metadata.model.records import NO_ENTRY, VACANT, CopyReason, CopyTask, LedgerRecord, Loss
+from magnetar.metadata.model.records import (
+    NO_ENTRY,
+    VACANT,
+    BookieRegistration,
+    CopyReason,
+    CopyTask,
+    LedgerRecord,
+    Loss,
+)
 from magnetar.metadata.store import (
     Compare,
     Delete,
@@ -66,6 +74,7 @@ from magnetar.metadata.watch_prefix import Follower
 from magnetar.repair import audit
 from magnetar.repair.audit import AuditSnapshot
 from magnetar.repair.metrics import RepairMetrics
+from magnetar.repair.urgency import WANTING, endangering
 from magnetar.runtime.supervisor import Supervisor
 
 ELECTION = "auditor"
@@ -100,6 +109,7 @@ class AuditTask:
     Args:
         duties: Coroutine functions that run alongside the audit while this process is elected. Each receives a
             transaction condition that holds for the duration of the term.
+        last_seen: The last registration of each bookie. The caller keeps it up to date, also between terms.
     """
 
     def __init__(
@@ -112,7 +122,11 @@ class AuditTask:
         now_us: Callable[[], int],
         duties: Sequence[Callable[[Compare], Coroutine[Any, Any, None]]] = (),
         rng: random.Random | None = None,
+        last_seen: Mapping[str, BookieRegistration] | None = None,
     ) -> None:
+        self._last_seen = {} if last_seen is None else last_seen
+        self._endangering: tuple[object, frozenset[str]] = None, frozenset()
+        """The circumstances and the result of the last search for bookies whose maintenance cannot be honoured."""
         self._duties = duties
         self._candidate = candidate
         self._store = store
@@ -228,6 +242,7 @@ class AuditTask:
         If DamagedRecord, UnknownKey or MetadataUnavailable is raised, the pass makes no further decisions.
         """
         cluster, losses = await self._read_cluster()
+        cluster = replace(cluster, endangering=await self._find_endangering(cluster), last_seen=self._last_seen)
         judged = audit.find_losses(cluster)
         await self._write_losses(judged, losses)
         self._log_losses(judged)
@@ -273,6 +288,17 @@ class AuditTask:
             frozenset([drain.bookie_id for drain in drains if await self._is_unfinished(drain.operation)]),
         )
         return cluster, losses
+
+    async def _find_endangering(self, cluster: AuditSnapshot) -> frozenset[str]:
+        """Reads all ledgers if a bookie in maintenance and another one are missing, and again after each sweep."""
+        if len(cluster.holding) < 2 or cluster.holding.isdisjoint(cluster.settings.in_maintenance(cluster.now_us)):
+            return frozenset()
+        if self._endangering[0] != (circumstances := (cluster.holding, self._swept_at)):
+            found: set[str] = set()
+            async for ledger in self._records.closed_ledgers():
+                found |= endangering(ledger.record, cluster.holding)
+            self._endangering = circumstances, frozenset(found)
+        return self._endangering[1]
 
     async def _is_unfinished(self, operation_id: str) -> bool:
         found = await self._store.get(self._keyspace.operation(operation_id)) if operation_id else None
@@ -407,11 +433,11 @@ class AuditTask:
         """Returns whether to postpone a task that has no possible target, to leave room for tasks that have one.
 
         A ledger with strict placement or a large ensemble may have no possible target while other ledgers have one. If
-        such ledgers used up TASKS_MAX, the other ledgers would not be repaired. The same goes for a drain, which needs
-        more free space than a repair.
+        such ledgers used up TASKS_MAX, the other ledgers would not be repaired. The same goes for a copy that may wait,
+        which has fewer possible targets than an urgent one.
         """
         needs_more = record.rack_members_max > 0 or record.ensemble_size > self._ensemble_size_min
-        needs_more |= task.reason is CopyReason.DRAINING
+        needs_more |= task.reason is CopyReason.DRAINING or task.problem in (audit.NO_ROOM, audit.NO_ROUTE)
         return needs_more and audit.is_blocked(task) and self._blocked >= audit.BLOCKED_TASKS_MAX
 
     def _because(self, cluster: AuditSnapshot, replica_slot: str, reason: CopyReason) -> list[Compare]:
@@ -439,12 +465,15 @@ class AuditTask:
     async def _sweep(self, cluster: AuditSnapshot, tasks: dict[Key, StoredTask], load: Counter[str]) -> None:
         capacity = audit.capacity_for(stored.task for stored in tasks.values())
         racks = cluster.racks
-        lacking_racks = 0
+        hosts = hosts_of([cluster.bookies[name] for name in racks])
+        lacking_racks = sharing_hosts = 0
         async for ledger in self._records.closed_ledgers():
             self._ensemble_size_min = min(self._ensemble_size_min, ledger.record.ensemble_size)
             lacking_racks += lacks_racks(ledger.record, racks)
+            sharing_hosts += hosts.could_spread(ledger.record)
             capacity -= await self._sweep_ledger(cluster, ledger, tasks, load, capacity)
         self._metrics.lacking_racks.set(lacking_racks)
+        self._metrics.lacking_hosts.set(sharing_hosts)
         for stored in list(tasks.values()):
             if stored.revision and await self._records.closed_ledger(stored.task.ledger_id) is None:
                 await self._send(copies.drop_orphan(self._keyspace, stored))
@@ -488,6 +517,7 @@ class AuditTask:
             metrics.tasks.labels(reason.name.lower()).set(counts[reason])
         metrics.unassigned.set(sum(not stored.task.target for stored in tasks.values()))
         metrics.lost_bookies.set(len(cluster.missing))
+        metrics.in_maintenance.set(len(cluster.known & cluster.settings.in_maintenance(cluster.now_us).keys()))
         metrics.under_replicated.set(await self._under_replicated(cluster, tasks))
         metrics.last_audit.set(self._now_us() / 1e6)
 
@@ -496,8 +526,7 @@ class AuditTask:
 
         At most INDEX_KEYS_PER_PASS ledgers are counted per bookie.
         """
-        wanting = audit.WANTING
-        found = {ledger_id for (ledger_id, _), stored in tasks.items() if stored.task.reason in wanting}
+        found = {ledger_id for (ledger_id, _), stored in tasks.items() if stored.task.reason in WANTING}
         unsure = {name: bookie for name, bookie in cluster.bookies.items() if bookie.has_unknown_gaps(0)}
         for bookie in sorted(cluster.holding | unsure.keys()):
             keys_read = 0

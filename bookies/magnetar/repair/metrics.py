@@ -38,6 +38,10 @@ class RepairMetrics:
         self.lacking_racks = gauge(
             "ledgers_lacking_racks", "Closed ledgers in fewer racks than possible, as of the last complete audit"
         )
+        self.lacking_hosts = gauge(
+            "ledgers_lacking_hosts", "Closed ledgers on fewer hosts than possible, as of the last complete audit"
+        )
+        self.in_maintenance = gauge("bookies_in_maintenance", "Bookies whose maintenance has not ended")
         self.rebalance_remaining = gauge(
             "rebalance_remaining_bytes", "Bytes that rebalancing has yet to move, as seen by the elected process"
         )

@@ -7,15 +7,18 @@ Each task goes through these steps (see `metadata/txns/copies.py` for the rules)
    a rebalancing move, first check that the ledger will not span fewer racks. The claim fails if the record has changed
    since that check, and no other copy can change a claimed ledger. A rebalancing therefore never reduces the number of
    racks, whatever has been repaired since the move was planned. A move that would reduce that number is abandoned. If a
-   member of the ledger has no session, its rack is unknown, so the move waits until the member returns.
+   member of the ledger has no session, its rack is unknown, so the move waits until the member returns. The same
+   goes for hosts.
 3. Copy the entries (see `copying.py`).
 4. Finish with one transaction that updates the fragments, releases the claim and deletes the task.
 
 The claim is kept after an error. The copy is retried with a growing delay and resumes where it stopped. The task
 records why it is stalled. Only the auditor can assign the task to another bookie.
 
-A copy for a drain or a rebalancing needs room on the disk (see `space.py`), which is checked before the claim and after
-each chunk. Such a copy gives up its claim when the room runs out, so that it cannot block a repair of the ledger.
+A copy that may wait (see `urgency.py`) has two more conditions. It needs room on the disk (see `space.py`), which is
+checked before the claim and after each chunk. And the brokers must reach this bookie (see `reachability.py`), which is
+checked before the claim and before step 4. Without their word, the bookie reads the copy back through its advertised
+address. If a condition fails, the copy gives up its claim, so that it cannot block a repair of the ledger.
 """
 
 from __future__ import annotations
@@ -29,9 +32,10 @@ import structlog
 
 from magnetar.ledger import ensemble
 from magnetar.ledger.priority import Priority
-from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
+from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies, EntryOutcome, ReadGroup
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import DamagedRecord, decode_copy, decode_operation, decode_repair
+from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import CopyReason, CopyTask, LedgerRecord, RepairSettings
@@ -40,14 +44,15 @@ from magnetar.metadata.txns import copies
 from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, StoredTask
 from magnetar.metadata.watch_prefix import Follower
 from magnetar.node.wording import number_of
-from magnetar.repair.audit import WANTING
 from magnetar.repair.copy_queue import RETRY_FIRST_S, CopyQueue, Key
-from magnetar.repair.copying import CopyStalled
+from magnetar.repair.copying import CopyStalled, runs_of
 from magnetar.repair.copying_task import CopyingTask
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.operation_rates import OperationRates
-from magnetar.repair.space import NO_SPACE, UNLIMITED
+from magnetar.repair.reachability import Reachability, not_reached
+from magnetar.repair.space import NO_SPACE, UNLIMITED, copy_bytes, headroom_bytes
 from magnetar.repair.throttle import Throttle
+from magnetar.repair.urgency import WANTING, may_wait
 from magnetar.runtime.supervisor import Supervisor
 
 COPIES_AT_ONCE = 2
@@ -63,8 +68,8 @@ class TaskChanged(Exception):
     """The task or the ledger has changed since it was read. Read both again."""
 
 
-class NoRoom(CopyStalled):
-    """The copy would use the disk's reserve."""
+class MustWait(CopyStalled):
+    """The copy would make the cluster less available."""
 
 
 class Replicator:
@@ -75,6 +80,7 @@ class Replicator:
     Args:
         room: Returns how many bytes drains and rebalances may still copy to this bookie.
         priority: Makes copies give way to this bookie's live traffic.
+        reachability: Knows which brokers reach this bookie. None if brokers send no probes.
     """
 
     def __init__(
@@ -90,7 +96,9 @@ class Replicator:
         rng: random.Random | None = None,
         room: Callable[[], int] = lambda: UNLIMITED,
         priority: Priority | None = None,
+        reachability: Reachability | None = None,
     ) -> None:
+        self._reachability = reachability
         self._room = room
         self._priority = priority or Priority()
         self._expected: dict[Key, int] = {}
@@ -139,6 +147,10 @@ class Replicator:
     def tasks(self) -> Sequence[CopyTask]:
         """Returns the tasks whose target is this bookie, whether or not they have started."""
         return [self._tasks[key] for key in self._queue]
+
+    def is_refilling(self, floor: int) -> bool:
+        """Returns whether this bookie may still have to complete its copy of a ledger with an id below `floor`."""
+        return not self._is_following or any(task.completes and task.ledger_id < floor for task in self.tasks())
 
     def rollout_problems(self) -> list[str]:
         """Returns the reasons why no other bookie should be stopped yet: this bookie is still fetching missing copies.
@@ -321,25 +333,78 @@ class Replicator:
                 await self._send(copies.give_up(self._keyspace, ledger, task, None))
                 self._count(task.task, "would lose a rack")
                 return
+            if task.task.reason is CopyReason.REBALANCE and self._crowds_host(ledger.record, task.task):
+                await self._send(copies.give_up(self._keyspace, ledger, task, None))
+                self._count(task.task, "would share a host")
+                return
         try:
+            self._reserve_room(key, ledger.record, task.task)
             if not task.task.completes:
-                self._reserve_room(key, ledger.record, task.task)
+                self._check_confirmed(ledger.record, task.task)
                 ledger = await self._claim(ledger, task)
             await self._copying_task(ledger, task.task).run()
-        except NoRoom:
+            if not task.task.completes:
+                self._check_confirmed(ledger.record, task.task)
+                await self._read_back(ledger.record, task.task)
+        except MustWait:
             if copies.is_claim_of(ledger.record, task.task):
                 await self._send(copies.give_up(self._keyspace, ledger, task, task.task))
             raise
         await self._finish(key, ledger, task)
 
+    def _may_wait(self, record: LedgerRecord, task: CopyTask) -> bool:
+        bookies = {bookie.bookie_id: bookie for bookie in self._bookies.registered()}
+        others = (self._tasks.get((record.ledger_id, name)) for name in record.bookies() - {task.replica_slot})
+        return may_wait(task, record, bookies, filter(None, others))
+
+    def _room_for(self, task: CopyTask) -> int:
+        own = (bookie for bookie in self._bookies.registered() if bookie.bookie_id == self._bookie_id)
+        return self._room() - (sum(map(headroom_bytes, own)) if task.reason in WANTING else 0)
+
     def _reserve_room(self, key: Key, record: LedgerRecord, task: CopyTask) -> None:
-        """Counts the copy as pending. Raises NoRoom if it may wait and does not fit beside the other running copies."""
-        size_bytes = record.bytes_held().get(task.replica_slot, 0)
+        """Counts the copy as pending. Raises MustWait if it may wait and does not fit beside the running copies."""
+        size_bytes = copy_bytes(record, task.replica_slot)
         # A copy that is resumed has already stored an unknown part.
         needed = 0 if copies.is_claim_of(record, task) else size_bytes
-        if _may_wait(task) and self._room() < max(1, needed) + sum(self._expected.values()):
-            raise NoRoom(NO_SPACE)
+        if self._room_for(task) < max(1, needed) + sum(self._expected.values()) and self._may_wait(record, task):
+            raise MustWait(NO_SPACE)
         self._expected[key] = size_bytes
+
+    def _check_confirmed(self, record: LedgerRecord, task: CopyTask) -> None:
+        """Raises MustWait if the copy may wait, and a broker that reaches other bookies may not reach this one."""
+        unconfirmed = () if self._reachability is None else self._reachability.unconfirmed()
+        others = [bookie for bookie in self._bookies.registered() if bookie.bookie_id != self._bookie_id]
+        brokers = [name for name in unconfirmed if any(name not in other.unreached_by for other in others)]
+        if brokers and self._may_wait(record, task):
+            raise MustWait(f"{not_reached(self._bookie_id, brokers)}: check its advertised address and the firewall")
+
+    async def _read_back(self, record: LedgerRecord, task: CopyTask) -> None:
+        """Raises MustWait if no broker's word is available, and the copy is not readable at the advertised address.
+
+        The brokers' word is better in both ways: a firewall does not block a host from itself, and NAT often does.
+        """
+        run = next(runs_of(record, task), None)
+        if run is None or (self._reachability and self._reachability.is_conclusive) or not self._may_wait(record, task):
+            return
+        group = ReadGroup(record.ledger_id, record.epoch, record.token, run.last, run.last, headers_only=True)
+        result = await self._bookies.rpc(self._bookie_id).read(group)
+        if not result.responses or result.responses[0].outcome is not EntryOutcome.HAVE:
+            raise MustWait(
+                f"the copy cannot be read through the advertised address of {self._bookie_id}: check that address "
+                f"and the firewall (error=`{result.message}`)"
+            )
+
+    def _crowds_host(self, record: LedgerRecord, task: CopyTask) -> bool:
+        """Returns whether an operation's move would put more copies on one host. Raises CopyStalled if unknown."""
+        hosts = Hosts(self._bookies.registered())
+        if not task.operation or not hosts.matter:
+            return False
+        if away := sorted({task.target, *record.bookies()} - hosts.places.keys()):
+            raise CopyStalled(
+                f"the copy is waiting for {', '.join(away)} to return or be repaired: until then, the hosts of the "
+                "copies are unknown"
+            )
+        return hosts.crowds(record, task.replica_slot, task.target)
 
     def _with_own_rack(self, ledger: StoredLedger) -> StoredLedger:
         """Adds the current racks to a ledger with strict placement, so that the claim checks and stores them."""
@@ -371,8 +436,9 @@ class Replicator:
             self._metrics.copied_bytes.labels(self._bookie_id, task.reason.name.lower()).inc(size_bytes)
             self._expected[key] = max(0, self._expected.get(key, 0) - size_bytes)
             await self._wait_for_rate(task)
-            if self._expected[key] and _may_wait(self._tasks.get(key, task)) and self._room() <= 0:
-                raise NoRoom(NO_SPACE)
+            current = self._tasks.get(key, task)
+            if self._expected[key] and self._room_for(current) <= 0 and self._may_wait(ledger.record, current):
+                raise MustWait(NO_SPACE)
 
         def rate() -> float:
             return self._throttle_of(task).bytes_per_s
@@ -476,8 +542,3 @@ class Replicator:
     @staticmethod
     def _now() -> float:
         return asyncio.get_running_loop().time()
-
-
-def _may_wait(task: CopyTask) -> bool:
-    """Returns whether the ledger has all its replicas without this copy."""
-    return task.reason is CopyReason.DRAINING or (task.reason is CopyReason.REBALANCE and bool(task.operation))

@@ -17,11 +17,13 @@ from prometheus_client import CollectorRegistry
 from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import BookieRegistration
 from magnetar.metadata.store import MetadataStore
 from magnetar.repair.audit_task import AuditTask
 from magnetar.repair.balancing.balancer_task import Lifetimes, balance
 from magnetar.repair.displaced_copies import DisplacedCopies
 from magnetar.repair.metrics import RepairMetrics
+from magnetar.repair.reachability import Reachability
 from magnetar.repair.rebalance.operations_task import OperationsTask
 from magnetar.repair.replicator import Replicator
 from magnetar.repair.scrub import Scrubber
@@ -41,6 +43,7 @@ class RepairWorkers:
         room: Returns how many bytes drains and rebalances may still copy to this bookie.
         priority: Makes copies give way to this bookie's live traffic.
         lifetimes: The lifetimes of segments. Without them, this bookie does not balance automatically.
+        reachability: Knows which brokers reach this bookie. None if brokers send no probes.
     """
 
     def __init__(
@@ -60,12 +63,25 @@ class RepairWorkers:
         priority: Priority | None = None,
         lifetimes: Lifetimes | None = None,
         now_us: Callable[[], int] = wall_clock_us,
+        reachability: Reachability | None = None,
     ) -> None:
+        self._bookies = bookies
+        self._last_seen: dict[str, BookieRegistration] = {}
+        self._unsubscribe: Callable[[], None] = lambda: None
         metrics = RepairMetrics.of(registry)
         self.tasks = Supervisor(structlog.get_logger("magnetar.repair"))
         metrics.failing_tasks.labels(bookie_id).set_function(lambda: len(self.tasks.problems()))
         self.replicator = Replicator(
-            bookie_id, local, bookies, store, keyspace, metrics, now_us=now_us, room=room, priority=priority
+            bookie_id,
+            local,
+            bookies,
+            store,
+            keyspace,
+            metrics,
+            now_us=now_us,
+            room=room,
+            priority=priority,
+            reachability=reachability,
         )
         self.scrubber = Scrubber(
             bookie_id,
@@ -86,18 +102,31 @@ class RepairWorkers:
             [] if lifetimes is None else [partial(balance, store, keyspace, metrics, lifetimes, now_us, self.tasks)]
         )
         self.audit_task = AuditTask(
-            bookie_id, store, keyspace, metrics, now_us=now_us, duties=[operations.run, *balancer]
+            bookie_id,
+            store,
+            keyspace,
+            metrics,
+            now_us=now_us,
+            duties=[operations.run, *balancer],
+            last_seen=self._last_seen,
         )
         for part in (self.replicator, self.scrubber, self.displaced_copies, operations, self.audit_task):
             self.tasks.adopt(part.supervisor)
 
     def start(self) -> None:
+        self._remember_bookies()
+        self._unsubscribe = self._bookies.on_change(self._remember_bookies)
         self.replicator.start()
         self.scrubber.start()
         self.displaced_copies.start()
         self.audit_task.start()
 
+    def _remember_bookies(self) -> None:
+        """Keeps the registrations, because the auditor may be elected only after a bookie has lost its own."""
+        self._last_seen.update({bookie.bookie_id: bookie for bookie in self._bookies.registered()})
+
     async def stop(self) -> None:
+        self._unsubscribe()
         await self.audit_task.stop()
         await self.displaced_copies.stop()
         await self.scrubber.stop()

@@ -19,6 +19,7 @@ from magnetar.node.authorization import Authorizer, certificates_only
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BookieSettings
 from magnetar.node.telemetry import new_registry
+from magnetar.repair.reachability import Reachability
 from magnetar.repair.workers import RepairWorkers
 from magnetar.roles.connections import bookie_directory
 from magnetar.roles.own_certificate import own_certificate
@@ -100,7 +101,9 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
     directory = await bookie_directory(
         settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None
     )
-    workers = repair_workers(bookie, directory, store, keyspace, registry)
+    reachability = await follow_reachability(bookie, store, keyspace)
+    parts.push("reachability", reachability.close)
+    workers = repair_workers(bookie, directory, store, keyspace, registry, reachability)
     workers.tasks.adopt(*parts.supervisors)
     workers.start()
     repairing.append(workers)
@@ -108,8 +111,21 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
     return Ready("bookie", settings.id, bookie.address, http, settings.cluster, is_enforced=modes[0].is_enforced)
 
 
+async def follow_reachability(bookie: Bookie, store: MetadataStore, keyspace: Keyspace) -> Reachability:
+    """Starts to track which brokers reach the bookie. The caller must close the result."""
+    reachability = Reachability(store, keyspace)
+    bookie.handlers.on_reached, bookie.unreached_by = reachability.confirm, reachability.unreached_by
+    await reachability.start()
+    return reachability
+
+
 def repair_workers(
-    bookie: Bookie, directory: BookieDirectory, store: MetadataStore, keyspace: Keyspace, registry: CollectorRegistry
+    bookie: Bookie,
+    directory: BookieDirectory,
+    store: MetadataStore,
+    keyspace: Keyspace,
+    registry: CollectorRegistry,
+    reachability: Reachability | None = None,
 ) -> RepairWorkers:
     """Creates the repair workers of a registered bookie. The caller must start them."""
     workers = RepairWorkers(
@@ -126,8 +142,10 @@ def repair_workers(
         room=bookie.room_bytes,
         priority=bookie.priority,
         lifetimes=lambda: segment_lifetimes(store, keyspace),
+        reachability=reachability,
     )
     bookie.failing_tasks = workers.tasks.problems
+    bookie.is_refilling = workers.replicator.is_refilling
     return workers
 
 

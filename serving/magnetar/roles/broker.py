@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.broker import Broker
 from magnetar.http_api.schemas import SchemaRest
+from magnetar.ledger.transport.probe import keep_confirming
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
@@ -21,6 +23,7 @@ from magnetar.roles.identity_provider import identity_provider
 from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import Ready, join, run_role, start_http, with_cluster_defaults
+from magnetar.runtime.supervisor import Supervisor
 
 if TYPE_CHECKING:
     from magnetar.kafka.server import KafkaServer
@@ -75,6 +78,9 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
         protocols=[kafka] if kafka else [],
         identity_provider=await identity_provider(settings, registry, parts),
     )
+    probes = Supervisor(structlog.get_logger("magnetar.ledger"))
+    probes.keep_running(lambda: keep_confirming(directory, settings.id), "probe the bookies")
+    parts.push_tasks("probes", probes)
     broker.tasks.adopt(*parts.supervisors)
     parts.push("broker", broker.stop)
     parts.stop_s = broker.stop_s

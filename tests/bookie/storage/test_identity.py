@@ -310,7 +310,7 @@ async def test_a_damaged_store_is_refused_with_cause_and_remedy(bookies: Any, wr
     manifest = next((tmp_path / "bookie0" / "store" / "rocksdb").glob("MANIFEST-*"))
     manifest.write_bytes(manifest.read_bytes()[:40])
     with pytest.raises(
-        BookieStartError, match=r"store is damaged: .*away and start with --repair-bookie bookie0"
+        BookieStartError, match=r"store is damaged: .*away, run `magnetar bookies forget-disk bookie0`"
     ) as seen:
         await bookies.start(rocksdb=True)
     assert "\n" not in str(seen.value)

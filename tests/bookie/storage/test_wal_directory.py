@@ -10,7 +10,7 @@ import pytest
 
 from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.storage import wal_directory
-from magnetar.bookie.storage.cookies import BookieStartError
+from magnetar.bookie.storage.cookies import BookieStartError, repair_identity
 from magnetar.bookie.storage.disk import DiskState, DiskUsage
 from magnetar.bookie.storage.entry_store import GroupWrites, LedgerMark
 from magnetar.bookie.storage.rocksdb import RocksEntryStore
@@ -104,28 +104,48 @@ async def test_a_new_store_leaves_the_log_of_another_store_alone(tmp_path: Path)
     assert await contents(host, "wal") == (b"entry", False)
 
 
-async def test_a_bookie_whose_log_was_declared_lost_starts_incomplete(tmp_path: Path) -> None:
-    settings = BookieSettings(id="a", data_dir=tmp_path / "data", wal_dir=str(tmp_path / "wal"))
+@pytest.mark.parametrize("remedy", ["forget-disk", LOST_FILE])
+async def test_a_missing_log_is_a_loss_only_after_a_crash(tmp_path: Path, remedy: str) -> None:
+    host, keys = tmp_path / "host", Keyspace("test")
+    settings = BookieSettings(id="a", data_dir=host / "data", wal_dir=str(host / "wal"))
     async with MemoryStore() as metadata:
 
-        async def floor() -> int:
-            bookie = await Bookie.start(settings, metadata, Keyspace("test"), serve=False)
+        async def floor(*, crashes: bool = False) -> int:
+            bookie = await Bookie.start(settings, metadata, keys, serve=False)
+            if crashes:
+                crash_copy(host, tmp_path / "crashed")
             await bookie.stop()
+            if crashes:
+                shutil.rmtree(host)
+                (tmp_path / "crashed").rename(host)
+            shutil.rmtree(host / "wal")
             return bookie.identity.incomplete_below
 
-        assert await floor() == await floor() == 0
+        assert await floor() == await floor() == await floor(crashes=True) == 0
         for _ in range(2):
-            shutil.rmtree(tmp_path / "wal")
-            with pytest.raises(BookieStartError, match=LOST_FILE):
+            with pytest.raises(BookieStartError, match="`magnetar bookies forget-disk a`"):
                 await floor()
-            (tmp_path / "data" / "store" / LOST_FILE).touch()
+            if remedy == LOST_FILE:
+                (host / "data" / "store" / LOST_FILE).touch()
+            else:
+                await repair_identity(metadata, keys, "a")
             assert await floor() > 0
+            await floor(crashes=True)
+
+
+async def test_a_store_that_stopped_normally_keeps_its_entries_without_its_log(tmp_path: Path) -> None:
+    host = await crashed(tmp_path / "host", "wal")
+    await contents(host, "wal")
+    shutil.rmtree(host / "wal")
+    assert await contents(host, "wal") == (b"entry", False)
 
 
 def test_a_full_log_disk_makes_the_bookie_read_only() -> None:
     disk = DiskState(0.95, 0.90, unit_bytes=10)
     disk.update(DiskUsage(9_000, 10_000), DiskUsage(39, 200))
-    assert disk.state is BookieState.READ_ONLY
+    assert (disk.state, disk.is_log_disk_full) == (BookieState.READ_ONLY, True)
+    disk.update(DiskUsage(39, 10_000))
+    assert (disk.state, disk.is_log_disk_full) == (BookieState.READ_ONLY, False)
 
 
 async def with_several_logs(host: Path) -> list[Path]:

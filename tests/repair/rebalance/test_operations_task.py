@@ -482,8 +482,13 @@ async def test_a_drain_that_runs_out_of_room_releases_its_claim_and_uses_another
     assert (await world.check_complete(1)).bookies() == {"c"}
 
 
-async def test_repair_may_use_the_room_that_moves_must_leave(cluster: Rebalanced) -> None:
+async def test_repair_of_a_last_copy_may_use_the_room_that_moves_must_leave(cluster: Rebalanced) -> None:
+    await cluster.world.put_task(1, "b", "", CopyReason.LOST)
     await cluster.world.set_free("d", NO_ROOM)
     await cluster.world.put_task(1, "a", "d", CopyReason.LOST)
-    await cluster.world.until_no_tasks()
-    assert (await cluster.check_all_complete())["d"] == 1
+
+    async def is_copied() -> bool:
+        return len(await cluster.world.tasks()) == 1
+
+    await cluster.world.until(is_copied, "the last copy is copied")
+    assert "d" in (await cluster.world.check_complete(1)).bookies()

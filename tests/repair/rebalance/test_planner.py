@@ -201,18 +201,25 @@ def test_pending_copies_use_up_the_room_of_their_target() -> None:
 # Forbidden moves.
 
 
-def test_draining_read_only_lost_or_emptied_bookies_get_nothing() -> None:
+def test_draining_read_only_lost_or_unreachable_bookies_get_nothing() -> None:
     ledgers = [ledger(n, "abc") for n in range(1, 101)]
     others = bookies_abcd()[:3]
     for empty in (
         bookie("d", state=BookieState.READ_ONLY),
         bookie("d", state=BookieState.DRAINING),
-        bookie("d", floor=101),
+        replace(bookie("d"), unreached_by=("broker0",)),
         bookie("d", free=DISK // 20),
     ):
         assert plan(snapshot([*others, empty], ledgers)).moves == ()
     assert plan(snapshot(bookies_abcd(), ledgers, draining={"d"})).moves == ()
     assert plan(snapshot(others, ledgers)).moves == ()
+
+
+def test_a_bookie_whose_disk_was_replaced_gets_its_share_of_older_segments() -> None:
+    start = snapshot([*bookies_abcd()[:3], bookie("d", floor=101)], [ledger(n, "abc") for n in range(1, 101)])
+    found = plan(start)
+    assert [move.target for move in found.moves] == ["d"] * 75
+    assert objections(start, found.moves, REVISION) == []
 
 
 def test_a_full_disk_is_relieved_and_the_others_share_what_it_cannot_take() -> None:
@@ -229,8 +236,8 @@ def test_ledgers_that_move_anyway_are_left_alone() -> None:
     ledgers = [ledger(1, "abc"), ledger(2, ("a", "b", VACANT)), ledger(3, "abx"), ledger(4, "abc")]
     found = plan(snapshot(bookies_abcd(), ledgers, busy={1: "it is being copied"}))
     assert {move.ledger_id for move in found.moves} <= {4}
-    assert "skipped 1 ledger because it is being copied" in found.notes
-    assert any(note.startswith("skipped 2 ledgers with a copy that is in progress") for note in found.notes)
+    assert "skipped 1 segment because it is being copied" in found.notes
+    assert any(note.startswith("skipped 2 segments with a copy that is in progress") for note in found.notes)
 
 
 def test_a_move_never_leaves_a_ledger_in_fewer_racks() -> None:
@@ -263,7 +270,7 @@ def test_a_rack_that_returned_gets_a_copy_of_everything_from_members_that_share_
     assert len(found.moves) == 9
     assert {move.target for move in found.moves} == {"d"}
     assert sorted(move.source for move in found.moves) == ["a"] * 5 + ["b"] * 4, "in turn"
-    assert "the plan starts with 9 moves that spread a ledger over more racks" in found.notes
+    assert "the plan starts with 9 moves that spread a segment over more racks" in found.notes
     end = after(start, found.moves)
     assert all(racks_of(one, end.bookies) == [3] for one in end.ledgers)
     assert plan(end, goal).moves == (), "d has more than its share, and keeps it"
@@ -292,13 +299,13 @@ def test_ledgers_that_cannot_move_to_the_rack_they_lack_are_counted_with_the_rea
     start = after_a_rack_was_away()
     for changed, reason in (
         ({"state": BookieState.READ_ONLY}, "d is read-only (9)"),
-        ({"ledger_floor": 8}, "d lost its data, and accepts no ledgers that were created before the loss (7)"),
+        ({"unreached_by": ("broker0",)}, "broker broker0 cannot reach d (9)"),
     ):
         d = replace(start.bookies["d"], **changed)  # type: ignore[arg-type]
         found = plan(replace(start, bookies={**start.bookies, "d": d}))
         [note] = [note for note in found.notes if "fewer racks than possible" in note]
         assert note.endswith(reason)
-        assert len(found.moves) == (2 if "floor" in str(changed) else 0)
+        assert found.moves == ()
     assert not any("racks" in note for note in plan(replace(start, draining={"d"})).notes), "there is no third rack"
 
 
@@ -435,7 +442,6 @@ def test_every_plan_keeps_what_plans_keep(start: LedgerSnapshot, goal: Goal, max
         target = start.bookies[move.target]
         assert target.state is BookieState.WRITABLE
         assert move.target not in start.draining
-        assert move.ledger_id >= target.ledger_floor
     assert max_bytes is None or found.size_bytes <= max_bytes
     assert objections(start, found.moves, REVISION) == []
 

@@ -13,6 +13,7 @@ a recovery would drop those entries. A bookie therefore starts only if the two c
 | a cookie | the same cookie | The bookie starts. |
 | a cookie | a different cookie | Startup fails. |
 | marked as repaired | a cookie | Startup fails. The directory was abandoned. |
+| marked as repaired | a cookie, but the separate log is lost | The bookie starts with an incomplete store. |
 
 Metadata that was restored from a backup is an exception. It lacks the cookies of bookies that joined after the backup,
 and it has outdated cookies for bookies whose disks were replaced since. The directories of these bookies may hold the
@@ -36,7 +37,8 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 
 from magnetar.bookie.storage.entry_store import EntryStore, GroupWrites, LedgerMark, StoreDamaged
 from magnetar.metadata.cluster.instance import cluster_instance
@@ -159,8 +161,8 @@ def _check_unstamped(entries: EntryStore, registered: Cookie | None, bookie_id: 
     if registered is not None and registered.directory_id != REPAIRED:
         raise BookieStartError(
             f"the data directory is empty, but bookie `{bookie_id}` is registered with another directory, or its disk "
-            f"was lost or swapped; restore the directory, start empty with --repair-bookie {bookie_id} if other "
-            "bookies have the data, or choose another id for a new bookie"
+            f"was lost or swapped; mount the right disk, run `magnetar bookies forget-disk {bookie_id}` if it is lost "
+            f"and other bookies have the data (standalone: --repair-bookie {bookie_id}), or choose another id"
         )
     return registered is not None
 
@@ -257,6 +259,27 @@ async def replace_directory(
             )
         await asyncio.sleep(RETRY_S)
     await repair_identity(metadata, keyspace, bookie_id)
+
+
+async def is_declared_lost(metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> bool:
+    """Returns whether an operator has declared a disk of the bookie lost, and no directory has replaced it yet."""
+    found = await metadata.get(keyspace.cookie(bookie_id))
+    with suppress(DamagedRecord):  # `establish_identity` reports the damage.
+        return found is not None and decode_cookie(found.value).directory_id == REPAIRED
+    return False
+
+
+async def keep_directory(entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> None:
+    """Registers the data directory again if the disk that was declared lost is that of the write-ahead log.
+
+    Call this only while the log is declared lost in the directory, which makes the store incomplete.
+    """
+    known = await metadata.get(keyspace.cookie(bookie_id))
+    with suppress(DamagedRecord):  # `establish_identity` reports the damage.
+        if known is not None and _STAMPED in entries.meta:
+            local = decode_cookie(entries.meta[_COOKIE])
+            if decode_cookie(known.value) == replace(local, directory_id=REPAIRED):
+                await _stamp_metadata(metadata, keyspace, local, known)
 
 
 async def repair_identity(metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> bool:

@@ -103,7 +103,7 @@ class DiskState:
         self.state = BookieState.WRITABLE
         self.low = False
         self.full = False
-        self.usage = DiskUsage(0, 0)
+        self.usage = self.log_usage = DiskUsage(0, 0)
         self._read_only_at = read_only_at
         self._writable_at = writable_at
         self._full_at = max(FULL_AT, read_only_at)
@@ -114,6 +114,13 @@ class DiskState:
     def left_bytes(self) -> int:
         """The number of bytes that can still be used before the bookie stops accepting messages."""
         return max(0, self.usage.free_bytes - self._reserve_bytes)
+
+    @property
+    def is_log_disk_full(self) -> bool:
+        """Whether the bookie is read-only although the data disk has space."""
+        enough = WRITABLE_UNITS * self._unit_bytes
+        has_space = self.usage.used_share < self._read_only_at and self.usage.free_bytes >= enough
+        return self.state is BookieState.READ_ONLY and has_space and self.log_usage.free_bytes < enough
 
     @property
     def _reserve_bytes(self) -> int:
@@ -135,4 +142,4 @@ class DiskState:
             self.state = BookieState.READ_ONLY
         elif share < self._writable_at and free >= WRITABLE_UNITS * unit:
             self.state = BookieState.WRITABLE
-        self.usage = usage
+        self.usage, self.log_usage = usage, log_usage or usage

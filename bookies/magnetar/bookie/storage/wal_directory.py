@@ -8,7 +8,8 @@ with that id and the directory's last path. A store without a pointer keeps its 
 |---|---|
 | is in the configured directory | The store opens. |
 | is in its previous directory | It is replayed and flushed there, and a new log starts in the configured directory. |
-| is in neither | Startup fails, unless an operator has declared the log lost. The store is then incomplete. |
+| is in neither, after a normal stop | A new log starts, because that stop flushed the old one. |
+| is in neither, after a crash | Startup fails, unless the log was declared lost. The store is then incomplete. |
 
 Startup also fails if the configured directory holds the log of another store, or if the commit groups in the log do not
 continue those in the tables without a gap. Groups that are missing at the end of the log make the store incomplete (see
@@ -45,6 +46,10 @@ _BEFORE_NUMBER = b"\x08" + bytes(8) + b"\x08"
 
 class WalUnusable(Exception):
     """The store must not be opened with this log directory. The message gives the cause and the remedy."""
+
+
+class WalLost(WalUnusable):
+    """The log is missing or incomplete. The store can be opened once an operator has declared the log lost."""
 
 
 class WalDirectory:
@@ -87,7 +92,7 @@ class WalDirectory:
         """
         if self._pointer.exists() and _logs(self._database):
             self._follow_downgrade()
-        current = self._find()
+        current = self._find(flushed, durable)
         self._take_lock(self.path)
         if current is not None and current != self._database:
             self._take_lock(current)
@@ -114,14 +119,14 @@ class WalDirectory:
             return
         for number in _group_numbers(directory):
             if number > last + 1:
-                raise WalUnusable(
+                raise WalLost(
                     "the write-ahead log does not continue the data directory, because a log file is missing or "
                     "damaged, or the data directory is an older copy: restore the right files; if they are lost, "
                     f"{self._last_resort} (wal_dir=`{directory}` expected=`{last + 1}` found=`{number}`)"
                 )
             last = max(last, number)
         if last < durable and directory != self._last_path:
-            raise WalUnusable(
+            raise WalLost(
                 "wal_dir holds an outdated copy of the write-ahead log: copy the log again; if the original is lost, "
                 f"{self._last_resort} (wal_dir=`{directory}` last_wal_dir=`{self._last_path}`)"
             )
@@ -141,7 +146,7 @@ class WalDirectory:
 
     @property
     def _last_resort(self) -> str:
-        return f"create the file {self._lost_file}, and the bookie will fetch the missing entries from other bookies"
+        return "run `magnetar bookies forget-disk ID` and start again, to fetch the missing entries from other bookies"
 
     @property
     def _last_path(self) -> Path:
@@ -151,16 +156,19 @@ class WalDirectory:
         wal_id = _read(self._pointer).partition("\n")[0]
         return bool(wal_id) and _read(directory / ID_FILE) == wal_id
 
-    def _find(self) -> Path | None:
-        """Returns the directory that holds the store's log, or None if the log was declared lost."""
+    def _find(self, flushed: Callable[[], int], durable: int) -> Path | None:
+        """Returns the directory that holds the store's log, or None if the log was declared lost or is not needed.
+
+        The side file has its usual name only while no group depends on a separate log.
+        """
         if not self._pointer.exists():
             return self._database
         for directory in (self.path, self._last_path):
             if self._is_own(directory):
                 return directory
-        if self.is_lost:
+        if self.is_lost or (self._side_file.is_file() and flushed() >= durable > 0):
             return None
-        raise WalUnusable(
+        raise WalLost(
             "the write-ahead log is missing, so acknowledged entries may be lost: mount its disk and set wal_dir; if "
             f"the disk is lost, {self._last_resort} (last_wal_dir=`{self._last_path}`)"
         )
@@ -212,6 +220,12 @@ class WalDirectory:
     def close(self) -> None:
         for lock in self._locks.values():
             lock.close()
+
+
+def declare_lost(store: Path) -> None:
+    """Durably declares the log of the store in this directory lost. Raises OSError."""
+    (store / LOST_FILE).touch()
+    sync_directory(store)
 
 
 def log_bytes(directory: Path) -> int:

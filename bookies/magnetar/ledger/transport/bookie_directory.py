@@ -228,7 +228,7 @@ def _matters(
     """Returns whether the change could affect which bookies writers choose or replace."""
 
     def seen(bookie: BookieRegistration, session: int) -> tuple[object, ...]:
-        return session, bookie.address, bookie.rack, bookie.state, bookie.ledger_floor
+        return session, bookie.address, bookie.rack, bookie.state, bookie.ledger_floor, bookie.unreached_by
 
     return before.keys() != after.keys() or any(
         seen(*before[name]) != seen(bookie, session)

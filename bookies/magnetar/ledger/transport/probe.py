@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Protocol, runtime_checkable
 
 from magnetar.ledger.transport.bookie_rpc import Bookies, EntryOutcome, LacQuery
@@ -13,6 +14,11 @@ NO_LEDGER = (1 << 63) - 1
 
 Even a bookie that has lost data denies having this ledger, so a response of UNKNOWN always means a failed call.
 """
+
+REACHED_BY = b"reached by "
+"""A probe whose token is this prefix and a broker's id confirms that the broker got a response from the bookie."""
+CONFIRM_S = 3.0
+"""The pause between two rounds of confirmations, and the timeout of each."""
 
 SLOW_WRITES_S = 0.05, 0.2
 """The durations from which writes are counted as slow. The second, TCP's shortest timeout, stands out on busy hosts."""
@@ -31,6 +37,28 @@ async def probe(bookies: Bookies, bookie_id: str, timeout_s: float) -> tuple[str
     except TimeoutError:
         return f"no response in {timeout_s:g} s", 0
     return "" if result.outcome is EntryOutcome.PROVABLY_NOT else result.message or "no response", result.slow_commit_ms
+
+
+async def keep_confirming(bookies: Bookies, broker_id: str) -> None:
+    """Tells each bookie regularly that this broker reaches it, until cancelled (see `repair/reachability.py`)."""
+
+    async def confirm(bookie_id: str) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CONFIRM_S):
+                if not await why_silent(bookies, bookie_id, CONFIRM_S):
+                    await bookies.rpc(bookie_id).read_lac(LacQuery(NO_LEDGER, 0, REACHED_BY + broker_id.encode()))
+
+    changed = asyncio.Event()
+    unsubscribe = bookies.on_change(changed.set)
+    try:
+        while True:
+            changed.clear()
+            await asyncio.gather(*(confirm(bookie.bookie_id) for bookie in bookies.registered()))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CONFIRM_S):
+                    await changed.wait()
+    finally:
+        unsubscribe()
 
 
 @runtime_checkable

@@ -12,8 +12,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
+from magnetar.ledger.ensemble import unreachable
 from magnetar.metadata.model.balancing import BalancingSettings
 from magnetar.metadata.model.records import CopyOperation, OperationState
+from magnetar.repair.reachability import not_reached
 from magnetar.repair.rebalance.operation_records import BookieListing
 from magnetar.repair.rebalance.operation_txns import StoredOperation, number
 
@@ -62,10 +64,13 @@ class Conditions:
             return "repair or a drain is copying segments"
         return ""
 
-    def unrepaired(self) -> str:
-        """Describes a lost bookie whose segments still await repair, or returns "". Rounds may run meanwhile."""
-        lost = {one.task.replica_slot for one in self.cluster.tasks}.intersection(self.cluster.given_up)
-        return f"bookie {min(lost)} is lost and its repair is stalled: see `magnetar cluster repair`" if lost else ""
+    def left_out(self) -> str:
+        """Describes a bookie that awaits repair or is unreachable, or returns "". Rounds run without that bookie."""
+        if lost := {one.task.replica_slot for one in self.cluster.tasks}.intersection(self.cluster.given_up):
+            return f"bookie {min(lost)} is lost and its repair is stalled: see `magnetar cluster repair`"
+        if cut_off := unreachable(self.cluster.bookies.values()):
+            return f"{not_reached(*min(cut_off.items()))}, so it receives nothing: check its address and the firewall"
+        return ""
 
     def _is_respected(self, one: StoredOperation[CopyOperation]) -> bool:
         return number(one) > self.settings.resumed_after and one.created > max(self.cookies.values(), default=0)

@@ -20,6 +20,7 @@ from functools import partial
 
 import structlog
 
+from magnetar.ledger.ensemble import unreachable
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model import balancing
@@ -186,8 +187,8 @@ class Balancer:
         elif len(seen.cluster.bookies) < 2:
             self._rest(seen, "the cluster has only one bookie")
         else:
-            bookies, unrepaired = seen.cluster.bookies, seen.unrepaired()
-            circumstances = self._settings_revision, unrepaired, filling(bookies), filling(bookies, URGENT_ROOM_SHARE)
+            bookies, left_out = seen.cluster.bookies, seen.left_out()
+            circumstances = self._settings_revision, left_out, filling(bookies), filling(bookies, URGENT_ROOM_SHARE)
             if circumstances != self._checked or self._now_s >= self._check_at:
                 self._checked = circumstances
                 await self._check(seen)
@@ -202,7 +203,8 @@ class Balancer:
         """Returns what has changed within the delay, or "" if nothing has."""
         cluster, delay_s = seen.cluster, seen.settings.delay_s
         by_operator = [one.revision for one in seen.operations if not one.operation.trigger]
-        bookies_s = self._unchanged_s("bookies", (cluster.sessions, cluster.draining))
+        cut_off = unreachable(cluster.bookies.values()).keys()
+        bookies_s = self._unchanged_s("bookies", (cluster.sessions, cluster.draining, cut_off))
         operator_s = self._unchanged_s("operator", by_operator[-1:])
         brokers_s = self._unchanged_s("brokers", seen.brokers)
         if bookies_s < delay_s:
@@ -219,8 +221,8 @@ class Balancer:
 
     def _rest(self, seen: Conditions, reason: str) -> None:
         """Records that nothing needs to move. The reason covers only the bookies that are up."""
-        unrepaired = seen.unrepaired()
-        self._become(BalancingState.WAITING if unrepaired else BalancingState.IDLE, unrepaired or reason)
+        left_out = seen.left_out()
+        self._become(BalancingState.WAITING if left_out else BalancingState.IDLE, left_out or reason)
 
     def _put(self, status: BalancingStatus) -> Put:
         return Put(self._keyspace.balancing_status(), balancing.encode_status(status))

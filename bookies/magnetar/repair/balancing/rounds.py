@@ -4,7 +4,7 @@ A round has one of three triggers:
 
 1. A disk is filling up, and its bookie holds more than its even share. Segments that will soon be deleted move only if
    no others can, and segments that an operator placed move only if the bookie is about to become read-only.
-2. Segments that will be kept span fewer racks than they could.
+2. Segments that will be kept span fewer racks or hosts than they could.
 3. The bookies are uneven, and will still be uneven without the segments that will soon be deleted.
 
 Balancing starts at a larger skew than it ends with, so that it does not react to every new segment.
@@ -107,8 +107,10 @@ def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
 
 
 def _trigger(draft: Draft, given: RoundInput) -> str:
-    if draft.racks.gained:
-        return f"{number_of(draft.racks.gained, 'replica')} can move to a rack that has none"
+    if draft.spreading.gained:
+        return f"{number_of(draft.spreading.gained, 'replica')} can move to a rack that has none"
+    if draft.spreading.gained_hosts:
+        return f"{number_of(draft.spreading.gained_hosts, 'replica')} can move off a host that has several"
     nodes, skew = draft.layout.nodes, TOLERANCE if given.continues else SKEW_START
     least = SEGMENTS_START * draft.largest_bytes
     # Other files come and go, and the even shares change with them.

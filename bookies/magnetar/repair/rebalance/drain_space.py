@@ -23,19 +23,20 @@ class DrainSpace:
         short_bytes: The size of the copies for which no disk has room.
         fullest: The used fraction and the id of the fullest bookie that receives copies.
         crowded: The number of ledgers that would span fewer racks.
+        on_fewer_hosts: The number of ledgers that would span fewer hosts.
     """
 
     short_bytes: int
     fullest: tuple[float, str]
     crowded: int
+    on_fewer_hosts: int = 0
 
 
 def drain_space(snapshot: LedgerSnapshot, leaving: Collection[str]) -> DrainSpace:
     """Places the copies as the auditor would. The snapshot needs only the leaving bookies' and the moving ledgers."""
-    # Unlike a rebalance, the auditor also copies to bookies that have lost data.
-    bookies = {name: replace(one, ledger_floor=0) for name, one in snapshot.bookies.items()}
+    bookies = snapshot.bookies
     moving = {n: "it is moving" for n, moves in snapshot.in_progress.items() if any(m.source in leaving for m in moves)}
-    survey = Survey(replace(snapshot, bookies=bookies, busy=moving), Goal.BYTES, leaving, lambda _: True, 0.0)
+    survey = Survey(replace(snapshot, busy=moving), Goal.BYTES, leaving, lambda _: True, 0.0)
     layout = survey.layout
     staying = [layout.nodes[bookie] for bookie in members_of(layout.staying)]
     for node in staying:
@@ -50,5 +51,9 @@ def drain_space(snapshot: LedgerSnapshot, leaving: Collection[str]) -> DrainSpac
     def racks(members: tuple[int, ...]) -> int:
         return len({layout.nodes[bookie].rack for bookie in members})
 
-    crowded = sum(racks(segment.at) < racks(segment.origin) for segment in layout.touched if not segment.pieces)
-    return DrainSpace(short_bytes, max(fills, default=(0.0, "")), crowded)
+    def hosts(members: tuple[int, ...]) -> int:
+        return len({bookies[layout.nodes[bookie].name].host for bookie in members})
+
+    moved = [segment for segment in layout.touched if not segment.pieces]
+    crowded, on_fewer_hosts = (sum(count(one.at) < count(one.origin) for one in moved) for count in (racks, hosts))
+    return DrainSpace(short_bytes, max(fills, default=(0.0, "")), crowded, on_fewer_hosts)

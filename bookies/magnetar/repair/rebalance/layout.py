@@ -55,6 +55,7 @@ class Node:
 
     Attributes:
         rack: The bookies in the same rack, including this one.
+        host: The bookies of that rack on the same host, including this one, or 0 if hosts do not matter.
         weight: The size of the disk.
         offset: What fills the disk besides the load.
         room: The bytes that the bookie can still receive.
@@ -66,6 +67,7 @@ class Node:
 
     name: str
     rack: int
+    host: int = 0
     weight: int = 1
     offset: int = 0
     load: int = 0
@@ -109,7 +111,7 @@ class Layout:
         yield from (segment for segment in node.own if bookie in segment.at)
 
     def targets(self, segment: Segment, source: int, *, keep_racks: bool = True) -> int:
-        """Returns the bookies to which the copy may move without breaking a rule about copies or racks."""
+        """Returns the bookies to which the copy may move without breaking a rule about copies, racks or hosts."""
         nodes, origin = self.nodes, mask_of(segment.origin)
         if segment.pieces:
             allowed = segment.eligible & ~origin | 1 << segment.origin[segment.at.index(source)]
@@ -123,7 +125,17 @@ class Layout:
             for rack in racks:
                 if is_alone or 0 < segment.rack_members_max <= racks.count(rack):
                     allowed &= ~rack
+            if keep_racks and nodes[source].host:
+                hosts = [nodes[member].host for member in members if member != source]
+                for host in hosts:
+                    if hosts.count(host) > hosts.count(nodes[source].host):
+                        allowed &= ~host
         return allowed & self.staying & ~mask_of(segment.at)
+
+    def crowding(self, bookie: int, others: int) -> tuple[int, int]:
+        """Returns how many of the other bookies are in the bookie's rack, and how many are on its host."""
+        node = self.nodes[bookie]
+        return (others & node.rack).bit_count(), (others & node.host).bit_count()
 
     def fits(self, segment: Segment, source: int, target: int) -> bool:
         """Returns whether the target's disk and the plan's limits allow the move."""
@@ -154,23 +166,44 @@ class Layout:
     def moves_of(self, segment: Segment) -> list[tuple[int, int]]:
         """Returns the (source, target) pairs that take the segment from its origin to its planned bookies.
 
-        Copies stay in their racks if possible. No move then reduces the number of racks, whichever runs first.
+        Copies stay on their hosts, or else in their racks, if possible. No move then reduces the number of racks,
+        whichever runs first.
         """
         if segment.pieces:
             return [(old, new) for old, new in zip(segment.origin, segment.at, strict=True) if old != new]
         sources = [bookie for bookie in segment.origin if bookie not in segment.at]
         targets = [bookie for bookie in segment.at if bookie not in segment.origin]
         pairs = []
-        for source in list(sources):
-            target = next((bookie for bookie in targets if self.nodes[source].rack >> bookie & 1), None)
-            if target is not None:
+        for source, near in [(b, self.nodes[b].host) for b in sources] + [(b, self.nodes[b].rack) for b in sources]:
+            target = next((bookie for bookie in targets if near >> bookie & 1), None)
+            if target is not None and source in sources:
                 sources.remove(source)
                 targets.remove(target)
                 pairs.append((source, target))
-        racks = [self.nodes[bookie].rack for bookie in segment.origin]
+        origin = mask_of(segment.origin)
         for bookies in (sources, targets):
-            bookies.sort(key=lambda bookie: -racks.count(self.nodes[bookie].rack))
+            bookies.sort(key=lambda bookie: self.crowding(bookie, origin), reverse=True)
         return [*pairs, *zip(sources, targets, strict=True)]
+
+    def ordered_moves(self, segment: Segment) -> list[tuple[int, int]]:
+        """Returns the moves of a segment without pieces, in an order in which none of them crowds a host.
+
+        Moves that fit into no such order are undone. Moves off a bookie that leaves are always allowed.
+        """
+        left, members, ordered = self.moves_of(segment), mask_of(segment.origin), []
+
+        def is_allowed(move: tuple[int, int]) -> bool:
+            others = members & self.staying & ~(1 << move[0])
+            before, after = (self.crowding(bookie, others)[1] for bookie in move)
+            return after <= before or not self.staying >> move[0] & 1
+
+        while move := next(filter(is_allowed, left), None):
+            left.remove(move)
+            ordered.append(move)
+            members ^= mask_of(move)
+        for source, target in left:
+            self.relocate(segment, target, source)
+        return ordered
 
 
 def mask_of(bookies: Sequence[int]) -> int:

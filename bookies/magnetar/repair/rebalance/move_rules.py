@@ -9,11 +9,12 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
-from magnetar.ledger.ensemble import gains_rack, is_eligible, loses_rack
+from magnetar.ledger.ensemble import gains_rack, loses_rack
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import BookieState, CopyMove, LedgerRecord
 from magnetar.metadata.txns.copies import fragments_to_fill, moved
 from magnetar.node.wording import by_reason
+from magnetar.repair.reachability import not_reached
 from magnetar.repair.rebalance.snapshot import WAITING_FOR_COPY, LedgerSnapshot
 from magnetar.repair.space import room_bytes
 
@@ -23,8 +24,8 @@ _DELETED = "it was trimmed or deleted"
 _CHANGED = "it was closed, moved or repaired after the plan was created"
 
 
-def target_objection(snapshot: LedgerSnapshot, ledger_id: int, target: str) -> str:
-    """Returns why the bookie does not accept the ledger, or an empty string if it does."""
+def target_objection(snapshot: LedgerSnapshot, target: str) -> str:
+    """Returns why the bookie must not receive copies, or an empty string if it may."""
     bookie = snapshot.bookies.get(target)
     if bookie is None:
         return f"{target} has no session"
@@ -32,22 +33,27 @@ def target_objection(snapshot: LedgerSnapshot, ledger_id: int, target: str) -> s
         return f"{target} is draining"
     if bookie.state is BookieState.READ_ONLY:
         return f"{target} is read-only"
-    if not is_eligible(bookie, ledger_id):
-        return f"{target} lost its data, and accepts no ledgers that were created before the loss"
+    if target in snapshot.unreachable:
+        return not_reached(target, snapshot.unreachable[target])
     return ""
 
 
 def objection(snapshot: LedgerSnapshot, record: LedgerRecord, source: str, target: str) -> str:
     """Returns why the copy on `source` must not move to `target`, or an empty string if it may."""
-    if refusal := target_objection(snapshot, record.ledger_id, target):
+    if refusal := target_objection(snapshot, target):
         return refusal
     racks = _racks(snapshot, record, target)
-    if target in record.roles() and not gains_rack(record, source, target, racks):
+    hosts = snapshot.hosts
+    if target in record.roles() and not (
+        gains_rack(record, source, target, racks) or hosts.spreads(record, source, target)
+    ):
         return f"{target} already has a copy of it"
     if source not in record.bookies():
         return f"{source} has no copy of it"
     if source not in snapshot.draining and loses_rack(record, source, target, racks):
         return f"without {source} it would be in fewer racks"
+    if hosts.crowds(record, source, target):
+        return f"the host of {target} already has a copy of it"
     if record.rack_members_max:
         allowed = fragments_to_fill(with_racks(record, racks, target), source, target)
         if allowed != fragments_to_fill(replace(record, rack_members_max=0), source, target):

@@ -12,8 +12,8 @@ A step does the following, in order:
    it is skipped and the reason is recorded: the ledger was trimmed, another task moved the copy, or the target is
    permanently lost.
 3. RUNNING: Give each target enough tasks for the next FEED_S seconds at the operation's rate. Some moves must wait,
-   because their ledger is being copied for another reason, or because their target has no session or no disk space.
-   Leave these moves for a later step, and report them as problems of the operation.
+   because their ledger is being copied for another reason, or because their target has no session, has no disk space or
+   is unreachable. Leave these moves for a later step, and report them as problems of the operation.
 4. PAUSED: Withdraw the tasks that no bookie has claimed, and let claimed tasks finish.
 5. CANCELLED: Withdraw all tasks, along with their claims. Completed moves are not undone.
 6. The operation is finished when it has no tasks and either has no moves left or was cancelled.
@@ -41,6 +41,7 @@ from magnetar.metadata.model.records import (
     OperationState,
 )
 from magnetar.metadata.txns.copies import StoredLedger, StoredTask, fragments_to_fill, is_claim_of
+from magnetar.repair.reachability import not_reached
 from magnetar.repair.rebalance.move_rules import SKIPPED_DELETED, objection
 from magnetar.repair.rebalance.progress import MoveIndex, OperationProgress
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
@@ -264,9 +265,11 @@ def _task_of(move: CopyMove, mine: Mapping[int, StoredTask]) -> StoredTask | Non
 
 
 def _has_moved_fragments(record: LedgerRecord, move: CopyMove, observed: Observed) -> bool:
-    """Returns whether a move to another rack is done, even though the source still stores some of the fragments."""
+    """Returns whether a move to another rack or host is done, even though the source still stores some fragments."""
     source, target = (observed.snapshot.bookies.get(name) for name in (move.source, move.target))
-    if source is None or target is None or source.rack == target.rack:
+    if source is None or target is None:
+        return False
+    if source.rack == target.rack and (source.host == target.host or not observed.snapshot.hosts.matter):
         return False
     has_replaced = any(move.target in one.bookies and move.source not in one.bookies for one in record.fragments)
     return has_replaced and not fragments_to_fill(record, move.source, move.target)
@@ -291,6 +294,8 @@ def _wait_reason(target: str, observed: Observed) -> str:
         return f"{target} has no session: its moves wait until it returns"
     if bookie.state is BookieState.READ_ONLY:
         return f"{target} is read-only: its moves wait until its disk has space"
+    if brokers := observed.snapshot.unreachable.get(target):
+        return f"{not_reached(target, brokers)}: its moves wait until the network or its address is corrected"
     return ""
 
 

@@ -1,4 +1,4 @@
-"""Plans moves of closed ledgers that spread each ledger over as many racks as possible and fill the disks evenly.
+"""Plans moves of closed ledgers that spread each ledger over the racks and hosts, and fill the disks evenly.
 
 Terms:
 
@@ -13,15 +13,16 @@ Every plan follows these rules:
 1. A move transfers one member's copy to another bookie. No copy moves twice, and no bookie ever holds two copies of an
    entry.
 2. No fragment ends up above the rack limit of strict placement, or in fewer racks than before unless a drain leaves no
-   other choice. As in placement, bookies without a rack count as one rack.
-3. The target is writable for the ledger, is not draining, and has room for the copy (see `space.py`).
+   other choice. As in placement, bookies without a rack count as one rack. Except in a drain, no copy moves to a host
+   that has more copies of its fragment.
+3. The target is writable and reachable, is not draining, and has room for the copy (see `space.py`).
 4. A ledger is left to repair if it is being copied, lacks a copy, or has a copy on a bookie that is already draining.
 
 The steps are:
 
 1. Read the loads and the movable segments (`survey.py`).
-2. Empty the bookies that the plan drains, and spread ledgers over more racks (`required_moves.py`). Only these moves
-   can make the fullest disk fuller.
+2. Empty the bookies that the plan drains, and spread ledgers over more racks and hosts (`required_moves.py`). Only
+   these moves can make the fullest disk fuller.
 3. Compute the even shares (`shares.py`).
 4. Move towards them (`leveling.py`).
 
@@ -38,10 +39,11 @@ from magnetar.metadata.model.records import CopyMove, Goal, LedgerRecord
 from magnetar.metadata.store import TXN_BYTES_MAX
 from magnetar.node.wording import number_of
 from magnetar.repair import space
+from magnetar.repair.reachability import not_reached
 from magnetar.repair.rebalance.layout import Segment, members_of
 from magnetar.repair.rebalance.leveling import Leveling
 from magnetar.repair.rebalance.move_rules import after_move, objection
-from magnetar.repair.rebalance.required_moves import RackSpreading, evacuate
+from magnetar.repair.rebalance.required_moves import Spreading, evacuate
 from magnetar.repair.rebalance.shares import set_even_shares
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 from magnetar.repair.rebalance.survey import Survey
@@ -138,8 +140,8 @@ class Draft:
         self._before = [node.load for node in layout.nodes]
         if drain:
             evacuate(layout, may_crowd=False)  # The auditor may fill disks further than a plan does.
-        self.racks = RackSpreading(self._survey)
-        self.racks.run()
+        self.spreading = Spreading(self._survey)
+        self.spreading.run()
         set_even_shares(layout)
         self.skew_before = self._skew(self._before)
 
@@ -147,9 +149,9 @@ class Draft:
         layout = self.layout
         if self.skew_before > tolerance:
             Leveling(layout).run()
-        moves = (*self.racks.fixed_moves, *(move for one in list(layout.touched) for move in self._moves_of(one)))
+        moves = (*self.spreading.fixed_moves, *(m for one in list(layout.touched) for m in self._moves_of(one)))
         skew = self._skew([node.load for node in layout.nodes])
-        notes = (*self._skipped_notes(), *self._rack_notes(), *self._limit_notes(skew > tolerance))
+        notes = (*self._skipped_notes(), *self._spreading_notes(), *self._limit_notes(skew > tolerance))
         return Plan(self._snapshot.revision, self._goal, moves, self._shares(moves), self.skew_before, skew, notes)
 
     def _skew(self, loads: Sequence[int]) -> float:
@@ -160,7 +162,7 @@ class Draft:
         nodes, snapshot = self.layout.nodes, self._snapshot
         moves = {
             CopyMove(segment.ledger_id, nodes[old].name, nodes[new].name, segment.size_on(new)): (old, new)
-            for old, new in self.layout.moves_of(segment)
+            for old, new in (self.layout.moves_of if segment.pieces else self.layout.ordered_moves)(segment)
         }
         if not segment.pieces:
             yield from moves
@@ -193,12 +195,14 @@ class Draft:
         survey, layout = self._survey, self.layout
         for name in sorted(self._snapshot.bookies.keys() - survey.numbers.keys()):
             yield f"bookie {name} is draining and not counted"
+        for name, brokers in sorted(self._snapshot.unreachable.items()):
+            yield f"{not_reached(name, brokers)}, so it receives nothing: check its address and the firewall"
         for why, count in survey.busy.most_common(REASONS_MAX):
-            yield f"skipped {number_of(count, 'ledger')} because {why}"
+            yield f"skipped {number_of(count, 'segment')} because {why}"
         if survey.incomplete:
             yield (
-                f"skipped {number_of(survey.incomplete, 'ledger')} with a copy that is in progress, missing, or on a "
-                "draining or lost bookie"
+                f"skipped {number_of(survey.incomplete, 'segment')} with a copy that is in progress, missing, or on "
+                "a draining or lost bookie"
             )
         open_bytes = sum(self._snapshot.open_bytes.values())
         if layout.by_bytes and open_bytes > TOLERANCE * sum(self._before):
@@ -214,18 +218,22 @@ class Draft:
             if node.offset:
                 yield f"{node.name} has a smaller share, because other files use more of its disk"
 
-    def _rack_notes(self) -> Iterator[str]:
-        gained, lacking = self.racks.gained, self.racks.lacking
-        if gained:
-            yield f"the plan starts with {number_of(gained, 'move')} that spread a ledger over more racks"
-        if lacking:
-            named = lacking.most_common(REASONS_MAX)
-            reasons = "; ".join(f"{reason} ({ledgers})" for reason, ledgers in named)
-            more = "" if len(named) == len(lacking) else "; and more like these"
-            yield (
-                f"in fewer racks than possible: {number_of(lacking.total(), 'ledger')} that cannot be spread further: "
-                f"{reasons}{more}"
-            )
+    def _spreading_notes(self) -> Iterator[str]:
+        found = self.spreading
+        for where, kind, gained, lacking in (
+            ("in", "racks", found.gained, found.lacking),
+            ("on", "hosts", found.gained_hosts, found.sharing),
+        ):
+            if gained:
+                yield f"the plan starts with {number_of(gained, 'move')} that spread a segment over more {kind}"
+            if lacking:
+                named = lacking.most_common(REASONS_MAX)
+                reasons = "; ".join(f"{reason} ({ledgers})" for reason, ledgers in named)
+                more = "" if len(named) == len(lacking) else "; and more like these"
+                yield (
+                    f"{where} fewer {kind} than possible: {number_of(lacking.total(), 'segment')} that cannot be "
+                    f"spread further: {reasons}{more}"
+                )
 
     @property
     def largest_bytes(self) -> int:
@@ -244,8 +252,8 @@ class Draft:
             fills = [layout.nodes[bookie].fill(layout.unit(1)) for bookie in members_of(layout.staying)]
             if layout.segments and fills and min(fills) < max(fills) / 2:
                 yield (
-                    "some bookies stay much fuller than others: a plan stays within --topic, never reduces a ledger's "
-                    "racks, and skips targets that lack disk space, have lost data, or already have the ledger"
+                    "some bookies stay much fuller than others: a plan stays within --topic, never reduces a segment's "
+                    "racks or hosts, and skips targets that lack disk space or already have the segment"
                 )
 
 

@@ -1,4 +1,4 @@
-"""Plans the moves that are needed whatever the loads are: off the bookies that leave, and into missing racks.
+"""Plans the moves that are needed whatever the loads are: off leaving bookies, and to missing racks and hosts.
 
 Each copy goes to the emptiest disk that may have it. `leveling.py` can still change these choices.
 
@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 
 from magnetar.ledger.ensemble import gains_rack, lacks_racks
+from magnetar.metadata.model.hosts import is_better
 from magnetar.metadata.model.records import CopyMove, LedgerRecord
 from magnetar.repair.rebalance.layout import Layout, Segment, mask_of, members_of
 from magnetar.repair.rebalance.move_rules import after_move, objection, target_objection
@@ -24,8 +26,8 @@ _STRICT = "strict placement allows no other rack"
 def evacuate(layout: Layout, *, may_crowd: bool) -> int:
     """Moves the copies off the bookies that leave. Returns the bytes for which no disk has room.
 
-    Like the auditor, this puts a copy into a rack that already has one if there is no other choice. Segments with many
-    copies go first, because they have the fewest possible targets.
+    Like the auditor, this puts a copy into a rack or on a host that already has one if there is no other choice.
+    Segments with many copies go first, because they have the fewest possible targets.
 
     Args:
         may_crowd: Whether a lack of room in the other racks is enough reason for that. Otherwise the copy stays.
@@ -38,8 +40,8 @@ def evacuate(layout: Layout, *, may_crowd: bool) -> int:
             if layout.moves_left <= 0:
                 return unplaced_bytes
             allowed = list(members_of(layout.targets(segment, source, keep_racks=False)))
-            together = (bookie for members in segment.ensembles() if source in members for bookie in members)
-            used = {nodes[bookie].rack for bookie in together if layout.staying >> bookie & 1}
+            together = layout.staying & mask_of([b for one in segment.ensembles() if source in one for b in one])
+            used = {nodes[bookie].rack for bookie in members_of(together)}
             if not may_crowd:
                 allowed = [bookie for bookie in allowed if nodes[bookie].rack not in used] or allowed
             fitting = [bookie for bookie in allowed if size_bytes <= nodes[bookie].room]
@@ -47,17 +49,20 @@ def evacuate(layout: Layout, *, may_crowd: bool) -> int:
                 unplaced_bytes += size_bytes if allowed else 0
                 continue
             unit = layout.unit(size_bytes)
-            layout.relocate(segment, source, min(fitting, key=lambda b: (nodes[b].rack in used, nodes[b].fill(unit))))
+            ranks = ((nodes[b].rack in used, layout.crowding(b, together)[1], nodes[b].fill(unit), b) for b in fitting)
+            layout.relocate(segment, source, min(ranks)[-1])
     return unplaced_bytes
 
 
-class RackSpreading:
-    """Spreads each fragment over as many racks as it has members, or as the cluster has.
+class Spreading:
+    """Spreads each fragment over as many racks as it has members, or as the cluster has, and then over the hosts.
 
     Attributes:
         gained: The number of moves that add a rack.
         lacking: The number of ledgers that still span too few racks, by reason.
-        fixed_moves: The moves of ledgers that gain their racks only if some fragments move to a bookie that already has
+        gained_hosts: The number of other moves, which take a copy off a host that has several.
+        sharing: The number of other ledgers whose copies still share hosts unnecessarily, by reason.
+        fixed_moves: The moves of ledgers that spread only if some fragments move to a bookie that already has
             the others. The layout cannot express that, so these ledgers are removed from it.
     """
 
@@ -67,23 +72,26 @@ class RackSpreading:
         self._nodes = layout.nodes
         staying = [layout.nodes[bookie].name for bookie in members_of(layout.staying)]
         self._racks = {name: survey.snapshot.bookies[name].rack for name in staying}
-        self.gained = 0
+        self._hosts = survey.snapshot.hosts
+        self.gained = self.gained_hosts = 0
+        self.sharing: Counter[str] = Counter()
         self.lacking: Counter[str] = Counter()
         self.fixed_moves: list[CopyMove] = []
 
     def run(self) -> None:
         layout, racks = self._layout, set(self._racks.values())
         named_racks = len(racks - {""})
-        for segment in layout.segments if len(racks) > 1 else ():
-            gained = self.gained
-            reason = self._spread(segment, named_racks if segment.rack_members_max else len(racks))
-            if reason and segment.pieces and not mask_of(segment.origin) & ~layout.staying:
+        for segment in layout.segments if len(racks) > 1 or self._hosts.matter else ():
+            gained = self.gained, self.gained_hosts
+            lacking = self._spread(segment, named_racks if segment.rack_members_max else len(racks))
+            sharing = self._spread_over_hosts(segment) if self._hosts.matter else ""
+            if (lacking or sharing) and segment.pieces and not mask_of(segment.origin) & ~layout.staying:
                 for old, new in layout.moves_of(segment):
                     layout.relocate(segment, new, old)
-                self.gained = gained
-                reason = self._spread_fragments(self._survey.irregular[segment.ledger_id])
-            if reason:
-                self.lacking[reason] += 1
+                self.gained, self.gained_hosts = gained
+                lacking, sharing = self._spread_fragments(self._survey.irregular[segment.ledger_id])
+            if lacking or sharing:
+                (self.lacking if lacking else self.sharing)[lacking or sharing] += 1
         if fixed := {move.ledger_id for move in self.fixed_moves}:
             for segments in (layout.segments, *(node.own for node in layout.nodes)):
                 segments[:] = [segment for segment in segments if segment.ledger_id not in fixed]
@@ -107,14 +115,47 @@ class RackSpreading:
         sharing = [bookie for bookie in members if used.count(nodes[bookie].rack) > 1]
         targets = [bookie for bookie in members_of(layout.staying) if nodes[bookie].rack not in used]
         targets.sort(key=lambda bookie: nodes[bookie].fill(layout.unit(size_bytes)))
-        for source in sorted(sharing, key=lambda bookie: (bookie in segment.origin, -nodes[bookie].fill())):
+        on_host = {bookie: layout.crowding(bookie, mask_of(members))[1] for bookie in sharing}
+        for source in sorted(sharing, key=lambda b: (b in segment.origin, -on_host[b], -nodes[b].fill())):
             allowed = layout.targets(segment, source)
             for target in targets:
                 if allowed >> target & 1 and layout.fits(segment, source, target):
                     layout.relocate(segment, source, target)
                     return ""
-        refusal = target_objection(self._survey.snapshot, segment.ledger_id, nodes[targets[0]].name)
+        refusal = target_objection(self._survey.snapshot, nodes[targets[0]].name)
         return self._limit(targets[0], size_bytes) or refusal or (_FRAGMENTS if segment.pieces else _STRICT)
+
+    def _spread_over_hosts(self, segment: Segment) -> str:
+        """Returns why copies of the segment still share a host unnecessarily, or "" once none do."""
+        layout = self._layout
+        for position in range(len(segment.pieces) or 1):
+            while moves := self._host_gains(segment, mask_of(segment.ensembles()[position])):
+                for source, target in moves:
+                    if layout.fits(segment, source, target) and layout.targets(segment, source) >> target & 1:
+                        layout.relocate(segment, source, target)
+                        self.gained_hosts += 1
+                        break
+                else:
+                    target = moves[0][1]
+                    refusal = target_objection(self._survey.snapshot, self._nodes[target].name)
+                    fallback = _FRAGMENTS if segment.pieces else _STRICT
+                    return refusal or self._limit(target, max(segment.sizes)) or fallback
+        return ""
+
+    def _host_gains(self, segment: Segment, members: int) -> list[tuple[int, int]]:
+        """Returns the moves that would spread these members better, the least crowded and emptiest target first."""
+        layout, nodes, found = self._layout, self._nodes, []
+        unit = layout.unit(max(segment.sizes))
+        for source in members_of(members & layout.staying):
+            others = members & layout.staying & ~(1 << source)
+            before = layout.crowding(source, others)
+            for target in members_of(layout.staying & ~members & ~nodes[source].host if before[1] else 0):
+                if is_better(before, after := layout.crowding(target, others)):
+                    cost = segment.cost(source, target)
+                    found.append(
+                        (after[1] - before[1], cost, nodes[target].fill(unit), -nodes[source].fill(), source, target)
+                    )
+        return [move[-2:] for move in sorted(found)]
 
     def _limit(self, target: int, size_bytes: int) -> str:
         if self._layout.moves_left <= 0:
@@ -124,31 +165,38 @@ class RackSpreading:
         node = self._nodes[target]
         return f"{node.name} has no disk space for it" if size_bytes > node.room else ""
 
-    def _spread_fragments(self, record: LedgerRecord) -> str:
-        """Like `_spread`, but may move parts of copies. Each bookie takes part in at most one move of the ledger."""
+    def _spread_fragments(self, record: LedgerRecord) -> tuple[str, str]:
+        """Spreads a ledger by moving parts of copies. Returns why it still lacks racks, or else why it shares hosts.
+
+        Each bookie takes part in at most one move of the ledger.
+        """
         snapshot, involved = self._survey.snapshot, set[str]()
-        while lacks_racks(record, self._racks):
+        while (for_racks := lacks_racks(record, self._racks)) or self._hosts.could_spread(record):
             reasons = []
-            for source, target in self._rack_gains(record, involved):
+            for source, target in self._gains(record, involved, for_racks):
                 move = CopyMove(record.ledger_id, source, target, 0)
                 after, size_bytes = after_move(snapshot, record, move)
                 limit = self._limit(self._survey.numbers[target], size_bytes)
                 reasons.append(limit or objection(snapshot, record, source, target))
                 if not reasons[-1]:
                     self._add_fixed(replace(move, size_bytes=size_bytes), record, after)
+                    self.gained += for_racks
+                    self.gained_hosts += not for_racks
                     involved |= {source, target}
                     record = after
                     break
             else:
-                return reasons[0] if reasons else _FRAGMENTS
-        return ""
+                reason = reasons[0] if reasons else _FRAGMENTS
+                return (reason, "") if for_racks else ("", reason)
+        return "", ""
 
-    def _rack_gains(self, record: LedgerRecord, involved: set[str]) -> Iterator[tuple[str, str]]:
+    def _gains(self, record: LedgerRecord, involved: set[str], for_racks: bool) -> Iterator[tuple[str, str]]:
+        gains = partial(gains_rack, racks=self._racks) if for_racks else self._hosts.spreads
         fills = {node.name: node.fill() for node in self._nodes}
         names = sorted((name for name in self._racks if name not in involved), key=fills.__getitem__)
         members = record.bookies()
         for source in (name for name in sorted(names, key=lambda name: -fills[name]) if name in members):
-            yield from ((source, target) for target in names if gains_rack(record, source, target, self._racks))
+            yield from ((source, target) for target in names if gains(record, source, target))
 
     def _add_fixed(self, move: CopyMove, before: LedgerRecord, after: LedgerRecord) -> None:
         layout, numbers = self._layout, self._survey.numbers
@@ -159,4 +207,3 @@ class RackSpreading:
         layout.bytes_left -= move.size_bytes
         layout.moves_left -= 1
         self.fixed_moves.append(move)
-        self.gained += 1

@@ -1,17 +1,21 @@
 """Computes the even shares: the loads that make the fullest disk as empty as possible, then the next one, and so on.
 
 Segments are treated as divisible here. Those with the same rules form a *class*, and the copies of a class are a flow
-from the class through the racks to the bookies. For a class whose segments have the total size S, and E copies each in
-K racks, the capacities are:
+from the class through the racks and hosts to the bookies. For a class whose segments have the total size S, and E
+copies each in K racks and on H hosts, the capacities are:
 
 | Edge | Capacity | Rule |
 |---|---|---|
 | class to rack | S | This edge carries the first copy in each rack. |
 | class to spare | (E - K) S | Only this many copies may be a rack's second or later copy. |
 | spare to rack | (limit - 1) S | Strict placement limits the copies in one rack. |
-| rack to bookie | at most S | A bookie has at most one copy, and only of segments that it accepts or already has. |
+| rack to host | S | This edge carries the first copy on each host. |
+| rack to its spare | (E - H) S | Only this many copies may be a host's second or later copy. |
+| that spare to host | (most - 1) S | No host gets more copies of a segment than one has now. |
+| host to bookie | at most S | A bookie has at most one copy, and only of segments that it accepts or already has. |
 
-The current placement is such a flow, which is improved as follows:
+If hosts do not matter, racks lead directly to their bookies. The current placement is such a flow, which is
+improved as follows:
 
 1. Find the loads with which all disks of a group would be equally full. At first, all bookies are one group.
 2. Push as much flow as possible from the bookies above these loads to the bookies below.
@@ -25,14 +29,25 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from magnetar.repair.rebalance.layout import Layout, Node, mask_of, members_of
 from magnetar.repair.space import UNLIMITED
 
 _Network = defaultdict[Hashable, Counter[Hashable]]
 """The remaining capacity of each edge. A bookie's vertex is its number."""
+
+
+class _Rules(NamedTuple):
+    """What the segments of a class have in common."""
+
+    copies: int
+    racks: int
+    rack_members_max: int
+    hosts: int
+    host_members_max: int
 
 
 @dataclass(slots=True)
@@ -63,8 +78,7 @@ def set_even_shares(layout: Layout) -> None:
             nodes[bookie].level = level
 
 
-def _classes(layout: Layout) -> dict[tuple[int, int, int], _Class]:
-    """Returns the classes by their number of copies, number of racks, and limit per rack."""
+def _classes(layout: Layout) -> dict[_Rules, _Class]:
     alike: Counter[tuple[int, int, int]] = Counter()
     for segment in layout.segments:
         at = mask_of(segment.at)
@@ -74,10 +88,12 @@ def _classes(layout: Layout) -> dict[tuple[int, int, int], _Class]:
                 alike[mask_of(members), others, segment.rack_members_max] += size_bytes
         else:
             alike[at, others, segment.rack_members_max] += layout.unit(min(segment.sizes))
-    classes: defaultdict[tuple[int, int, int], _Class] = defaultdict(_Class)
+    classes: defaultdict[_Rules, _Class] = defaultdict(_Class)
     for (at, others, limit), size in alike.items():
         members = list(members_of(at & layout.staying))
-        found = classes[len(members), len({layout.nodes[bookie].rack for bookie in members}), limit or len(members)]
+        racks, hosts = {layout.nodes[b].rack for b in members}, Counter(layout.nodes[b].host for b in members)
+        rules = _Rules(len(members), len(racks), limit or len(members), len(hosts), max(hosts.values(), default=0))
+        found = classes[rules]
         found.size += size
         found.by_allowed[(at | others) & layout.staying] += size
         for bookie in members:
@@ -91,23 +107,33 @@ def _network(layout: Layout) -> _Network:
     def connect(start: Hashable, end: Hashable, capacity: int, flow: int) -> None:
         network[start][end], network[end][start] = capacity - flow, flow
 
+    def fan_out(start: Hashable, found: _Class, groups: Iterable[int], spares: int, members_max: int) -> None:
+        """Connects `start` to the vertex `(start, group)` of each rack or host."""
+        spare, spare_flow = (start, "spare"), 0
+        for group in groups:
+            load = sum(found.loads[bookie] for bookie in members_of(group))
+            first = min(load, found.size)
+            spare_flow += load - first
+            connect(start, (start, group), found.size, first)
+            connect(spare, (start, group), (members_max - 1) * found.size, load - first)
+        connect(start, spare, spares * found.size, spare_flow)
+
     racks = dict.fromkeys(node.rack & layout.staying for node in layout.nodes)
     for key, found in _classes(layout).items():
-        copies, spanned, limit = key
         refused: Counter[int] = Counter()
         for allowed, size in found.by_allowed.items():
             for bookie in members_of(layout.staying & ~allowed):
                 refused[bookie] += size
-        spare, spare_flow = (key, "spare"), 0
+        fan_out(key, found, racks, key.copies - key.racks, key.rack_members_max)
         for rack in racks:
-            load = sum(found.loads[bookie] for bookie in members_of(rack))
-            first = min(load, found.size)
-            spare_flow += load - first
-            connect(key, (key, rack), found.size, first)
-            connect(spare, (key, rack), (limit - 1) * found.size, load - first)
-            for bookie in members_of(rack):
-                connect((key, rack), bookie, found.size - refused[bookie], found.loads[bookie])
-        connect(key, spare, (copies - spanned) * found.size, spare_flow)
+            host_of = {bookie: layout.nodes[bookie].host & layout.staying for bookie in members_of(rack)}
+            if any(host_of.values()):
+                fan_out(
+                    (key, rack), found, dict.fromkeys(host_of.values()), key.copies - key.hosts, key.host_members_max
+                )
+            for bookie, host in host_of.items():
+                start = ((key, rack), host) if host else (key, rack)
+                connect(start, bookie, found.size - refused[bookie], found.loads[bookie])
     return network
 
 

@@ -9,7 +9,9 @@ import pickle
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from magnetar.ledger.ensemble import hosts_of, unreachable
 from magnetar.metadata.model.codec import decode_ledger
+from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.records import BookieRegistration, BookieState, CopyMove, LedgerRecord
 
 WAITING_FOR_COPY = "it is waiting to be copied"
@@ -51,6 +53,7 @@ class LedgerSnapshot:
         in_progress: The pending moves of busy ledgers whose target is known. Loads are computed as if these moves were
             done.
         open_bytes: What each bookie stores in open ledgers.
+        unreachable: The bookies that some brokers cannot reach, each with those brokers.
     """
 
     revision: int
@@ -62,6 +65,14 @@ class LedgerSnapshot:
     busy: Mapping[int, str] = field(default_factory=dict)
     in_progress: Mapping[int, Sequence[CopyMove]] = field(default_factory=dict)
     open_bytes: Mapping[str, int] = field(default_factory=dict)
+    unreachable: Mapping[str, Sequence[str]] = field(init=False, compare=False)
+    hosts: Hosts = field(init=False, compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "unreachable", unreachable(self.bookies.values()))
+        object.__setattr__(
+            self, "hosts", hosts_of([one for name, one in self.bookies.items() if self.is_counted(name)])
+        )
 
     def is_counted(self, bookie_id: str) -> bool:
         """Returns whether the bookie has a session and is not draining."""

@@ -47,11 +47,15 @@ class Survey:
         self.numbers = {name: number for number, name in enumerate(names)}
         bookies = list(enumerate(snapshot.bookies[name] for name in names))
         nodes = [Node(one.bookie_id, mask_of([n for n, b in bookies if b.rack == one.rack])) for _, one in bookies]
+        places = snapshot.hosts.places if snapshot.hosts.matter else {}
+        for node in nodes:
+            if node.name in places:
+                node.host = mask_of([n for n, one in bookies if places.get(one.bookie_id) == places[node.name]])
         staying = mask_of([n for n, one in bookies if one.bookie_id not in leaving])
         self.layout = Layout(nodes, staying, goal is Goal.BYTES, space.UNLIMITED, space.UNLIMITED)
-        self._writable = mask_of([n for n, one in bookies if one.state is BookieState.WRITABLE])
+        reached = [(n, one) for n, one in bookies if one.bookie_id not in snapshot.unreachable]
+        self._writable = mask_of([n for n, one in reached if one.state is BookieState.WRITABLE])
         self._with_rack = mask_of([n for n, one in bookies if one.rack])
-        self._floors = [(n, one.ledger_floor) for n, one in bookies if one.ledger_floor]
         self._held = Counter(snapshot.open_bytes)
         for record in snapshot.ledgers:
             self._add(record, may_move)
@@ -85,9 +89,6 @@ class Survey:
         if record.rack_members_max:
             # A member without a rack could be in any rack, so no target is known to be within the limit.
             eligible &= 0 if mask_of(at) & ~self._with_rack else self._with_rack
-        for bookie, floor in self._floors:
-            if record.ledger_id < floor:
-                eligible &= ~(1 << bookie)
         pieces: tuple[Piece, ...] = ()
         if len(members) > record.ensemble_size:
             pieces = _pieces(record, members)
