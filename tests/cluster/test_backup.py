@@ -87,7 +87,7 @@ def test_what_the_backup_knows_is_read_in_order_after_a_restore(
         with client.producer(load.topic) as producing:
             producing.send(b"9:0:", key="new")
         until("the kept ledgers are reported", lambda: client.admin.cluster.repair().unknown_copies)
-        assert any("--forget-unknown" in notice for notice in client.admin.cluster.health().notices)
+        until("all bookies have counted", lambda: "--forget-unknown" in str(client.admin.cluster.health().notices))
         client.admin.cluster.repair(forget_unknown=True)
         until("they are deleted", lambda: not client.admin.cluster.repair().unknown_copies)
         assert set(numbers(client, load.topic)) == {*found, (9, 0)}

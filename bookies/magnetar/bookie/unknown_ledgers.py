@@ -18,6 +18,7 @@ class UnknownLedgers:
     def __init__(self, entries: EntryStore) -> None:
         self._entries = entries
         self._sizes: dict[int, int] = {}
+        self.is_counted = False
 
     @property
     def copies(self) -> int:
@@ -34,7 +35,7 @@ class UnknownLedgers:
         new = [ledger_id for ledger_id in ledger_ids if ledger_id not in kept]
         for start in range(0, len(new), MEASURED_AT_ONCE):
             kept.update(await self._measured(new[start : start + MEASURED_AT_ONCE]))
-        self._sizes = kept
+        self._sizes, self.is_counted = kept, True
 
     async def _measured(self, ledger_ids: list[int]) -> dict[int, int]:
         """Returns the size of each ledger, which is recorded in its last entry.

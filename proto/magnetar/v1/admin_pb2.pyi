@@ -693,7 +693,7 @@ class ClusterHealthRequest(_message.Message):
     def __init__(self, fresh: bool = ...) -> None: ...
 
 class ClusterHealthResponse(_message.Message):
-    __slots__ = ("healthy", "brokers", "bookies", "under_replicated_ledgers", "unavailable_shards", "problems", "notices", "findings", "incidents", "cache_age_s")
+    __slots__ = ("healthy", "brokers", "bookies", "under_replicated_ledgers", "unavailable_shards", "problems", "notices", "findings", "incidents", "cache_age_s", "down", "overview")
     HEALTHY_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
     BOOKIES_FIELD_NUMBER: _ClassVar[int]
@@ -704,6 +704,8 @@ class ClusterHealthResponse(_message.Message):
     FINDINGS_FIELD_NUMBER: _ClassVar[int]
     INCIDENTS_FIELD_NUMBER: _ClassVar[int]
     CACHE_AGE_S_FIELD_NUMBER: _ClassVar[int]
+    DOWN_FIELD_NUMBER: _ClassVar[int]
+    OVERVIEW_FIELD_NUMBER: _ClassVar[int]
     healthy: bool
     brokers: int
     bookies: int
@@ -714,7 +716,110 @@ class ClusterHealthResponse(_message.Message):
     findings: _containers.RepeatedCompositeFieldContainer[HealthFinding]
     incidents: _containers.RepeatedCompositeFieldContainer[HealthIncident]
     cache_age_s: float
-    def __init__(self, healthy: bool = ..., brokers: _Optional[int] = ..., bookies: _Optional[int] = ..., under_replicated_ledgers: _Optional[int] = ..., unavailable_shards: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notices: _Optional[_Iterable[str]] = ..., findings: _Optional[_Iterable[_Union[HealthFinding, _Mapping]]] = ..., incidents: _Optional[_Iterable[_Union[HealthIncident, _Mapping]]] = ..., cache_age_s: _Optional[float] = ...) -> None: ...
+    down: _containers.RepeatedCompositeFieldContainer[DownServer]
+    overview: ClusterOverview
+    def __init__(self, healthy: bool = ..., brokers: _Optional[int] = ..., bookies: _Optional[int] = ..., under_replicated_ledgers: _Optional[int] = ..., unavailable_shards: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notices: _Optional[_Iterable[str]] = ..., findings: _Optional[_Iterable[_Union[HealthFinding, _Mapping]]] = ..., incidents: _Optional[_Iterable[_Union[HealthIncident, _Mapping]]] = ..., cache_age_s: _Optional[float] = ..., down: _Optional[_Iterable[_Union[DownServer, _Mapping]]] = ..., overview: _Optional[_Union[ClusterOverview, _Mapping]] = ...) -> None: ...
+
+class DownServer(_message.Message):
+    __slots__ = ("role", "id", "address", "since_us")
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    SINCE_US_FIELD_NUMBER: _ClassVar[int]
+    role: str
+    id: str
+    address: str
+    since_us: int
+    def __init__(self, role: _Optional[str] = ..., id: _Optional[str] = ..., address: _Optional[str] = ..., since_us: _Optional[int] = ...) -> None: ...
+
+class ClusterOverview(_message.Message):
+    __slots__ = ("disk_total_bytes", "disk_free_bytes", "fullest_disk", "messages_per_s", "bytes_per_s", "delivered_bytes_per_s", "traffic_incomplete", "pending_copies", "rebalances")
+    DISK_TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    FULLEST_DISK_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    DELIVERED_BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    TRAFFIC_INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    PENDING_COPIES_FIELD_NUMBER: _ClassVar[int]
+    REBALANCES_FIELD_NUMBER: _ClassVar[int]
+    disk_total_bytes: int
+    disk_free_bytes: int
+    fullest_disk: float
+    messages_per_s: float
+    bytes_per_s: float
+    delivered_bytes_per_s: float
+    traffic_incomplete: bool
+    pending_copies: int
+    rebalances: _containers.RepeatedCompositeFieldContainer[RunningRebalance]
+    def __init__(self, disk_total_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., fullest_disk: _Optional[float] = ..., messages_per_s: _Optional[float] = ..., bytes_per_s: _Optional[float] = ..., delivered_bytes_per_s: _Optional[float] = ..., traffic_incomplete: bool = ..., pending_copies: _Optional[int] = ..., rebalances: _Optional[_Iterable[_Union[RunningRebalance, _Mapping]]] = ...) -> None: ...
+
+class RunningRebalance(_message.Message):
+    __slots__ = ("operation_id", "of_bookies", "paused", "moves", "moves_done")
+    OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
+    OF_BOOKIES_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    MOVES_FIELD_NUMBER: _ClassVar[int]
+    MOVES_DONE_FIELD_NUMBER: _ClassVar[int]
+    operation_id: str
+    of_bookies: bool
+    paused: bool
+    moves: int
+    moves_done: int
+    def __init__(self, operation_id: _Optional[str] = ..., of_bookies: bool = ..., paused: bool = ..., moves: _Optional[int] = ..., moves_done: _Optional[int] = ...) -> None: ...
+
+class CheckPortsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class CheckPortsResponse(_message.Message):
+    __slots__ = ("attempts", "client_ports", "silent_brokers")
+    class SilentBrokersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_PORTS_FIELD_NUMBER: _ClassVar[int]
+    SILENT_BROKERS_FIELD_NUMBER: _ClassVar[int]
+    attempts: _containers.RepeatedCompositeFieldContainer[PortAttempt]
+    client_ports: _containers.RepeatedCompositeFieldContainer[ServerPort]
+    silent_brokers: _containers.ScalarMap[str, str]
+    def __init__(self, attempts: _Optional[_Iterable[_Union[PortAttempt, _Mapping]]] = ..., client_ports: _Optional[_Iterable[_Union[ServerPort, _Mapping]]] = ..., silent_brokers: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class ReportPortsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ReportPortsResponse(_message.Message):
+    __slots__ = ("attempts",)
+    ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    attempts: _containers.RepeatedCompositeFieldContainer[PortAttempt]
+    def __init__(self, attempts: _Optional[_Iterable[_Union[PortAttempt, _Mapping]]] = ...) -> None: ...
+
+class ServerPort(_message.Message):
+    __slots__ = ("role", "id", "address", "is_tls")
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    IS_TLS_FIELD_NUMBER: _ClassVar[int]
+    role: str
+    id: str
+    address: str
+    is_tls: bool
+    def __init__(self, role: _Optional[str] = ..., id: _Optional[str] = ..., address: _Optional[str] = ..., is_tls: bool = ...) -> None: ...
+
+class PortAttempt(_message.Message):
+    __slots__ = ("port", "broker_id", "failure")
+    PORT_FIELD_NUMBER: _ClassVar[int]
+    BROKER_ID_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    port: ServerPort
+    broker_id: str
+    failure: str
+    def __init__(self, port: _Optional[_Union[ServerPort, _Mapping]] = ..., broker_id: _Optional[str] = ..., failure: _Optional[str] = ...) -> None: ...
 
 class HealthIncident(_message.Message):
     __slots__ = ("kind", "cause", "effect", "action", "details", "servers", "topics", "topic_count", "since_us", "problems")
@@ -847,10 +952,12 @@ class ListBrokersRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ListBrokersResponse(_message.Message):
-    __slots__ = ("brokers",)
+    __slots__ = ("brokers", "crashed")
     BROKERS_FIELD_NUMBER: _ClassVar[int]
+    CRASHED_FIELD_NUMBER: _ClassVar[int]
     brokers: _containers.RepeatedCompositeFieldContainer[BrokerDescription]
-    def __init__(self, brokers: _Optional[_Iterable[_Union[BrokerDescription, _Mapping]]] = ...) -> None: ...
+    crashed: _containers.RepeatedCompositeFieldContainer[DownServer]
+    def __init__(self, brokers: _Optional[_Iterable[_Union[BrokerDescription, _Mapping]]] = ..., crashed: _Optional[_Iterable[_Union[DownServer, _Mapping]]] = ...) -> None: ...
 
 class BrokerDescription(_message.Message):
     __slots__ = ("broker_id", "address", "http_address", "version", "shards", "state")
@@ -905,6 +1012,20 @@ class UndrainBrokerResponse(_message.Message):
     WAS_DRAINING_FIELD_NUMBER: _ClassVar[int]
     was_draining: bool
     def __init__(self, was_draining: bool = ...) -> None: ...
+
+class ForgetBrokerRequest(_message.Message):
+    __slots__ = ("broker_id", "dry_run")
+    BROKER_ID_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    broker_id: str
+    dry_run: bool
+    def __init__(self, broker_id: _Optional[str] = ..., dry_run: bool = ...) -> None: ...
+
+class ForgetBrokerResponse(_message.Message):
+    __slots__ = ("was_crashed",)
+    WAS_CRASHED_FIELD_NUMBER: _ClassVar[int]
+    was_crashed: bool
+    def __init__(self, was_crashed: bool = ...) -> None: ...
 
 class MoveShardRequest(_message.Message):
     __slots__ = ("shard_id", "to_broker_id", "reason", "passed_on")
@@ -1274,7 +1395,7 @@ class ReportStorageRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ReportStorageResponse(_message.Message):
-    __slots__ = ("stalled", "silent_bookies", "overloads", "clock_problems", "clock_notices", "slow_commit_ms", "late_bookies")
+    __slots__ = ("stalled", "silent_bookies", "overloads", "clock_problems", "clock_notices", "slow_commit_ms", "late_bookies", "setting_notices")
     class SilentBookiesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1303,6 +1424,7 @@ class ReportStorageResponse(_message.Message):
     CLOCK_NOTICES_FIELD_NUMBER: _ClassVar[int]
     SLOW_COMMIT_MS_FIELD_NUMBER: _ClassVar[int]
     LATE_BOOKIES_FIELD_NUMBER: _ClassVar[int]
+    SETTING_NOTICES_FIELD_NUMBER: _ClassVar[int]
     stalled: _containers.RepeatedCompositeFieldContainer[StalledShard]
     silent_bookies: _containers.ScalarMap[str, str]
     overloads: _containers.RepeatedScalarFieldContainer[str]
@@ -1310,7 +1432,8 @@ class ReportStorageResponse(_message.Message):
     clock_notices: _containers.RepeatedScalarFieldContainer[str]
     slow_commit_ms: _containers.ScalarMap[str, int]
     late_bookies: _containers.ScalarMap[str, str]
-    def __init__(self, stalled: _Optional[_Iterable[_Union[StalledShard, _Mapping]]] = ..., silent_bookies: _Optional[_Mapping[str, str]] = ..., overloads: _Optional[_Iterable[str]] = ..., clock_problems: _Optional[_Iterable[str]] = ..., clock_notices: _Optional[_Iterable[str]] = ..., slow_commit_ms: _Optional[_Mapping[str, int]] = ..., late_bookies: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    setting_notices: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, stalled: _Optional[_Iterable[_Union[StalledShard, _Mapping]]] = ..., silent_bookies: _Optional[_Mapping[str, str]] = ..., overloads: _Optional[_Iterable[str]] = ..., clock_problems: _Optional[_Iterable[str]] = ..., clock_notices: _Optional[_Iterable[str]] = ..., slow_commit_ms: _Optional[_Mapping[str, int]] = ..., late_bookies: _Optional[_Mapping[str, str]] = ..., setting_notices: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StalledShard(_message.Message):
     __slots__ = ("topic", "shard_id", "reason")

@@ -102,7 +102,7 @@ class ConfigureRepairRequest(_message.Message):
     def __init__(self, enabled: bool = ..., delay_s: _Optional[float] = ..., bytes_per_s: _Optional[int] = ..., dry_run: bool = ..., forget_unknown: bool = ..., keep_deleted_s: _Optional[int] = ...) -> None: ...
 
 class ConfigureRepairResponse(_message.Message):
-    __slots__ = ("settings", "copies", "problems", "lost", "stalled_bookies", "unknown_copies", "unknown_bytes", "forgets_unknown", "unknown_archives")
+    __slots__ = ("settings", "copies", "problems", "lost", "stalled_bookies", "unknown_copies", "unknown_bytes", "unknown_uncounted", "forgets_unknown", "unknown_archives")
     class StalledBookiesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -117,6 +117,7 @@ class ConfigureRepairResponse(_message.Message):
     STALLED_BOOKIES_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_COPIES_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_BYTES_FIELD_NUMBER: _ClassVar[int]
+    UNKNOWN_UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     FORGETS_UNKNOWN_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_ARCHIVES_FIELD_NUMBER: _ClassVar[int]
     settings: _metadata_pb2.RepairSettings
@@ -126,9 +127,10 @@ class ConfigureRepairResponse(_message.Message):
     stalled_bookies: _containers.ScalarMap[str, str]
     unknown_copies: int
     unknown_bytes: int
+    unknown_uncounted: bool
     forgets_unknown: bool
     unknown_archives: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, settings: _Optional[_Union[_metadata_pb2.RepairSettings, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[WaitingCopies, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., lost: _Optional[_Iterable[_Union[_metadata_pb2.Loss, _Mapping]]] = ..., stalled_bookies: _Optional[_Mapping[str, str]] = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., forgets_unknown: bool = ..., unknown_archives: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, settings: _Optional[_Union[_metadata_pb2.RepairSettings, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[WaitingCopies, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., lost: _Optional[_Iterable[_Union[_metadata_pb2.Loss, _Mapping]]] = ..., stalled_bookies: _Optional[_Mapping[str, str]] = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., unknown_uncounted: bool = ..., forgets_unknown: bool = ..., unknown_archives: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class WaitingCopies(_message.Message):
     __slots__ = ("reason", "copies", "stalled")

@@ -29,6 +29,7 @@ from magnetar.metadata.store import MetadataError
 from magnetar.node import lifecycle
 from magnetar.node.audit import AuditFileError
 from magnetar.node.logs import configure_logging
+from magnetar.node.memory_limit import EMBEDDED_BOOKIE_BYTES
 from magnetar.node.registration import IdInUse
 from magnetar.node.rpc import ListenError
 from magnetar.node.scrapes import Scrapes
@@ -55,7 +56,7 @@ SECURITY_FOLDER = "security"
 ENSEMBLE_MAX = 3
 BOOKIES_MAX = 9
 STANDALONE_LEASE_S = 5.0
-BOOKIE_MEMORY_BYTES = 64 * MIB
+BOOKIE_MEMORY_BYTES = EMBEDDED_BOOKIE_BYTES
 PENDING_BYTES = 12 * MIB
 """Limit on the bytes that producers have in flight. A bookie queues up to a quarter of its memory, so this amount
 always fits into its queue and the bookie never rejects an add as BUSY.

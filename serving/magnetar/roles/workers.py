@@ -26,6 +26,7 @@ from typing import TextIO
 import structlog
 
 from magnetar.node.logs import configure_logging
+from magnetar.node.memory_limit import WORKERS
 from magnetar.node.settings import BrokerSettings
 from magnetar.roles.child import MAGNETAR, child_environment
 from magnetar.roles.process import RoleError
@@ -76,6 +77,7 @@ def run_workers(settings: BrokerSettings, workers: int, arguments: Sequence[str]
     Raises RoleError, with all workers stopped, if a worker fails to start, keeps exiting, or does not stop cleanly.
     """
     configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
+    os.environ[WORKERS] = str(workers)
     # A worker's own settings come last, so they override the other arguments and the environment.
     commands = [[*MAGNETAR, "broker", *arguments, *_options(worker_assignments(settings, i))] for i in range(workers)]
     asyncio.run(_supervise([Worker(f"{settings.id}-{i}", command) for i, command in enumerate(commands)]))

@@ -58,6 +58,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         """,
     frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ListGrants CheckAccess",
     frozenset({VIEW, OPERATE, OPERATOR}): """
+        CheckPorts
         ClusterHealth DescribeTraffic DescribeUsage DescribeBroker ListBrokers ListBookies ConfigureRepair
         ConfigureBalancing
         ListRebalances DescribeRebalance ListRebalanceMoves ConfigureLimits ListLimits ConfigureTier ListTransactions
@@ -65,7 +66,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         """,
     frozenset({*CLIENTS, *CERTIFICATES}): "WhoAmI",
     frozenset({OPERATE, OPERATOR}): """
-        DrainBroker UndrainBroker DrainBookie UndrainBookie
+        DrainBroker UndrainBroker ForgetBroker DrainBookie UndrainBookie
         DecommissionBookie PlanRebalance ApplyRebalance RollBackRebalance ChangeRebalance ForgetDisk
         DescribeLedger VerifyLedger RecoverLedger OffloadTopic VerifyArchive RestoreTopic
         ConfigureAccess CreateToken ListTokens RevokeToken ImportSchema AbortTransaction AddPeer RemovePeer
@@ -73,7 +74,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
     frozenset({BROKER}): """
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
-        InspectShard ReportGeo MoveGroupCursor DrainGroups
+        InspectShard ReportPorts ReportGeo MoveGroupCursor DrainGroups
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
         TrimAncestor ListKeys SupersedeValues
         OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard

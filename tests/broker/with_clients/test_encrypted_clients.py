@@ -137,8 +137,7 @@ async def test_health_names_the_broker_whose_certificate_ends_soon(
         monkeypatch.setattr("magnetar.node.tls._now", lambda: datetime.now(UTC) + timedelta(days=340))
         notices = (await client.admin.cluster.health()).notices
     assert [notice.partition(" expires")[0] for notice in notices if "certificate" in notice] == [
-        "broker broker0: the certificate",
-        "broker broker1: the certificate",
+        "brokers broker0, broker1: the certificate",
     ]
 
 

@@ -36,6 +36,7 @@ KINDS: dict[KeyKind, tuple[str, tuple[st.SearchStrategy[Any], ...]]] = {
     KeyKind.LEDGER: ("ledger", (NUMBERS,)),
     KeyKind.INDEX: ("index", (NAMES, NUMBERS)),
     KeyKind.BROKER: ("broker", (NAMES,)),
+    KeyKind.LAST_SEEN: ("last_seen", (NAMES,)),
     KeyKind.BOOKIE: ("bookie", (NAMES,)),
     KeyKind.COOKIE: ("cookie", (NAMES,)),
     KeyKind.OWNED: ("owned", (OWNERS, NUMBERS)),

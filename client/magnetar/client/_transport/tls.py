@@ -14,10 +14,9 @@ from magnetar.client._transport.contexts import NamedFile
 from magnetar.client.errors import InvalidArgument
 from magnetar.rpc.address import split_address
 from magnetar.rpc.channel import ChannelTls
+from magnetar.rpc.ports import OTHER_HOST
 
 CA_BYTES_MAX = 4 << 20
-OTHER_HOST = frozenset({62, 64})
-"""OpenSSL's codes for a certificate that does not have the name, or the IP address, of the host."""
 OUT_OF_TIME = frozenset({9, 10})
 """OpenSSL's codes for a certificate that is not valid yet or has expired."""
 

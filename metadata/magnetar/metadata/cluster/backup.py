@@ -1,7 +1,8 @@
 """The format of a metadata backup, and the changes that a restore makes to the records.
 
 The file is compressed with gzip and consists of JSON lines: a header, `[key, value in base64]` for each record in key
-order, and a trailer with the record count. Leased keys are omitted, because their holders register again.
+order, and a trailer with the record count. Leased keys are omitted, because their holders register again. So are the
+records of when brokers were last seen.
 
 A restored store holds an earlier state than bookies, brokers and clients remember, and the ids and epochs that were
 allocated after the backup must not be allocated again. A restore therefore makes these changes:

@@ -168,7 +168,11 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
                         if item.key.startswith(keyspace.bookies_prefix()):
                             with suppress(DamagedRecord):
                                 kept_s.append(decode_bookie(item.value).keep_deleted_s)
-                    lines = [record_line((item.key, item.value)) for item in page.items if not item.lease_id]
+                    lines = [
+                        record_line((item.key, item.value))
+                        for item in page.items
+                        if not item.lease_id and not item.key.startswith(keyspace.last_seen_prefix())
+                    ]
                     packed.write(b"".join(lines))
                     count += len(lines)
                 packed.write(end_line(count))

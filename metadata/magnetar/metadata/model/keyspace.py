@@ -35,6 +35,7 @@ pages/<shard>/<page>                older segments              the shard's owne
 ledgers/<ledger>                    LedgerRecord, CLOSED        the shard's owner; repair, CAS      when trimmed
 index/<bookie>/<ledger>             empty: may store entries    with each change of the ledger      when the bookie left
 brokers/<broker>                    BrokerRegistration, leased  the broker                          with its session
+last-seen/<broker>                  time and address, text      the broker, every minute            shut down, expired
 bookies/<bookie>                    BookieRegistration, leased  the bookie                          with its session
 cookies/<bookie>                    Cookie                      the bookie, at its first start      decommissioned
 watermarks/<bookie>                 number, decimal text        the bookie, CAS                     never
@@ -121,6 +122,7 @@ class KeyKind(Enum):
     LEDGER = ("ledgers", NUMBER)
     INDEX = ("index", NAME, NUMBER)
     BROKER = ("brokers", NAME)
+    LAST_SEEN = ("last-seen", NAME)
     BOOKIE = ("bookies", NAME)
     COOKIE = ("cookies", NAME)
     WATERMARK = ("watermarks", NAME)
@@ -550,6 +552,15 @@ class Keyspace:
 
     def parse_broker(self, key: str) -> str:
         return self._names(KeyKind.BROKER, key)[0]
+
+    def last_seen(self, broker_id: str) -> str:
+        return self._key(KeyKind.LAST_SEEN, broker_id)
+
+    def last_seen_prefix(self) -> str:
+        return self._prefix(KeyKind.LAST_SEEN)
+
+    def parse_last_seen(self, key: str) -> str:
+        return self._names(KeyKind.LAST_SEEN, key)[0]
 
     def kafka_node(self, broker_id: str) -> str:
         """Returns the key of the node id by which Kafka clients know the broker. Node ids are never reused."""

@@ -100,6 +100,9 @@ MAINTENANCE = "maintenance"
 PROBES = "probes"
 """Brokers tell bookies that they reach them. Nothing durable depends on this, so bookies rely on it at any level."""
 
+LAST_SEEN = "last-seen"
+"""Brokers store when they last ran, so that a crashed broker can be reported."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -129,6 +132,7 @@ FEATURE_LEVELS = {
     BALANCING: 8,
     MAINTENANCE: 9,
     PROBES: 9,
+    LAST_SEEN: 9,
 }
 """The minimum feature level of each feature."""
 

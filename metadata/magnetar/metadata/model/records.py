@@ -903,6 +903,7 @@ class BookieRegistration:
         unknown_copies: The number of ledgers that the bookie keeps although the metadata, which was restored from a
             backup, does not list them.
         unknown_bytes: The size of those ledgers.
+        unknown_uncounted: Whether the bookie has not counted those ledgers since it started.
         keep_deleted_s: How long the bookie keeps ledgers that the metadata no longer needs.
         disk_full_in_s: The estimated time until the disk accepts no more messages, at the rate of the last few hours; 0
             if the disk is not expected to fill up.
@@ -936,6 +937,7 @@ class BookieRegistration:
     disk_id: str = ""
     unreached_by: tuple[str, ...] = ()
     wal_disk_full: bool = False
+    unknown_uncounted: bool = False
 
     @property
     def host(self) -> str:

@@ -1,4 +1,4 @@
-"""Admin handlers for brokers: list, drain and undrain.
+"""Admin handlers for brokers: list, drain, undrain and forget.
 
 Draining a broker moves all its shards to other brokers. A drain is a record in the metadata store, which the drained
 broker watches (`placement/transfer/drainer.py`). Any broker can write the record.
@@ -7,11 +7,13 @@ broker watches (`placement/transfer/drainer.py`). Any broker can write the recor
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 
+from magnetar.broker.health.down_servers import down_broker
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.last_seen import LastSeenRecords
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.codec import decode_broker
@@ -22,11 +24,14 @@ from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, unavailable
 from magnetar.placement.cluster_view import preferred_broker
+from magnetar.runtime.clock import wall_clock_us
 from magnetar.v1 import admin_pb2 as pb
 
 
 class BrokerAdmin:
-    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+    def __init__(self, store: MetadataStore, keyspace: Keyspace, now_us: Callable[[], int] = wall_clock_us) -> None:
+        self._now_us = now_us
+        self._last_seen = LastSeenRecords(store, keyspace)
         self._store = store
         self._keyspace = keyspace
         self._records = ClusterRecords(store, keyspace)
@@ -45,7 +50,17 @@ class BrokerAdmin:
                 shards=sum([len(page.items) async for page in owned]),
                 state=_state(broker, drained),
             )
+        response.crashed.extend(map(down_broker, await self._last_seen.crashed(self._now_us())))
         return response
+
+    @rpc("ForgetBroker", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def forget(self, request: pb.ForgetBrokerRequest, _context: Context) -> pb.ForgetBrokerResponse:
+        if request.broker_id in await self._brokers():
+            raise operation_refused(f"the broker is running: stop it to remove it (broker=`{request.broker_id}`)")
+        for record in await self._last_seen.crashed(self._now_us()):
+            if record.broker_id == request.broker_id:
+                return pb.ForgetBrokerResponse(was_crashed=request.dry_run or await self._last_seen.forget(record))
+        return pb.ForgetBrokerResponse()
 
     @rpc("DrainBroker", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def drain(self, request: pb.DrainBrokerRequest, _context: Context) -> pb.DrainBrokerResponse:

@@ -9,8 +9,10 @@ from typing import TypeVar
 
 from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port
+from magnetar.broker.health.down_servers import down_servers
 from magnetar.broker.health.held_shards import HeldShards, SealedShards
 from magnetar.broker.health.incidents import Incident, incidents_of
+from magnetar.broker.health.overview import Overview
 from magnetar.broker.health.plaintext import plain_links, plain_metadata_ports, plain_ports
 from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.storage_reports import StorageReports
@@ -68,7 +70,11 @@ class HealthAdmin:
         is_enforced: Callable[[], bool],
         tier: TierAdmin,
         add_geo: Callable[[Findings], Awaitable[None]],
+        overview: Overview,
+        now_us: Callable[[], int],
     ) -> None:
+        self._overview = overview
+        self._now_us = now_us
         self._store = store
         self._tier = tier
         self._add_geo = add_geo
@@ -86,14 +92,16 @@ class HealthAdmin:
     @rpc("ClusterHealth", needs=Rule.VIEW, changes=Changes.NOTHING)
     async def cluster_health(self, request: pb.ClusterHealthRequest, _context: Context) -> pb.ClusterHealthResponse:
         findings, cache_age_s = await self._from_records(fresh=request.fresh)
-        await asyncio.gather(
+        overview, (down, down_notices), *_ = await asyncio.gather(
+            self._overview.read(findings.bookies.values(), findings.pending_copies),
+            down_servers(self._store, self._keyspace, findings, self._now_us()),
             self._add_unattended(findings),
             self._storage.add_to(findings),
             self._tier.add_to(findings, quick=cache_age_s is not None),
             self._add_geo(findings),
         )
         replicas = findings.replications.of_cluster.replicas
-        problems, notices = findings.problems(replicas.ensemble_size), findings.notices()
+        problems, notices = findings.problems(replicas.ensemble_size), [*down_notices, *findings.notices()]
         return pb.ClusterHealthResponse(
             healthy=not problems,
             brokers=len(findings.sessions),
@@ -105,6 +113,8 @@ class HealthAdmin:
             findings=[*(_encoded(one) for one in problems), *(_encoded(one, is_notice=True) for one in notices)],
             incidents=map(_encoded_incident, incidents_of(findings, problems, replicas)),
             cache_age_s=cache_age_s,
+            down=down,
+            overview=overview,
         )
 
     async def _from_records(self, *, fresh: bool) -> tuple[Findings, float | None]:

@@ -70,9 +70,11 @@ class RepairAdmin:
             await self._store.txn([], [Delete(self._keyspace.restored())])
         bookies = [decode_bookie(item.value) async for item in self._records.under(self._keyspace.bookies_prefix())]
         copies, size_bytes = unknown_copies(bookies)
+        is_uncounted = any(bookie.unknown_uncounted for bookie in bookies)
         response = pb.ConfigureRepairResponse(
             unknown_copies=copies,
             unknown_bytes=size_bytes,
+            unknown_uncounted=is_uncounted and await self._store.get(self._keyspace.restored()) is not None,
             forgets_unknown=request.forget_unknown,
             settings=metadata_pb2.RepairSettings(
                 enabled=after.enabled, delay_s=after.delay_s, bytes_per_s=after.bytes_per_s

@@ -34,7 +34,9 @@ from magnetar.broker.admin.unused_topics import UnusedTopics
 from magnetar.broker.geo.service import GeoReplication
 from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.held_shards import HeldShards
+from magnetar.broker.health.overview import Overview
 from magnetar.broker.health.policy_notices import PolicyNotices
+from magnetar.broker.health.ports import PortChecks
 from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.storage_reports import StorageReports
 from magnetar.broker.stats.group_reports import GroupReports
@@ -54,12 +56,14 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import ELASTIC, GEO
 from magnetar.metadata.model.records import Replicas
 from magnetar.metadata.store import MetadataStore
+from magnetar.node.memory_limit import memory_notices
 from magnetar.node.settings import BrokerSettings
 from magnetar.placement.balancing.operations import ShardOperations
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.placement.placement import Placement
 from magnetar.placement.served_shards import ServedShards
+from magnetar.repair.rebalance.operation_records import OperationRecords
 from magnetar.repair.rebalance.requests import RebalanceRequests
 
 
@@ -89,6 +93,18 @@ class AdministeredBroker(OwningBroker, Protocol):
     async def delete_topic(self, topic: str) -> None: ...
 
 
+def _storage_reports(
+    broker: AdministeredBroker, bookies: Bookies, store: MetadataStore, reports: BrokerReports
+) -> StorageReports:
+    def notices() -> list[str]:
+        return [*broker.placement.autoscale_task.notices, *broker.policy_notices.notices()]
+
+    def memory() -> list[str]:
+        return memory_notices(broker.settings, embedded_bookies=sum(not one.address for one in bookies.registered()))
+
+    return StorageReports(lambda: broker.served, bookies, store, reports, notices, broker.clock, memory)
+
+
 def admin_parts(
     broker: AdministeredBroker,
     *,
@@ -106,14 +122,10 @@ def admin_parts(
     rebalances = RebalanceRequests(store, keyspace, now_us=now_us, rng=rng)
     shard_operations = ShardOperations(store, keyspace, rebalances, broker.view, broker.peers)
     open_ledgers = OpenLedgers(lambda: broker.served, reports)
-
-    def notices() -> list[str]:
-        return [*broker.placement.autoscale_task.notices, *broker.policy_notices.notices()]
-
     replicas = Replicas(settings.ensemble_size, settings.write_quorum, settings.ack_quorum)
     bookie_admin = BookieAdmin(store, keyspace, replicas, now_us, open_ledgers.bytes_held)
     groups, own_loads = broker.group_reports, broker.placement.balance_task.load_report
-    storage = StorageReports(lambda: broker.served, bookies, store, reports, notices, broker.clock)
+    storage = _storage_reports(broker, bookies, store, reports)
     tier = TierAdmin(broker.tier, topics, store, keyspace, reports, now_us, rng)
     unused, namespace_seen = UnusedTopics(topics, records, owners, reshards.execute), broker.access.seen_namespace
     return (
@@ -133,7 +145,8 @@ def admin_parts(
         LocatingAdmin(topics, records, owners),
         LedgerAdmin(topics, records, bookies),
         LossAdmin(store, keyspace, bookies, owners, broker.idle_shards, broker.tier.access, topics),
-        BrokerAdmin(store, keyspace),
+        BrokerAdmin(store, keyspace, now_us),
+        PortChecks(settings, store, keyspace, bookies, reports),
         bookie_admin,
         RepairAdmin(store, keyspace, broker.tier.access),
         LevelAdmin(store, keyspace, broker.features, lambda: not broker.is_cut_off),
@@ -154,5 +167,7 @@ def admin_parts(
             lambda: broker.access.mode is AccessMode.ENFORCE,
             tier,
             lambda findings: broker.geo.status.add_to(findings),
+            Overview(reports, own_loads, OperationRecords(store, keyspace)),
+            now_us,
         ),
     )

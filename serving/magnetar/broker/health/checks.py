@@ -114,6 +114,7 @@ class Findings:
     versions: Versions = UPGRADED
     under_replicated: set[int] = field(default_factory=set)
     vacant: int = 0
+    pending_copies: int = 0
     lost_bookies: Counter[str] = field(default_factory=Counter)
     lost_since_us: dict[str, int] = field(default_factory=dict)
     """When repair noticed the loss of each bookie."""
@@ -221,6 +222,7 @@ class Findings:
         self._rack_findings.ledgers(record, shards.values())
 
     def copy(self, task: CopyTask) -> None:
+        self.pending_copies += 1
         if task.problem.startswith(NO_SOURCE):
             self.incomplete.add(task.ledger_id)
         bookie = self.bookies.get(task.replica_slot)
@@ -317,8 +319,8 @@ class Findings:
         notices += _limited(_about("shard", self.overloads), "shard")
         notices += _limited([_uncompacted(topic) for topic in self.uncompacted], "topic")
         notices += _about("cluster", self.plain_links)
-        notices += _limited(_about("bookie", sorted(self.of_bookies)), "bookie")
-        notices += _limited(_about("broker", sorted(self.of_brokers)), "broker")
+        notices += _limited(_about("bookie", merged_by_text("bookie", self.of_bookies)), "bookie")
+        notices += _limited(_about("broker", merged_by_text("broker", self.of_brokers)), "broker")
         notices += _limited(
             [
                 Finding(f"broker {broker} did not report its shards: {problem}", "broker", broker)
@@ -404,14 +406,17 @@ def without_kafka_port(brokers: Collection[BrokerRegistration]) -> list[str]:
     ]
 
 
-def _restored(restored: Restored, bookies: Iterable[BookieRegistration]) -> str:
+def _restored(restored: Restored, bookies: Collection[BookieRegistration]) -> str:
     copies, size_bytes = unknown_copies(bookies)
     copied = datetime.fromtimestamp(restored.copied_us / 1e6, UTC)
-    kept = f"{copies:,} copies of ledgers with {size_bytes / (1 << 30):,.1f} GiB"
+    size = f"{size_bytes / (1 << 30):,.1f} GiB" if size_bytes >> 30 else f"{size_bytes / (1 << 20):,.1f} MiB"
+    kept = f"{copies:,} copies of ledgers with {size}"
+    forget = "once you are sure that they are not needed, run `magnetar cluster repair --forget-unknown`"
+    if not bookies or any(one.unknown_uncounted for one in bookies):
+        kept, forget = "an unknown number of ledgers", "the bookies are still counting them, so check again later"
     return (
         f"the metadata was restored from a backup of {copied:%Y-%m-%d %H:%M} UTC, so bookies delete nothing older than "
-        f"the restore, and keep {kept} that it does not list: once you are sure that they are not needed, run "
-        "`magnetar cluster repair --forget-unknown`"
+        f"the restore, and keep {kept} that it does not list: {forget}"
     )
 
 
@@ -565,6 +570,21 @@ def _held(held: HeldShard) -> Finding:
         name,
         topic,
     )
+
+
+def merged_by_text(role: str, notices: Iterable[str]) -> list[str]:
+    """Sorts the notices, and merges those of the form "ROLE ID: TEXT" that have the same text."""
+    servers: dict[str, list[str]] = {}
+    merged = []
+    for notice in sorted(notices):
+        if own := re.fullmatch(rf"{role} (\S+): (.*)", notice, re.DOTALL):
+            servers.setdefault(own[2], []).append(own[1])
+        else:
+            merged.append(notice)
+    for text, names in servers.items():
+        more = f" and {len(names) - NAMED_PROBLEMS_MAX} more" if len(names) > NAMED_PROBLEMS_MAX else ""
+        merged.append(f"{role}{'s' * (len(names) > 1)} {', '.join(names[:NAMED_PROBLEMS_MAX])}{more}: {text}")
+    return sorted(merged)
 
 
 def _about(kind: str, texts: Iterable[str]) -> list[Finding]:

@@ -12,6 +12,7 @@ from typing import Protocol, runtime_checkable
 
 from magnetar.broker.health.checks import Finding, Findings
 from magnetar.broker.health.clock_task import ClockTask
+from magnetar.broker.health.etcd_version import unsupported_members
 from magnetar.broker.health.slow_parts import late_bookies, slow_parts
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.ledger.transport.bookie_rpc import Bookies
@@ -38,6 +39,11 @@ class _ReplicatedStore(Protocol):
     async def failing_endpoints(self) -> dict[str, str]: ...
 
 
+@runtime_checkable
+class _VersionedStore(Protocol):
+    async def etcd_versions(self) -> dict[str, str]: ...
+
+
 class StorageReports:
     """Produces this broker's storage report and collects the reports of all brokers.
 
@@ -45,6 +51,7 @@ class StorageReports:
         served: Returns the shards that this broker serves.
         notices: Returns other health notices about these shards: busy shards that cannot be split, and subscriptions
             that are losing messages.
+        setting_notices: Returns the health notices about this broker's settings.
     """
 
     def __init__(
@@ -55,7 +62,9 @@ class StorageReports:
         reports: BrokerReports,
         notices: Callable[[], Iterable[str]],
         clock: ClockTask,
+        setting_notices: Callable[[], Iterable[str]],
     ) -> None:
+        self._setting_notices = setting_notices
         self._clock = clock
         self._served = served
         self._bookies = bookies
@@ -68,7 +77,7 @@ class StorageReports:
         return await self._report()
 
     async def _report(self) -> pb.ReportStorageResponse:
-        response = pb.ReportStorageResponse(overloads=self._notices())
+        response = pb.ReportStorageResponse(overloads=self._notices(), setting_notices=self._setting_notices())
         for shard in self._served():
             reason = shard.log.stalled_because()
             if reason and len(response.stalled) < STALLED_MAX:
@@ -102,7 +111,9 @@ class StorageReports:
                 findings.silent_brokers[broker] = report.message
                 continue
             findings.wrong_clocks += [Finding(text, "broker", broker) for text in report.clock_problems]
-            findings.of_brokers += [f"broker {broker}: {notice}" for notice in report.clock_notices]
+            findings.of_brokers += [
+                f"broker {broker}: {one}" for one in (*report.clock_notices, *report.setting_notices)
+            ]
             findings.overloads += report.overloads
             for stalled in report.stalled:
                 findings.stalled[stalled.shard_id] = (stalled.topic, stalled.reason)
@@ -111,7 +122,8 @@ class StorageReports:
 
     async def _failing_members(self) -> list[str]:
         failing = await self._store.failing_endpoints() if isinstance(self._store, _ReplicatedStore) else {}
-        return [
+        versions = await self._store.etcd_versions() if isinstance(self._store, _VersionedStore) else {}
+        return unsupported_members(versions) + [
             f"the metadata store's member at {endpoint} is unavailable: start or replace it before another member "
             f"fails (reason=`{reason}`)"
             for endpoint, reason in failing.items()
