@@ -79,6 +79,9 @@ bench-allocations: $(VENV)/.dev ## Measure the memory that the broker allocates 
 bench-peers: $(VENV)/.dev ## Run the benchmarks against NATS, Kafka and Pulsar, which are downloaded into MAGNETAR_PEERS_CACHE
 	$(BIN)/python tests/performance/peers/run.py $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
 
+bench-jobs: $(VENV)/.dev ## Compare the CPU time and latency of single jobs with NATS and Pulsar, which are downloaded; OPTIONS=--help lists the options
+	$(BIN)/python tests/performance/peers/jobs.py --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
+
 bench-steady: $(VENV)/.dev ## Compare latency, CPU time and memory at a fixed rate with Kafka, which is downloaded; OPTIONS=--help lists the options
 	$(BIN)/python tests/performance/peers/steady.py --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
 
