@@ -7,6 +7,8 @@ ledgers therefore needs one future per bookie instead of one per add. The queue 
 2. Each add gets its own result, so one fenced or rejected ledger does not affect the others in its call.
 3. Bookies are independent of each other. The queue holds nothing back and never waits for a response. The limits on the
    bytes in flight are those of the writers and of the connection to each bookie.
+
+A call costs far more than an add in it. A writer whose entry nobody waits for can therefore `defer` adding it.
 """
 
 from __future__ import annotations
@@ -21,6 +23,11 @@ from magnetar.ledger.transport.bookie_wire import FRAME_BYTES_MAX, ITEMS_PER_FRA
 
 Listener = Callable[[int, AddResult, float], None]
 """Receives the sequence number of an add, its result and the event loop time."""
+
+DEFER_S_MIN = 0.05
+"""Deferred entries join a call once the oldest has waited this long. An entry in every call would slow the calls down."""
+DEFER_S_MAX = 0.1
+"""After this time, deferred entries get a call of their own."""
 
 
 class _Batch:
@@ -47,6 +54,26 @@ class AddQueue:
         self._newest: dict[str, _Batch] = {}
         """The batch to which each bookie's next add is appended."""
         self._is_due = False
+        self._deferred: list[Callable[[], None]] = []
+        self._deferred_at = 0.0
+        self._deferral: asyncio.TimerHandle | None = None
+
+    def defer(self, write: Callable[[], None]) -> None:
+        """Calls `write` when the queue is about to send anyway, or else after DEFER_S_MAX, along with all other writes.
+
+        The entries join that call if they are added by the next iteration of the event loop.
+        """
+        self._deferred.append(write)
+        if self._deferral is None:
+            self._deferred_at = self._loop.time()
+            self._deferral = self._loop.call_later(DEFER_S_MAX, self._write_deferred)
+
+    def _write_deferred(self) -> None:
+        assert self._deferral is not None
+        self._deferral.cancel()
+        deferred, self._deferred, self._deferral = self._deferred, [], None
+        for write in deferred:
+            write()
 
     def before_sending(self, flush: Callable[[float], None]) -> None:
         """Calls `flush` with the event loop time before the queue next sends, so that it can still queue adds."""
@@ -76,6 +103,8 @@ class AddQueue:
 
     def _schedule(self) -> None:
         self._is_due = True
+        if self._deferred and self._loop.time() >= self._deferred_at + DEFER_S_MIN:
+            self._write_deferred()
         self._loop.call_soon(self._send)
 
     def _send(self) -> None:

@@ -130,6 +130,10 @@ class LedgerClient:
         """The queue of all writers. It is created with the first writer, because it needs a running event loop."""
         return AddQueue(self._bookies)
 
+    def defer(self, write: Callable[[], None]) -> None:
+        """Calls `write` soon, at a time when its entries can share their calls to bookies with other entries."""
+        self._adds.defer(write)
+
     def lowest_id(self) -> int:
         """Returns the lowest ledger id that every bookie accepts.
 

@@ -448,7 +448,10 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
             except MagnetarError as error:
                 self._fail(future, error)
             else:
-                started.add_done_callback(finish)
+                if isinstance(started, Acknowledgement):
+                    future.when_seen(started._observe(finish))
+                else:
+                    started.add_done_callback(finish)
 
         async def begin_now() -> None:
             start().add_done_callback(finish)

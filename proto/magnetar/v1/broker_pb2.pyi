@@ -465,7 +465,7 @@ class Credit(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., stop: bool = ..., slot_messages_max: _Optional[int] = ...) -> None: ...
 
 class Ack(_message.Message):
-    __slots__ = ("handle", "request_id", "floor", "ranges", "seeks", "positions", "tag")
+    __slots__ = ("handle", "request_id", "floor", "ranges", "seeks", "positions", "tag", "deferrable")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     FLOOR_FIELD_NUMBER: _ClassVar[int]
@@ -473,6 +473,7 @@ class Ack(_message.Message):
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     TAG_FIELD_NUMBER: _ClassVar[int]
+    DEFERRABLE_FIELD_NUMBER: _ClassVar[int]
     handle: int
     request_id: int
     floor: int
@@ -480,7 +481,8 @@ class Ack(_message.Message):
     seeks: int
     positions: int
     tag: bytes
-    def __init__(self, handle: _Optional[int] = ..., request_id: _Optional[int] = ..., floor: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., tag: _Optional[bytes] = ...) -> None: ...
+    deferrable: bool
+    def __init__(self, handle: _Optional[int] = ..., request_id: _Optional[int] = ..., floor: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., tag: _Optional[bytes] = ..., deferrable: bool = ...) -> None: ...
 
 class Nack(_message.Message):
     __slots__ = ("handle", "ranges", "request_id", "delay_ms", "uncounted", "positions", "keyless")

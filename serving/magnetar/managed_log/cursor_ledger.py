@@ -6,7 +6,7 @@ shard detects duplicates. A *roll* replaces the ledger with a new ledger that st
 Rules:
 
 1. One group of changes is stored at a time. Changes that are queued in the meantime form the next group and share one
-   future.
+   future. While nobody waits for any change of the next group, that group is *deferred* (`AddQueue.defer`).
 2. The shard record determines the stored state. If the record has `inline_cursors`, those bytes are the state. If it
    has a `cursor_ledger`, the state is that ledger's entries from the last complete snapshot onward. If it has neither,
    the state is empty. The first ledger of a shard without any state is linked directly as `cursor_ledger`.
@@ -75,6 +75,7 @@ class CursorLedger:
         self._broken = False
         self._finishing = False
         self._queued: asyncio.Future[None] | None = None
+        self._is_deferred = False
         self._storing: list[asyncio.Future[None]] = []
         self._running: asyncio.Task[None] | None = None
         self._linking: asyncio.Task[None] | None = None
@@ -93,7 +94,7 @@ class CursorLedger:
         if self._finishing:
             raise LogReleased(self._shard.shard_id, CLOSED)
 
-    def persist_changes(self) -> asyncio.Future[None]:
+    def persist_changes(self, *, deferrable: bool = False) -> asyncio.Future[None]:
         """Stores the changes that are queued in the table. Raises LogReleased.
 
         Returns:
@@ -101,13 +102,16 @@ class CursorLedger:
         """
         self._shard.check_served()
         if self._queued is None:
-            self._queued = _quiet_future()
-            self._wake()
-        return self._queued
+            self._queued, self._is_deferred = _quiet_future(), True
+            if deferrable:
+                self._shard.client.defer(self._store_now)
+        return self.pending_write(deferrable=deferrable)
 
-    def pending_write(self) -> asyncio.Future[None]:
+    def pending_write(self, *, deferrable: bool = False) -> asyncio.Future[None]:
         """Returns a future that completes when all changes queued so far are durable."""
         if self._queued is not None:
+            if not deferrable:
+                self._store_now()
             return self._queued
         if self._storing:
             return self._storing[-1]
@@ -131,13 +135,14 @@ class CursorLedger:
 
     # --- storing ---
 
-    def _wake(self) -> None:
-        if self._running is None and self._shard.released is None:
+    def _store_now(self) -> None:
+        self._is_deferred = False
+        if self._queued is not None and self._running is None and self._shard.released is None:
             self._running = self._shard.spawn(self._run)
 
     async def _run(self) -> None:
         try:
-            while self._queued is not None or self._storing:
+            while (self._queued is not None and not self._is_deferred) or self._storing:
                 await self._store_next()
         finally:
             self._running = None
@@ -332,6 +337,7 @@ class CursorLedger:
 
     async def _drain(self) -> None:
         """Waits until nothing is being stored or linked."""
+        self._store_now()
         while busy := [task for task in (self._running, self._linking) if task is not None]:
             await asyncio.wait(busy)
         self._shard.check_served()

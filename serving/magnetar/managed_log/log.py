@@ -486,18 +486,21 @@ class ManagedLog:
         else:
             await shield(self._cursors.pending_write())
 
-    def ack(self, name: str, *, floor: int = 0, ranges: Sequence[Range] = ()) -> asyncio.Future[None]:
+    def ack(
+        self, name: str, *, floor: int = 0, ranges: Sequence[Range] = (), deferrable: bool = False
+    ) -> asyncio.Future[None]:
         """Acknowledges everything below `floor` and the offsets start <= o < end of each range.
 
         The acknowledgement takes effect immediately, and is durable when the returned future completes. All changes
-        that are stored together share that future. Raises CursorNotFound, InvalidAck (nothing is acknowledged) or
-        LogReleased. The future can also raise LogReleased.
+        that are stored together share that future. With `deferrable`, the write waits briefly for other writes.
+
+        Raises CursorNotFound, InvalidAck (nothing is acknowledged) or LogReleased. The future can raise LogReleased.
         """
         self._cursors.check_changeable()
         self._check_ack(floor, ranges)
         if self._cursors.table.ack(name, floor, ranges):
-            return self._cursors.persist_changes()
-        return self._cursors.pending_write()
+            return self._cursors.persist_changes(deferrable=deferrable)
+        return self._cursors.pending_write(deferrable=deferrable)
 
     async def store_large_state(self) -> None:
         """Moves large cursor and producer state out of the shard record, which is rewritten on every change.

@@ -73,6 +73,7 @@ client.
 RANGES_MAX = 100_000
 """Maximum number of offset ranges per frame."""
 
+DEFER_RESPONSE_S = 0.05
 DRAIN_S = 10.0
 """How long a stream that the client has closed stays open while its acknowledgements are being stored."""
 
@@ -297,6 +298,7 @@ class ConsumeSession:
         self._has_delivered: dict[int, None] = {}
         """Handles that have delivered messages since the outbox was last full."""
         self._resuming: asyncio.Handle | None = None
+        self._deferral: asyncio.Handle | None = None
         # A dict keeps the tasks in start order. Cancelling them in that order is cheap, because each task is then first
         # in the queue of the lock that it waits for, and the lock need not search for it.
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -443,7 +445,9 @@ class ConsumeSession:
         seeks = ack.seeks if ack.HasField("seeks") else None
         positions = ack.positions if ack.HasField("positions") else None
         if not ack.tag:
-            durable = consumer.of_subscription().ack(consumer, ack.floor, ranges_of(ack.ranges), seeks, positions)
+            durable = consumer.of_subscription().ack(
+                consumer, ack.floor, ranges_of(ack.ranges), seeks, positions, deferrable=ack.deferrable
+            )
         elif (refused := check_tag(ack.tag, self._broker.features)) is not None:
             raise refused
         elif ack.floor or not ack.ranges:
@@ -454,7 +458,7 @@ class ConsumeSession:
             durable = consumer.of_subscription().hold(ack.tag, ranges_of(ack.ranges), ack.seeks, ack.positions)
         if ack.request_id:
             consumer.last_ack = durable
-            self._respond_when(durable, ack.request_id)
+            self._respond_when(durable, ack.request_id, self._respond_later if ack.deferrable else None)
 
     def _lease(self, consumer: OpenConsumer, given: broker_pb2.LeaseRequest) -> None:
         assert consumer.source is not None
@@ -661,6 +665,12 @@ class ConsumeSession:
 
         durable.add_done_callback(done)
 
+    def _respond_later(self, result: broker_pb2.AckResult) -> None:
+        """Queues a response that nobody waits for. It leaves with the next frame, or after DEFER_RESPONSE_S."""
+        self.outbox.respond(result, wakes=False)
+        if self._deferral is None:
+            self._deferral = asyncio.get_running_loop().call_later(DEFER_RESPONSE_S, self._wake_writer)
+
     def _wake_writer(self) -> None:
         self._wake.set()
 
@@ -711,6 +721,9 @@ class ConsumeSession:
             self._wake.clear()
             while (frame := self.outbox.next_frame()) is not None:
                 data, delivered = frame
+                if self._deferral is not None:
+                    self._deferral.cancel()
+                    self._deferral = None
                 try:
                     await self._stream.write(data)
                 except GONE:

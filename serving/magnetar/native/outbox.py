@@ -146,10 +146,11 @@ class Outbox:
         error = broker_pb2.ConsumerError(handle=handle, error=refused.to_error())
         self._enqueue(_Item(handle, Kind.ERROR, lambda frame: frame.errors.append(error)))
 
-    def respond(self, result: broker_pb2.AckResult) -> None:
-        """Queues the response to an acknowledgement or a close request."""
+    def respond(self, result: broker_pb2.AckResult, *, wakes: bool = True) -> None:
+        """Queues the response to an acknowledgement or a close request. `on_item` is called only with `wakes`."""
         self._responses.append(result)
-        self._on_item()
+        if wakes:
+            self._on_item()
 
     def respond_in_order(self, handle: int, result: broker_pb2.AckResult) -> None:
         """Queues the response to a seek or a nack, after earlier deliveries and before later deliveries."""

@@ -76,7 +76,9 @@ class ScriptedLog:
             _ = response.set_result(None) if error is None else response.set_exception(error)
         return offset
 
-    def ack(self, name: str, *, floor: int = 0, ranges: Sequence[tuple[int, int]] = ()) -> asyncio.Future[None]:
+    def ack(
+        self, name: str, *, floor: int = 0, ranges: Sequence[tuple[int, int]] = (), deferrable: bool = False
+    ) -> asyncio.Future[None]:
         if max([floor, *(end for _, end in ranges)]) > self.end_offset:
             raise InvalidAck("beyond the end")
         self.table.ack(name, floor, ranges)

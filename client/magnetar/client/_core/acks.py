@@ -4,6 +4,9 @@ Acknowledgements are queued and sent in groups. Everything that is queued when t
 group, with one response and one completion. Groups without a response are resent after a reconnect; acknowledging twice
 is harmless.
 
+A group that nobody waits for is sent as *deferrable*, which lets the broker store it along with other writes. If
+somebody begins to wait later, the client follows it with an empty acknowledgement that is not deferrable.
+
 For each batch of a queue subscription, a `Hold` records the messages that were delivered to this consumer and have been
 neither acknowledged nor nacked or released. After a reconnect the client reports these messages to the broker, which
 does not redeliver them. The client drops any that arrive anyway.
@@ -14,7 +17,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from math import ceil
 from types import MappingProxyType
 
@@ -23,8 +26,11 @@ from magnetar.client.errors import MagnetarError
 
 GROUPS_IN_FLIGHT_MAX = 16
 """The maximum number of groups in flight per shard. At the limit, new acknowledgements wait for the next response and
-form a larger group.
+form a larger group. Deferrable groups do not count, because a worker that crashes would repeat what it has held back.
 """
+
+DEFERRABLE_GROUPS_MAX = 128
+"""With this many groups in flight, the next group is not deferrable."""
 
 RANGES_PER_GROUP_MAX = 10_000
 """The maximum number of offset ranges in one group. This many take about 200 KiB in a request."""
@@ -45,6 +51,8 @@ class AckGroup(Completion):
 
     Attributes:
         announced: Whether the task that writes to the connection has been woken to send this group.
+        is_awaited: Whether somebody waits for the confirmation.
+        on_awaited: Set while the group is in flight as deferrable. It is called when somebody begins to wait.
         floor: All lower offsets are acknowledged. 0 acknowledges nothing.
         offsets: Individually acknowledged offsets, in call order.
         ranges: Individually acknowledged offset ranges, ascending and disjoint.
@@ -52,7 +60,7 @@ class AckGroup(Completion):
             group wait for `rest`, which is confirmed last.
     """
 
-    __slots__ = ("_earlier", "announced", "floor", "offsets", "ranges", "rest")
+    __slots__ = ("_earlier", "announced", "floor", "is_awaited", "offsets", "on_awaited", "ranges", "rest")
 
     def __init__(self) -> None:
         super().__init__()
@@ -60,11 +68,22 @@ class AckGroup(Completion):
         self.offsets: list[int] = []
         self.ranges: list[OffsetRange] = []
         self.rest: AckGroup | None = None
-        self.announced = False
+        self.announced = self.is_awaited = False
+        self.on_awaited: Callable[[], None] | None = None
         self._earlier: MagnetarError | None = None
 
     def __bool__(self) -> bool:
         return bool(self.floor or self.offsets or self.ranges)
+
+    def listen(self, listener: Callable[[], None], members: int = 1) -> None:
+        self.hurry()
+        super().listen(listener, members)
+
+    def hurry(self) -> None:
+        if not (self.is_awaited or self.ended):
+            self.is_awaited = True
+            if (on_awaited := self.on_awaited) is not None:
+                on_awaited()
 
     def end(self, error: MagnetarError | None = None) -> None:
         error = error or self._earlier
@@ -79,7 +98,7 @@ class ShardAcks:
     The *open* group is the one that collects new acknowledgements.
     """
 
-    __slots__ = ("_again", "_highest", "_in_flight", "are_late", "open")
+    __slots__ = ("_again", "_deferrable", "_highest", "_in_flight", "are_late", "open")
 
     def __init__(self) -> None:
         self._highest = 0
@@ -91,6 +110,7 @@ class ShardAcks:
         self.open = AckGroup()
         self._again: deque[AckGroup] = deque()
         self._in_flight: dict[int, AckGroup] = {}
+        self._deferrable: set[int] = set()
 
     def __bool__(self) -> bool:
         return bool(self.open) or bool(self._in_flight) or bool(self._again)
@@ -103,13 +123,26 @@ class ShardAcks:
     @property
     def queued(self) -> bool:
         """Whether a group can be sent now."""
-        return self.unsent and len(self._in_flight) < GROUPS_IN_FLIGHT_MAX
+        return self.unsent and len(self._in_flight) - len(self._deferrable) < GROUPS_IN_FLIGHT_MAX
 
     def take(self, request_id: int) -> AckGroup:
         """Returns the next group and marks it as in flight under this id. Call this only if `queued` is true."""
         group = self._again.popleft() if self._again else self._close_group()
         self._in_flight[request_id] = group
         return group
+
+    def defer(self, request_id: int, on_awaited: Callable[[], None]) -> bool:
+        """Marks the group that was just taken as deferrable, if it may be. Returns whether it is."""
+        group = self._in_flight[request_id]
+        group.on_awaited = on_awaited  # This comes first, because another thread may begin to wait at any time.
+        if group.is_awaited or len(self._in_flight) > DEFERRABLE_GROUPS_MAX:
+            return False
+        self._deferrable.add(request_id)
+        return True
+
+    @property
+    def has_deferrable(self) -> bool:
+        return bool(self._deferrable)
 
     def _close_group(self) -> AckGroup:
         group = self.open
@@ -133,12 +166,14 @@ class ShardAcks:
 
     def on_response(self, request_id: int) -> AckGroup | None:
         """Removes and returns the group for this response, or None if it is not in flight. The caller completes it."""
+        self._deferrable.discard(request_id)
         return self._in_flight.pop(request_id, None)
 
     def lost(self) -> None:
         """Handles a lost connection: the groups in flight are queued to be resent before any others."""
         self._again.extendleft(reversed(self._in_flight.values()))
         self._in_flight.clear()
+        self._deferrable.clear()
 
     def start_over(self) -> None:
         """Resets the highest floor after the shard was opened or a seek, since later acknowledgements may be lower."""
@@ -166,6 +201,7 @@ class ShardAcks:
         """Removes and returns all unconfirmed groups. The caller completes them."""
         groups = self.groups()
         self._in_flight.clear()
+        self._deferrable.clear()
         self._again.clear()
         self.open = AckGroup()
         return groups

@@ -40,6 +40,9 @@ class Completion:
         else:
             self._listeners.append(listener)
 
+    def hurry(self) -> None:
+        """Reports, from any thread, that somebody waits for the outcome."""
+
     def end(self, error: MagnetarError | None = None) -> None:
         """Sets the outcome. Only the first call has an effect."""
         if not self.ended:

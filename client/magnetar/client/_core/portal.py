@@ -236,15 +236,27 @@ class Watched(Future[T]):
     def __init__(self) -> None:
         super().__init__()
         self.seen = False
+        self._on_seen: Callable[[], None] | None = None
+
+    def when_seen(self, callback: Callable[[], None]) -> None:
+        """Calls `callback`, in any thread and possibly more than once, when somebody asks for the outcome."""
+        self._on_seen = callback
+        if self.seen:
+            callback()
+
+    def _see(self) -> None:
+        self.seen = True
+        if self._on_seen is not None:
+            self._on_seen()
 
     def result(self, timeout: float | None = None) -> T:
-        self.seen = True
+        self._see()
         return super().result(timeout)
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        self.seen = True
+        self._see()
         return super().exception(timeout)
 
     def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
-        self.seen = True
+        self._see()
         super().add_done_callback(fn)

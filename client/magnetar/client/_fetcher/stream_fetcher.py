@@ -198,7 +198,12 @@ class StreamFetcher(SubscriptionFetcher):
         if self._release_ends is None:
             self._withdraw()
             self._release_ends = self._loop.call_later(within_s, self._released)
+            self._hurry()
             self.release_if_done()
+
+    @property
+    def _may_defer(self) -> bool:
+        return self._release_ends is None and super()._may_defer
 
     def _withdraw(self) -> None:
         """Stops giving the application the messages that have arrived from this shard."""

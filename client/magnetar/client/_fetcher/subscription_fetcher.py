@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -29,6 +30,9 @@ HELD_MESSAGES_MAX = 50_000
 
 Brokers reject longer lists. Messages that are not listed may be delivered twice.
 """
+
+DEFERRING_TIMEOUT_S_MIN = 1.0
+"""With a shorter timeout, a client could mistake a deferred confirmation for an outage."""
 
 
 class HoldRequest(Completion):
@@ -88,6 +92,8 @@ class SubscriptionFetcher(ShardFetcher):
         """The number of acknowledgements in ancestors that must complete before this shard sends its own."""
         self._is_ancestor_late = False
         """Whether one of the ancestors' acknowledgements timed out and may not be durable."""
+        self._is_hurried = False
+        """Whether the broker has to be told that somebody now waits for the deferrable acknowledgements."""
         self._holds: list[HoldRequest] = []
         self._deferred: AckGroup | None = None
         """While a transaction acknowledges messages of a stream: the ordinary acknowledgements that wait for it."""
@@ -169,7 +175,24 @@ class SubscriptionFetcher(ShardFetcher):
 
     def acks_ended(self) -> list[Completion]:
         """Returns the completions that end when all acknowledgements so far are confirmed."""
-        return list(self._acks.groups())
+        groups = self._acks.groups()
+        for group in groups:
+            group.hurry()
+        return list(groups)
+
+    def _hurry(self) -> None:
+        if self._acks.has_deferrable:
+            self._is_hurried = True
+            self.wake()
+
+    def _hurry_from_any_thread(self) -> None:
+        with suppress(RuntimeError):  # The event loop is closed.
+            self._loop.call_soon_threadsafe(self._hurry)
+
+    @property
+    def _may_defer(self) -> bool:
+        """Whether the fetcher itself can do without prompt confirmations."""
+        return self._cluster.timeout_s >= DEFERRING_TIMEOUT_S_MIN
 
     def seek(self, position: metadata_pb2.StartPosition, mark: bytes = b"") -> Seek:
         """Starts a seek, which voids all earlier deliveries, even those the application holds. For `mark`, see
@@ -308,6 +331,9 @@ class SubscriptionFetcher(ShardFetcher):
         return 0
 
     def _fill_more(self, request: broker_pb2.ConsumeRequest) -> int:
+        if self._is_hurried and not self._finish_id:
+            self._is_hurried = False
+            request.acks.add(handle=self._number, request_id=self._request(lambda _: None))
         if self._sent_first:
             return 0
         acks = 0
@@ -349,6 +375,7 @@ class SubscriptionFetcher(ShardFetcher):
             floor=group.floor,
             seeks=self._progress.times_sought,
             positions=self._positions,
+            deferrable=self._may_defer and self._acks.defer(request_id, self._hurry_from_any_thread),
         )
         for start, end in group.ranges:
             ack.ranges.add(start=start, end=end)

@@ -318,6 +318,8 @@ class Subscription(ABC):
         ranges: Sequence[Range],
         seeks: int | None = None,
         positions: int | None = None,
+        *,
+        deferrable: bool = False,
     ) -> asyncio.Future[None]:
         """Acknowledges the messages below `floor` (streams only) and in `ranges`.
 
@@ -335,7 +337,7 @@ class Subscription(ABC):
         if self._seeks or is_old or (positions is not None and positions < self.positions):
             floor, ranges = 0, ()
         with self._translating_log_errors():
-            durable = self._log.ack(self.name, floor=floor, ranges=ranges)
+            durable = self._log.ack(self.name, floor=floor, ranges=ranges, deferrable=deferrable)
         if floor > self._consumed_to:
             self._consumed_to = floor
         consumer = None if port is None else self._ids.get(port)
