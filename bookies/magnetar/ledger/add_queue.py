@@ -25,7 +25,7 @@ Listener = Callable[[int, AddResult, float], None]
 """Receives the sequence number of an add, its result and the event loop time."""
 
 DEFER_S_MIN = 0.05
-"""Deferred entries join a call once the oldest has waited this long. An entry in every call would slow the calls down."""
+"""Deferred entries join a call once the oldest has waited this long. Joining every call would slow it down."""
 DEFER_S_MAX = 0.1
 """After this time, deferred entries get a call of their own."""
 

@@ -19,7 +19,6 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.node.authorization import Caller, Resource, Rule
 from magnetar.node.rpc import RpcError, invalid_argument, malformed
 from magnetar.shard.limits.fair_share import FairShares
-from magnetar.shard.produce import COLUMN_BYTES_MAX
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import PRODUCER_ID_BYTES
 from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, SchedulerTask
@@ -31,6 +30,9 @@ QUOTA_RETRY_MS = 1_000
 
 BATCH_BYTES_MAX = (8 << 20) - (64 << 10)
 """The maximum batch size. A batch and the headers that the broker adds must fit into one gRPC message to a bookie."""
+
+COLUMN_BYTES_MAX = 64 << 10
+"""The bytes that a message's encoding may take in addition to its payload, key and properties."""
 
 
 class Publishing:

@@ -11,6 +11,7 @@ from functools import partial
 from magnetar.broker.server.rejections import rejection_of
 from magnetar.broker.server.similar_names import KnownTopicNames
 from magnetar.broker.topics.following import FollowedLayouts, Listener
+from magnetar.broker_api.publishing import COLUMN_BYTES_MAX
 from magnetar.catalog.companion_topics import Role
 from magnetar.catalog.errors import RETRY_AFTER_MS, NameNotFound, checked_name, topic_name
 from magnetar.catalog.geo_topics import check_claim
@@ -23,7 +24,6 @@ from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import AddressFor, Context, RpcError, ServerStream, invalid_argument, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.shard.geo.producer_gate import refusal_of_topic
-from magnetar.shard.produce import COLUMN_BYTES_MAX
 from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import message_field
