@@ -12,7 +12,7 @@ FETCH_S_MAX = 900.0
 
 PYTHON_PACKAGES = ("aiokafka==0.14.0", "confluent-kafka==2.16.1", "nats-py==2.16.0", "pulsar-client==3.13.0")
 KAFKA = ("org.apache.kafka:kafka_2.13:4.1.0", "org.slf4j:slf4j-nop:1.7.36")
-NATS_VERSION = "2.15.4"
+NATS_VERSION = "2.15.1"
 PULSAR_VERSION = "4.0.6"
 
 
