@@ -7,6 +7,12 @@ suite-list:
 kafka-clients gateway-clients kubernetes packaging lake-engines full-size fuzz geo-roles: %: suite-%
 mirror-test: suite-mirror
 
+suite-released: $(VENV)/.dev ## Run the manual's examples and the tests of public interfaces from released commits against this tree; RELEASE=commit, ONLY=test
+	PYTHONPATH=tests $(BIN)/python -m compat.released.run $(addprefix --release=,$(RELEASE)) $(addprefix --only=,$(ONLY))
+
+suite-released-quick: $(VENV)/.dev ## Run the part of the released tests that CI runs; RELEASE=commit
+	PYTHONPATH=tests $(BIN)/python -m compat.released.run --quick $(addprefix --release=,$(RELEASE))
+
 suite-kafka-clients: $(VENV)/.dev ## Download Kafka's clients and tools and test them against a broker; REAL_KAFKA=1 tests against Kafka itself
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/kafka/clients)
 

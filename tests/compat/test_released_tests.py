@@ -1,0 +1,63 @@
+"""The run of a release's tests against the working tree (`released/run.py`) notices what it has to notice."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+from compat.released.selection import SELECTION, Selection
+
+from testing.released_version import RELEASES, REPOSITORY, unpack_released
+
+pytestmark = pytest.mark.system
+
+RELEASE = "93672703"
+WORKERS = "client/consumer/test_running_workers.py"
+KEEPS = f"{WORKERS}::test_a_plain_function_runs_in_a_thread"
+BREAKS = f"{WORKERS}::test_no_more_handlers_run_than_asked_for"
+
+
+def run(*arguments, first_on_path=""):
+    command = [sys.executable, "-m", "compat.released.run", f"--release={RELEASE}", *arguments]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(first_on_path), str(REPOSITORY / "tests")])}
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.fixture(autouse=True)
+def history(tmp_path):
+    unpack_released(tmp_path, "LICENSE", release=RELEASE)
+
+
+def test_a_planted_break_fails_the_run(tmp_path):
+    client = shutil.copytree(REPOSITORY / "client/magnetar/client", tmp_path / "magnetar/client")
+    with (client / "_consumer/worker.py").open("a") as file:
+        file.write("\n_init = Workload.__init__\nWorkload.__init__ = lambda self, count: _init(self, count + 1)\n")
+    ran = run(f"--only={KEEPS}", f"--only={BREAKS}", first_on_path=tmp_path)
+    assert ran.returncode == 1
+    assert f"FAILED tests/{BREAKS}" in ran.stdout
+    assert "1 failed, 1 passed" in ran.stdout
+
+
+def test_an_expected_failure_that_passes_fails_the_run(tmp_path):
+    selection = tmp_path / "selection.toml"
+    selection.write_text(f'{SELECTION.read_text()}\n[[corrected]]\nwrong_result = "None."\ntests = ["{BREAKS}"]\n')
+    ran = run(f"--only={BREAKS}", f"--selection={selection}")
+    assert ran.returncode == 1
+    assert "[XPASS(strict)] None." in ran.stdout
+
+
+def test_the_selection_covers_the_newest_release():
+    assert Selection.releases(SELECTION) == list(RELEASES[2:])
+
+
+@pytest.mark.parametrize("release", Selection.releases(SELECTION))
+def test_the_selection_names_only_tests_that_the_release_has(tmp_path, release):
+    unpack_released(tmp_path, "tests", release=release)
+    selection = Selection.load(SELECTION, release)
+    assert selection.quick
+    for test in (*selection.quick, *selection.expected, *selection.internal):
+        file, _, name = test.partition("[")[0].partition("::")
+        assert f"def {name or 'test_'}" in (tmp_path / "tests" / file).read_text(), test
