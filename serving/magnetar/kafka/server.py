@@ -145,6 +145,8 @@ class KafkaServer(GroupHooks):
         cluster = MetadataHandler(broker, topic_ids, node, handlers)
         produce = ProduceRequests(broker)
         readable = ReadablePartitions(broker)
+        fetch = FetchRequests(broker, readable, topic_ids, ConvertedBatches(), self._memory.unread_responses)
+        self._metrics.fetch_sessions.set_function(fetch.sessions.count)
         coordinator = self._coordinator = Coordinator(broker)
         failover = self._failover = GroupFailover(broker, coordinator)
         stale = StaleMembers(broker)
@@ -155,7 +157,7 @@ class KafkaServer(GroupHooks):
             cluster.handlers(),
             SaslHandler(broker.access).handlers(),
             produce.handlers(),
-            FetchRequests(broker, readable, topic_ids, ConvertedBatches(), self._memory.unread_responses).handlers(),
+            fetch.handlers(),
             OffsetRequests(readable).handlers(),
             EpochEnds(readable).handlers(),
             GroupHandler(coordinator, failover, stale, broker.transactions.coordinator, cluster).handlers(),

@@ -319,7 +319,7 @@ async def test_deleted_messages_are_out_of_range(reader, shard):
     assert (await reader.offset_at(-2), (await reader.offset_at(0))[1]) == ((0, 2, -1), 2)
 
 
-async def test_sessions_are_not_offered(reader):
+async def test_an_unknown_session_is_refused(reader):
     response = await reader.call(ApiKey.FETCH, session_id=5, session_epoch=1, topics=[])
     assert response == {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND, "responses": []}
 

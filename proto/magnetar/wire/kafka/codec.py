@@ -50,6 +50,13 @@ class MalformedMessage(ValueError):
     """The bytes are not a valid message of this API and version."""
 
 
+class EncodedElement(Message):
+    """An element of an array that several responses repeat. Do not change it, because only `encoded` is sent."""
+
+    __slots__ = ("encoded",)
+    encoded: bytes
+
+
 def decode_request(key: int, version: int, data: bytes | bytearray, start: int, end: int) -> Message:
     """Decodes the request in `data[start:end]`. Raises MalformedMessage."""
     return _decode(request_decoder(key, version), data, start, end)
@@ -72,6 +79,22 @@ def encode_response(key: int, version: int, message: Message) -> list[Any]:
     pieces = list[Any]()
     response_encoder(key, version)(message, pieces.append)
     return pieces
+
+
+def encoded_element(key: int, version: int, path: tuple[str, ...], message: Message) -> EncodedElement:
+    """Encodes an element for responses of this version. `path` has the names of the nested arrays that lead to it."""
+    pieces, element = list[Any](), EncodedElement(message)
+    _element_encoder(key, version, path)(message, pieces.append)
+    element.encoded = b"".join(pieces)
+    return element
+
+
+@cache
+def _element_encoder(key: int, version: int, path: tuple[str, ...]) -> Encode:
+    fields: Sequence[Field] = MESSAGES[key].response
+    for name in path:
+        fields = next(field.fields for field in fields if field.name == name)
+    return _encoder(fields, version, version >= MESSAGES[key].flexible_from)
 
 
 @cache
@@ -146,6 +169,7 @@ class _FunctionSource:
             "uvarint": uvarint,
             "read_uvarint": read_uvarint,
             "malformed": malformed,
+            "EncodedElement": EncodedElement,
             "size": _size,
             "unpack_from": struct.unpack_from,
             "pack": struct.pack,
@@ -317,6 +341,8 @@ class _DecoderSource:
         for field in fields:
             source.line(f"{names[field.name]} = {field.default!r}")
         count, tag, stop = source.name(), source.name(), source.name()
+        source.line("if not data[at]: at += 1")
+        source.block("else:")
         source.line(f"{count}, at = read_uvarint(data, at)")
         source.line(f"items -= {count}")
         source.line(f"if items < 0: raise malformed('the message has more than {ITEMS_MAX} elements')")
@@ -330,6 +356,7 @@ class _DecoderSource:
             self._flush()
             source.end()
         source.line(f"at = {stop}")
+        source.end()
         source.end()
 
 
@@ -430,6 +457,7 @@ class _EncoderSource:
             item = source.name()
             source.block(f"for {item} in {name}:")
             if element == "struct":
+                source.line(f"if type({item}) is EncodedElement: {write}({item}.encoded); continue")
                 self.structure(field.fields, item, write)
             else:
                 self._field(Field(field.name, element), item, write)

@@ -12,16 +12,18 @@
    long to wait.
 6. A partition whose messages are only in the object store is read in the background, and never delays the other
    partitions.
-
-Fetch sessions, which let clients avoid repeating all partitions in each request, are not supported.
+7. A request reads only the partitions that may have changed (`partitions/fetched.py`). In a session, the request and
+   the response also list only those (`partitions/fetch_sessions.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
+from itertools import chain
 from math import inf
-from typing import NamedTuple
+from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
 from magnetar.broker_api.api import BrokerApi
@@ -29,10 +31,12 @@ from magnetar.kafka.network.quotas import ClientQuotas, throttle
 from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.epochs import problem_of_epoch
+from magnetar.kafka.partitions.fetch_sessions import Fetch, FetchSessions
+from magnetar.kafka.partitions.fetched import FetchedPartition, FetchedPartitions, TopicKey
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.partitions.reader import PartitionRead
 from magnetar.kafka.partitions.topic_ids import TopicIds
-from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
+from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.model.leader_epochs import NO_EPOCH
@@ -41,8 +45,6 @@ from magnetar.shard.limits.pacer import Reservations
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.kafka import client_ids
 
-FULL_FETCH_EPOCHS = (-1, 0)
-"""The session epochs of a request that lists all of its partitions, whatever its session id is."""
 FORGETS_EPOCH = "kafka-python"
 """The client that drops the epoch of its position when a partition has no batch, and then detects no truncation."""
 WAIT_S_MAX = 60.0
@@ -58,8 +60,11 @@ READ_S = 5.0
 """The timeout for reading one partition from bookies."""
 READ_ALL_S = 10.0
 """After this time a request reads no further partitions. Clients start with other partitions in the next request."""
-SLICE = 200
-"""The number of topics or partitions handled between yields, which takes about 10 ms. Most consumers have fewer."""
+SLICE = 100
+"""The number of due partitions handled between yields, which takes about 1 ms."""
+OPENED_AT_ONCE = 32
+OPENED_IN_TURN_MAX = 8
+"""With more due topics than this, OPENED_AT_ONCE of them are looked up concurrently, and their shards open together."""
 GATHER_S = 0.02
 """The pause between reads for a client that waits for more than one message, to avoid one read per message."""
 ERROR_PAUSE_S = 0.1
@@ -76,13 +81,9 @@ Such reads do not wait for bookies. Concurrent reads would take several iteratio
 be long on a busy broker.
 """
 
+Reads: TypeAlias = dict[FetchedPartition, PartitionRead]
 
-class _TopicRead(NamedTuple):
-    """A topic of a request. `name` is empty if the request has a topic id that could not be resolved."""
-
-    name: str
-    topic_id: bytes | None
-    reads: list[PartitionRead]
+_NOT_LEADER = ErrorCode.NOT_LEADER_OR_FOLLOWER
 
 
 class FetchRequests:
@@ -101,6 +102,7 @@ class FetchRequests:
         self._topic_ids = topic_ids
         self._converted = converted
         self._unread = unread
+        self.sessions = FetchSessions()
         self._quotas = ClientQuotas(broker.accounts)
         self._failed_s: WeakKeyDictionary[KafkaConnection, float] = WeakKeyDictionary()
         """The event loop time at which each client last got an error and no messages."""
@@ -109,73 +111,105 @@ class FetchRequests:
         return {ApiKey.FETCH: self._fetch}
 
     async def _fetch(self, request: KafkaRequest) -> Response:
-        body = request.body
-        if body.get("session_id", 0) and body["session_epoch"] not in FULL_FETCH_EPOCHS:
-            return {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND, "responses": []}
-        loop, connection = asyncio.get_running_loop(), request.connection
+        body, connection, loop = request.body, request.connection, asyncio.get_running_loop()
+        if isinstance(fetch := self.sessions.begin(request), ErrorCode):
+            return {"error_code": fetch, "responses": []}
         wait_s_max, begin_s = LARGE_WAIT_S if request.is_large else WAIT_S_MAX, loop.time()
-        until_s = begin_s + min(max(body["max_wait_ms"], 0) / 1000, wait_s_max)
-        topics = [
-            await self._open(request, topic, begin_s + OPEN_ALL_S) async for topic in in_slices(body["topics"], SLICE)
-        ]
-        reads = [read for topic in topics for read in topic.reads]
-        capacity_bytes = min(max(body["max_bytes"], 1), self._unread.next_bytes_max)
+        # Java's consumer closes its session with a request for no partition, and waits for the response.
+        until_s = begin_s + min(max(body["max_wait_ms"], 0) / 1000, wait_s_max if fetch.partitions.size else 0)
+        fetch.partitions.wake_outdated(self._currency_check(request))
+        reads = await self._open_all(request, fetch.partitions.take_due(), begin_s + OPEN_ALL_S)
         reservations = None
-        if shard := next((read.shard for read in reads if read.shard is not None), None):
-            if (reservations := self._quotas.admit(connection, shard.topic)) is None:
-                return None
-            capacity_bytes = _limit_to_portion(reservations, reads, capacity_bytes)
-        errors_from_s = self._failed_s.get(connection, -inf) + ERROR_PAUSE_S
+        shards = chain((read.shard for read in reads.values()), (one.shard for one in fetch.partitions))
+        shard = next(filter(None, shards), None)
+        if shard is not None and (reservations := self._quotas.admit(connection, shard.topic)) is None:
+            return None
+        await self._gather(request, fetch.partitions, reads, reservations, until_s)
+        found = [read for read in reads.values() if read.size_bytes]
+        wait_s = _pay(reservations, found) if reservations is not None and found else 0.0
+        self._count(found)
+        return {
+            "throttle_time_ms": throttle(request, wait_s),
+            "session_id": fetch.session_id,
+            "responses": await _responses(fetch, reads, request.version),
+        }
+
+    async def _gather(
+        self,
+        request: KafkaRequest,
+        partitions: FetchedPartitions,
+        reads: Reads,
+        reservations: Reservations | None,
+        until_s: float,
+    ) -> None:
+        """Reads until the response is ready. Adds the parked partitions that become due meanwhile to `reads`."""
+        body, loop, taken = request.body, asyncio.get_running_loop(), list(reads.values())
+        capacity_bytes = min(max(body["max_bytes"], 1), self._unread.next_bytes_max)
+        capacity_bytes = _limit_to_portion(reservations, taken, capacity_bytes)
+        errors_from_s = self._failed_s.get(request.connection, -inf) + ERROR_PAUSE_S
         while True:
-            await self._read(reads, capacity_bytes)
-            size_bytes = sum(read.size_bytes for read in reads)
-            has_errors = any(read.error is not ErrorCode.NONE for read in reads)
+            await self._read(taken, capacity_bytes)
+            size_bytes = sum(read.size_bytes for read in taken)
+            has_errors = any(read.error is not ErrorCode.NONE for read in taken)
             is_ready = (
                 size_bytes >= min(body["min_bytes"], capacity_bytes)
-                or any(read.is_full for read in reads)
+                or any(read.is_full for read in taken)
                 or (has_errors and loop.time() >= errors_from_s)
             )
-            if is_ready or not await _changed(reads, min(until_s, errors_from_s) if has_errors else until_s):
+            due_s = min(until_s, errors_from_s) if has_errors else until_s
+            if is_ready or not await _changed(taken, partitions, due_s):
                 break
             if body["min_bytes"] > 1:
                 await asyncio.sleep(GATHER_S)
-            self._check_permissions(request, topics)
+            if due := partitions.take_due():
+                woken = {one: self._begin(request, one.asked, one.shard or _NOT_LEADER) for one in due}
+                _limit_to_portion(reservations, list(woken.values()), capacity_bytes)
+                reads |= woken
+                taken += woken.values()
+            _check_permissions(request, taken)
         if has_errors and not size_bytes:
-            self._failed_s[connection] = loop.time()
-        wait_s = _pay(reservations, reads) if reservations is not None and size_bytes else 0.0
-        self._count(reads)
+            self._failed_s[request.connection] = loop.time()
+
+    def _currency_check(self, request: KafkaRequest) -> Callable[[ServedShard], bool]:
+        """Returns a function that tells whether a new lookup of a parked partition would still find this shard."""
+        usable: dict[str, bool] = {}
+
+        def is_current(shard: ServedShard) -> bool:
+            if (is_usable := usable.get(shard.topic)) is None:
+                record = self._broker.topics.known_layout(shard.topic)
+                is_allowed = request.connection.has_permission(RULES[ApiKey.FETCH], shard.topic)
+                is_usable = usable[shard.topic] = is_allowed and record is not None and not record.is_hidden
+            return is_usable and self._broker.lookup.served(shard.shard_id) is shard
+
+        return is_current
+
+    async def _open_all(self, request: KafkaRequest, due: list[FetchedPartition], due_s: float) -> Reads:
+        """Begins a read for each partition, in their order."""
+        by_topic: dict[TopicKey, list[int]] = {}
+        for one in due:
+            by_topic.setdefault(one.key, []).append(one.asked["partition"])
+        keys = list(by_topic)
+        shards: dict[TopicKey, dict[int, ServedShard | ErrorCode]] = {}
+        for start in range(0, len(keys), OPENED_AT_ONCE):
+            some = keys[start : start + OPENED_AT_ONCE]
+            if len(keys) <= OPENED_IN_TURN_MAX:
+                found = [await self._open(request, key, by_topic[key], due_s) for key in some]
+            else:
+                found = await asyncio.gather(*(self._open(request, key, by_topic[key], due_s) for key in some))
+            shards.update(zip(some, found, strict=True))
         return {
-            "throttle_time_ms": throttle(request, wait_s),
-            "responses": [
-                {
-                    "topic": topic.name,
-                    "topic_id": topic.topic_id,
-                    "partitions": [read.build_response() async for read in in_slices(topic.reads, SLICE)],
-                }
-                for topic in topics
-            ],
+            one: self._begin(request, one.asked, shards[one.key][one.asked["partition"]])
+            async for one in in_slices(due, SLICE)
         }
 
-    def _check_permissions(self, request: KafkaRequest, topics: list[_TopicRead]) -> None:
-        """Rechecks the client's permissions, which may have changed during the wait."""
-        for name, _, partitions in topics:
-            if name and not request.allows(f"{self._broker.settings.kafka_namespace}/{name}"):
-                for read in partitions:
-                    read.fail(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
-
-    async def _open(self, request: KafkaRequest, topic: Message, due_s: float) -> _TopicRead:
-        topic_id, asked = topic.get("topic_id"), topic["partitions"]
-        name = topic["topic"] if topic_id is None else await self._name_of(topic_id, due_s)
-        numbers = [one["partition"] for one in asked]
-        shards: dict[int, ServedShard | ErrorCode]
+    async def _open(
+        self, request: KafkaRequest, key: TopicKey, numbers: list[int], due_s: float
+    ) -> dict[int, ServedShard | ErrorCode]:
+        name, topic_id = (key, None) if isinstance(key, str) else (await self._name_of(key, due_s), key)
         if isinstance(name, ErrorCode):
-            shards = dict.fromkeys(numbers, name)
-            name = ""
-        else:
-            uses = request.client_id != client_ids.COMPARE
-            shards = await self._partitions.open(request, name, numbers, uses=uses, due_s=due_s, topic_id=topic_id)
-        reads = [self._begin(request, one, shards[one["partition"]]) async for one in in_slices(asked, SLICE)]
-        return _TopicRead(name, topic_id, reads)
+            return dict.fromkeys(numbers, name)
+        uses = request.client_id != client_ids.COMPARE
+        return await self._partitions.open(request, name, numbers, uses=uses, due_s=due_s, topic_id=topic_id)
 
     def _begin(self, request: KafkaRequest, asked: Message, shard: ServedShard | ErrorCode) -> PartitionRead:
         epochs = self._partitions.epochs.of(shard)
@@ -237,11 +271,35 @@ class FetchRequests:
                 read.shard.count_delivered(read.messages, read.size_bytes)
 
 
-def _limit_to_portion(reservations: Reservations, reads: list[PartitionRead], capacity_bytes: int) -> int:
+async def _responses(fetch: Fetch, reads: Reads, version: int) -> list[Message]:
+    """Builds the topics of the response. An incremental response has only the partitions with news."""
+    settled: dict[FetchedPartition, Message] = {}
+    news: dict[TopicKey, list[Message | None]] = {}
+    # A session reads its partitions in this order next time, so a full response does not starve the others.
+    async for one in in_slices(sorted(reads, key=lambda one: reads[one].size_bytes > 0), SLICE):
+        settled[one], is_news = fetch.partitions.settle(one, reads[one], version)
+        if is_news:
+            news.setdefault(one.key, []).append(settled[one])
+    topics = list(news.items())
+    if fetch.listing is not None:
+        topics = [(key, [settled.get(one) or one.idle_response for one in row]) for key, row in fetch.listing]
+    return [{"topic" if isinstance(key, str) else "topic_id": key, "partitions": row} for key, row in topics]
+
+
+def _check_permissions(request: KafkaRequest, reads: list[PartitionRead]) -> None:
+    """Rechecks the client's permissions, which may have changed during the wait."""
+    topics = dict.fromkeys(read.shard.topic for read in reads if read.shard is not None)
+    if refused := {topic for topic in topics if not request.allows(topic)}:
+        for read in reads:
+            if read.shard is not None and read.shard.topic in refused:
+                read.fail(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+
+
+def _limit_to_portion(reservations: Reservations | None, reads: list[PartitionRead], capacity_bytes: int) -> int:
     """Sets each read's maximum number of messages from the rate limits, and returns the response size that they
     allow.
     """
-    if not reservations.throttle.delivery:
+    if reservations is None or not reservations.throttle.delivery:
         return capacity_bytes
     messages_max, size_bytes_max = reservations.portion()
     with_messages = max(sum(read.has_more for read in reads), 1)
@@ -268,9 +326,9 @@ def _pay(reservations: Reservations, reads: list[PartitionRead]) -> float:
     return wait_s
 
 
-async def _changed(reads: list[PartitionRead], until_s: float) -> bool:
-    """Waits until a shard has data to read or is released. Returns False on timeout."""
-    changed = asyncio.Event()
+async def _changed(reads: list[PartitionRead], partitions: FetchedPartitions, until_s: float) -> bool:
+    """Waits until a shard has data to read or is released, or a parked partition is due. Returns False on timeout."""
+    changed = partitions.changed
     cold_reads = [read.cold_read for read in reads if read.cold_read is not None]
 
     def wake(_: object) -> None:
@@ -286,7 +344,7 @@ async def _changed(reads: list[PartitionRead], until_s: float) -> bool:
     try:
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until_s):
-                while not any(read.has_more for read in reads):
+                while not partitions.has_due and not any(read.has_more for read in reads):
                     changed.clear()
                     await changed.wait()
                 return True

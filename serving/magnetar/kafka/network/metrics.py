@@ -16,6 +16,9 @@ class KafkaMetrics:
         Gauge("magnetar_kafka_connections", "Open connections of Kafka clients", registry=registry).set_function(
             connections
         )
+        self.fetch_sessions = Gauge(
+            "magnetar_kafka_fetch_sessions", "Open fetch sessions of Kafka consumers", registry=registry
+        )
         requests = Counter("magnetar_kafka_requests", "Requests of Kafka clients, by API", ("api",), registry=registry)
         self.requests = {int(key): requests.labels(key.name.lower()) for key in ApiKey}
         self.disconnects = Counter(

@@ -110,6 +110,11 @@ class PartitionRead:
         shard_log = self.shard.log
         return shard_log.end_offset - self.next_offset < BATCHES_AT_ONCE and shard_log.is_cached(self.next_offset)
 
+    def is_idle_at(self, offset: int) -> bool:
+        """Returns whether a request for this offset finds nothing until the log grows or the shard is released."""
+        is_unread = self.next_offset == offset and not self.is_full and self.cold_read is None
+        return is_unread and self.error is ErrorCode.NONE and not self._pieces and not self.has_more
+
     async def read(self, capacity_bytes: int, converted: ConvertedBatches, *, needs_one: bool) -> None:
         """Adds available batches, up to `capacity_bytes`. With `needs_one`, adds at least one batch of any size."""
         shard = self.shard

@@ -13,6 +13,8 @@ from magnetar.wire.kafka.tables import MESSAGES
 
 BUFFERS_MAX = 100_000
 """A response with more buffers is joined into one. uvloop closes the connection if a write has a million or so."""
+JOINED_BYTES_MAX = 64 << 10
+"""A response up to this size is joined into one buffer, which is faster than writing its many small pieces."""
 FRAME_BYTES_MAX = 32 << 20
 HEADER_TAGS_MAX = 100
 HEADER_BYTES = 8
@@ -146,10 +148,11 @@ def unsupported_version(header: RequestHeader) -> list[Any]:
 
 def _written(header: RequestHeader, version: int, response: dict[str, Any]) -> list[Any]:
     pieces = encode_response(header.key, version, response)
-    if len(pieces) > BUFFERS_MAX:
+    body_bytes = sum(map(len, pieces))
+    if len(pieces) > BUFFERS_MAX or body_bytes <= JOINED_BYTES_MAX:
         pieces = [b"".join(pieces)]
     # An ApiVersions response header never has tagged fields, because the client does not know yet whether the broker
     # supports tagged fields.
     tags = b"\0" if version >= MESSAGES[header.key].flexible_from and header.key != ApiKey.API_VERSIONS else b""
-    size = 4 + len(tags) + sum(map(len, pieces))
+    size = 4 + len(tags) + body_bytes
     return [size.to_bytes(4, "big") + header.correlation_id + tags, *pieces]
