@@ -588,12 +588,28 @@ async def test_a_child_has_a_higher_id_than_its_parent_whichever_broker_cuts(
         shard = children[0]
 
 
-async def test_new_shards_that_are_cut_again_do_not_move(topic: Topic, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_shards_that_are_cut_again_do_not_move(
+    cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reshard_task, "SPREAD_S", 3600.0)
+    a, _ = await cluster.start_broker("a"), await cluster.start_broker("b")
+    await eventually(lambda: len(a.view.brokers()) == 2)
+    calls = connect(a)
+    topic = Topic(cluster, a, calls, (await calls.create_topic()).shards[0].shard_id)
+    await a.placement.hand_off_task.move(topic.shard, "a", "it is cut here")
     children = [part.shard_id for part in (await topic.split()).children]
     for number, child in enumerate(children):
         await topic.split(b"%d" % number, shard_id=child)
+    moved = []
+
+    async def hand_off(shard_id, *_):
+        moved.append(shard_id)
+
+    monkeypatch.setattr(a.placement.hand_off_task, "hand_off", hand_off)
     monkeypatch.setattr(reshard_task, "SPREAD_S", 0.0)
-    await topic.broker.placement.reshard_task._spread(children)
+    assert all(a.served.get(child).is_sealed for child in children)
+    await a.placement.reshard_task._spread(children)
+    assert moved == []
 
 
 async def test_new_shards_that_are_deleted_while_others_move_are_left_out(
