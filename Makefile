@@ -9,7 +9,7 @@ NEWEST_PYTHON := 3.14
 # The tests start hundreds of processes. Without cached bytecode, each process would compile all modules.
 unexport PYTHONDONTWRITEBYTECODE
 # Use more workers than there are cores (two), because many tests wait for processes and timeouts.
-PYTEST := $(BIN)/python -m pytest -n 4 --dist worksteal
+PYTEST := $(BIN)/python -m pytest -n 4 --dist worksteal --durations 10
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/api/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
@@ -35,14 +35,17 @@ test: $(VENV)/.test ## Run the unit tests; needs only Python
 	$(PYTEST) -n 3 --tier unit
 
 test-integration: $(VENV)/.dev etcd ## Run the tests that are slow or start servers
-	$(PYTEST) --tier integration
-	$(PYTEST) -n 2 -p testing.traced -m "not slow and not process" tests/client
+	$(PYTEST) --tier integration -m "not long"
 
 test-system: $(VENV)/.dev etcd helm minio postgresql ## Run the tests that need root or other programs
-	$(PYTEST) --tier system
+	$(PYTEST) --tier system -m "not long"
 
-test-all: $(VENV)/.dev etcd helm minio postgresql ## Run all three tiers of tests
+test-all: $(VENV)/.dev etcd helm minio postgresql ## Run all three tiers of tests, with their long variations
 	$(PYTEST)
+	$(PYTEST) -n 2 -p testing.traced -m "not slow and not process" tests/client
+
+test-full: ## Run everything that CI runs, and all that it leaves out; takes hours
+	$(MAKE) --keep-going -j 1 check docs dist demo test-all test-other-python test-lowest sim suite-released bench-check cluster-test
 
 test-fast: test
 
@@ -90,10 +93,6 @@ check: $(VENV)/.dev proto-check deploy-check ## Run the linters, and check types
 	$(BIN)/mypy
 	$(BIN)/buf lint
 	$(BIN)/lint-imports
-
-# Checks that every test is in exactly one tier.
-tiers-check: $(VENV)/.dev
-	PYTHONPATH=tests $(BIN)/python -m testing.tiers
 
 deploy-check: $(VENV)/.dev helm $(VENV)/actionlint/bin/actionlint ## Lint the files in deploy/ and the CI workflow
 	$(VENV)/actionlint/bin/actionlint .github/workflows/ci.yaml

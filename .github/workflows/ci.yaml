@@ -4,6 +4,9 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -12,11 +15,14 @@ jobs:
   stage:
     name: ${{ matrix.stage }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: ${{ matrix.stage == 'full' && 300 || 40 }}
     strategy:
       fail-fast: false
       matrix:
-        stage: [unit, integration, timed, cluster]
+        # Every night, and on request, `make test-full` runs the tests that changes leave out as well.
+        stage: >-
+          ${{ fromJSON(contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name)
+          && '["full"]' || '["unit", "integration", "system", "timed"]') }}
     # The tests use Debian's packages, create network namespaces and mount small file systems.
     container:
       image: debian:12

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster.harness import Cluster
+from cluster.harness import Cluster, Process
 from cluster.load import Judge, Load, row, table
 from cluster.units import confined_programs
 
@@ -33,6 +33,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.path.parent == HERE and item.path.name not in PURE:
             item.add_marker(pytest.mark.timeout(TEST_TIMEOUT_S))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    Process.forks = item.get_closest_marker("together") is not None
 
 
 def pytest_configure(config: pytest.Config) -> None:

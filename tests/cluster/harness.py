@@ -1,7 +1,8 @@
 """A cluster of real processes under test: each role by the command that users type, killed and stopped by process id.
 
-Every process is started through `setpriv --pdeathsig KILL`, so that none outlives the tests however they end, and keeps
-its address when it is started again. What it writes goes into files, which the report of a failed test quotes.
+A process is started through `setpriv --pdeathsig KILL`, so that it does not outlive the tests however they end. In the
+tests that are marked `together`, servers are forked instead, which saves their imports. A process keeps its address
+when it is started again. What it writes goes into files, which the report of a failed test quotes.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, ClassVar, Literal, Self, TypeVar
 
 import pytest
 from cluster.network import Network
@@ -24,6 +25,7 @@ from confluent_kafka.admin import AdminClient
 
 from magnetar.client.sync import Client, connect
 from testing.etcd_programs import etcd_program
+from testing.forked_server import ForkedServer
 from testing.ports import free_port
 
 MAGNETAR = str(Path(sys.executable).with_name("magnetar"))
@@ -90,6 +92,8 @@ class ProcessEnded(AssertionError):
 class Process:
     """One process, which may be started again and again. `inside`: what its command is to be run by."""
 
+    forks: ClassVar[bool] = False
+
     name: str
     folder: Path
     inside: Sequence[str] = ()
@@ -124,6 +128,9 @@ class Process:
         self.starts += 1
         self.folder.mkdir(parents=True, exist_ok=True)
         with self.out.open("wb") as out, self.log.open("ab") as log:
+            if self.forks and command[0] == MAGNETAR and not self.inside:
+                self._process = ForkedServer(command[1:], stdout=out, stderr=log)
+                return
             self._process = subprocess.Popen(
                 ["setpriv", "--pdeathsig", "KILL", *self.inside, *command],
                 stdin=subprocess.DEVNULL, stdout=out, stderr=log,

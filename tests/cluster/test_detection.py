@@ -15,8 +15,6 @@ from cluster.load import Judge, Load
 from magnetar.client.sync import Client
 from testing.released_version import released_environment
 
-pytestmark = pytest.mark.long
-
 SETTINGS = {"broker": {"share_after_s": 3600, "lease_s": 15}}
 """With this lease, detection comes first even on a busy machine."""
 

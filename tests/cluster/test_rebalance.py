@@ -66,11 +66,20 @@ def check_copies(client: Client, operation: str) -> None:
     assert verified.copies == 3 * verified.entries
 
 
+def test_an_empty_bookie_gets_its_share_under_load(cluster: Cluster, load: Load, client: Client, judge: Judge) -> None:
+    moved = until_ended(client, begin(client, 1 << 30).operation)
+    assert (moved.state, moved.moves_skipped) == ("DONE", 0)
+    judge(load)
+    check_copies(client, moved.operation)
+    assert not client.admin.rebalance.plan(topic="filled").moves
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.long
 def test_an_empty_bookie_gets_its_share_though_the_runner_is_killed(
     cluster: Cluster, load: Load, client: Client, judge: Judge
 ) -> None:
+    emptied(client)
     begun = begin(client, 8 * MIB)
     until_moved(client, begun.operation, 3)
     victim = runner(cluster)

@@ -38,7 +38,6 @@ RUN_HERE = [
 ]
 READ_BEFORE = {ROOT / "docs/start/tutorial.md": [ROOT / "README.md"]}
 """The pages that a reader of a page has already followed on the same server."""
-IN_THE_CHECKOUT = {"contributing.md"}
 AS_INSTALLED = {"README.md", "geo-tutorial.md"}
 """The pages whose commands are not forked. The tutorial sends SIGKILL, which a stand-in could not pass on."""
 START = "magnetar standalone\n"
@@ -123,7 +122,7 @@ def test_a_block_that_its_page_does_not_run_names_a_test_that_reads_the_page() -
         for block in blocks_of(page):
             if block.tested_in == CI:
                 commands = [line.partition("#")[0].strip() for line in block.text.splitlines()]
-                assert all(re.search(rf"^ *{one}( |$)", (ROOT / CI).read_text(), re.MULTILINE) for one in commands)
+                assert all(re.search(rf"^ *step {one}( |$)", (ROOT / CI).read_text(), re.MULTILINE) for one in commands)
             elif block.tested_in:
                 assert f'"{page.relative_to(ROOT)}"' in (ROOT / block.tested_in).read_text(), (page, block.line)
 
@@ -166,7 +165,7 @@ def run_page(page: Path, server: dict[str, str], tmp_path: Path, commands: Path,
     with (tmp_path / "session.log").open("wb") as log:
         ran = subprocess.run(
             ["timeout", "--kill-after", "5", str(PAGE_S), "bash", str(script)],
-            cwd=ROOT if page.name in IN_THE_CHECKOUT else tmp_path,
+            cwd=tmp_path,
             env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=inherited,
         )  # fmt: skip
     assert ran.returncode == 0, (tmp_path / "session.log").read_text()[-4000:]

@@ -10,6 +10,7 @@ from docs.manual import PAGES, ROOT
 
 from testing.checkout import project_files
 from testing.command_tree import command_tree
+from testing.tiers import LONG
 
 MAKEFILES = ("Makefile", "tests/suites.mk", "tests/performance/benchmarks.mk")
 RECIPES = {one for name in MAKEFILES for one in re.findall(r"(?m)^([a-z-]+):.*##", (ROOT / name).read_text())}
@@ -44,6 +45,12 @@ def code_in(page: Path) -> str:
     text = page.read_text()
     inline = re.findall(r"`([^`\n]+)`", FENCED.sub("", text))
     return "\n".join([*FENCED.findall(text), *inline]).replace("\\\n", " ")
+
+
+def test_every_long_test_exists() -> None:
+    for prefix in LONG:
+        file, _, name = prefix.partition("::")
+        assert name.partition("[")[0].rpartition("::")[2] in (ROOT / file).read_text(), prefix
 
 
 def test_every_recipe_is_in_the_makefile() -> None:

@@ -11,14 +11,12 @@ unit tier does not collect the files in `FILES` at all. Without `--tier`, all ti
 
 Starting a cluster costs more than most tests do, so the unit tier has only the first such test of each file.
 
-`python -m testing.tiers` checks that every test is in exactly one tier.
+The marker `long` is independent of the tiers. Only `make test-all` and `make test-full` run such tests, which are the
+costliest variations of what other tests check. `long_tests.txt` gives it to tests by their ids.
 """
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from collections import Counter
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -97,6 +95,11 @@ CLUSTERS = {"cluster", "four_bookies", "regions", "server", "tiered", "two_booki
 """The fixtures that start servers in the test's own process. Those of `client/` are scripted, and cost little."""
 
 
+LONG = tuple(
+    f"tests/{line}" for line in (TESTS / "long_tests.txt").read_text().splitlines() if line and not line.startswith("#")
+)
+
+
 def markers_of_file(path: Path) -> set[str]:
     name = path.relative_to(TESTS).as_posix() if path.is_relative_to(TESTS) else ""
     return {marker for marker, patterns in FILES.items() if any(fnmatch(name, pattern) for pattern in patterns)}
@@ -104,7 +107,7 @@ def markers_of_file(path: Path) -> set[str]:
 
 def tier_of(item: pytest.Item) -> str:
     markers = {marker.name for marker in item.iter_markers()}
-    return "system" if "system" in markers else "integration" if markers & {"process", "slow"} else "unit"
+    return "system" if "system" in markers else "integration" if markers & {"process", "slow", "long"} else "unit"
 
 
 def tiers_of(items: list[pytest.Item]) -> dict[pytest.Item, str]:
@@ -133,25 +136,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         by_fixture = {marker for marker, names in FIXTURES.items() if not names.isdisjoint(item.fixturenames)}
         for marker in by_file[item.path] | by_fixture:
             item.add_marker(marker)
+        if item.nodeid.startswith(LONG):
+            item.add_marker("long")
     if tier := config.getoption("tier"):
         tiers = tiers_of(items)
+        # The unit tier skips whole folders, so a unit test in such a folder would run in no tier.
+        lost = {item.path for item in items if tiers[item] == "unit" and markers_of_file(item.path.parent)}
+        assert not lost, f"these files are in no tier: {lost}"
         config.hook.pytest_deselected(items=[item for item in items if tiers[item] != tier])
         items[:] = [item for item in items if tiers[item] == tier]
-
-
-def collected(*options: str) -> Counter[str]:
-    command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", *options]
-    listing = subprocess.run(command, cwd=TESTS.parent, stdout=subprocess.PIPE, text=True, check=True).stdout
-    return Counter(line for line in listing.splitlines() if line.startswith("tests/") and "::" in line)
-
-
-def check() -> None:
-    everything, tiers = collected(), {tier: collected("--tier", tier) for tier in TIERS}
-    in_tiers = sum(tiers.values(), Counter())
-    if not everything or in_tiers != everything:
-        sys.exit(f"tests in no tier: {[*everything - in_tiers]}; tests in several tiers: {[*in_tiers - everything]}")
-    print(", ".join(f"{tests.total()} {tier} tests" for tier, tests in tiers.items()))
-
-
-if __name__ == "__main__":
-    check()
