@@ -324,16 +324,7 @@ class Pipeline:
         Raises:
             InvalidArgument: The query or another argument is not valid, or the step conflicts with another step.
         """
-        target = self._target(to)
-        if target is None:
-            raise InvalidArgument("a query needs a target: pass to=")
-        if name is None:
-            name = _name_after(target if target in self.sinks else TopicName.parse(target).topic)
-        around = {stream: microseconds("within", duration) for stream, duration in (within or {}).items()}
-        query = self._without_dotted_names(query)
-        step = SqlStep(
-            checked_name("step", name), query, target, None, (), (), within_us=around, errors=_errors(errors)
-        )
+        step = self._sql_step(query, to, name, within or {}, errors)
         step, size = self._with_inputs(step), window_size(every, over, timezone)
         if size is not None and step.tables and not step.streams and not step.histories:
             step, size = self._with_table_windows(step, size), None
@@ -345,6 +336,21 @@ class Pipeline:
             raise InvalidArgument('strict=True stops at the rows that errors="dead-letter" skips: pass only one')
         self._add(replace(step, is_append_only=append_only, is_strict=strict))
         self._inputs |= {one.name.lower(): one for one in step.inputs}
+
+    def _sql_step(
+        self, query: str, to: str | Sink, name: str | None, within: Mapping[str, str | timedelta], errors: Errors
+    ) -> SqlStep:
+        """Returns a step that still lacks its inputs, windows and key. Raises InvalidArgument."""
+        target = self._target(to)
+        if target is None:
+            raise InvalidArgument("a query needs a target: pass to=")
+        if name is None:
+            name = _name_after(target if target in self.sinks else TopicName.parse(target).topic)
+        around = {stream: microseconds("within", duration) for stream, duration in within.items()}
+        query = self._without_dotted_names(query)
+        return SqlStep(
+            checked_name("step", name), query, target, None, (), (), within_us=around, errors=_errors(errors)
+        )
 
     def _without_dotted_names(self, query: str) -> str:
         from magnetar.pipelines._model.sql.dotted_names import without_dotted_names
