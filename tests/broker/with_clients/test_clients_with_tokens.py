@@ -205,6 +205,24 @@ async def ann(cluster: Cluster, authority: KeyPair, tmp_path: Path) -> AsyncIter
             yield operator, client
 
 
+async def test_a_tenant_applies_its_own_definitions_and_is_not_locked_out(ann: tuple[Client, Client]) -> None:
+    operator, client = ann
+    await operator.admin.access.grant("token:ann", "a/*/*", "admin")
+    await operator.admin.definitions.apply({"namespaces": {"b/secret": {"ttl": "1d"}}})
+    file = {"namespaces": {"a/empty": {"ttl": "1d"}}, "topics": {"a/x/t": {"shards": 1, "retention": "1d"}}}
+    plan = await client.admin.definitions.apply(file, prune_grants="*")
+    assert [change.action for change in plan.changes] == ["update", "create", "revoke", "revoke"]
+    assert "stays because it is your own permission" in plan.notices[0]
+    own = {"principal": "token:ann", "actions": ["admin"], "topics": "a/*/*"}
+    assert (await client.admin.definitions.export("a")).to_dict() == {**file, "grants": [own]}
+    assert (await client.admin.definitions.export("b")).to_dict() == {}
+    with pytest.raises(NotAuthorized, match="export one tenant or namespace"):
+        await client.admin.definitions.export()
+    with pytest.raises(NotAuthorized, match='b/x/t": token:ann does not have permission'):
+        await client.admin.definitions.apply({"topics": {"a/x/new": {}, "b/x/t": {}}})
+    assert await operator.admin.topics.list() == ["a/x/t"]
+
+
 async def test_a_refused_geo_verify_suggests_the_permission_that_it_needs(ann: tuple[Client, Client]) -> None:
     _, client = ann
     with pytest.raises(NotAuthorized, match="grant token:ann admin "):

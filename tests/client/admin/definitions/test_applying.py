@@ -6,6 +6,7 @@ from datetime import timedelta
 
 import pytest
 
+from magnetar.catalog.partitions import Partitions
 from magnetar.client import ClusterDefinitions, DeadLetter, InvalidArgument, OrderRefused, connect
 from magnetar.client._admin.definitions import calls
 from magnetar.client._admin.definitions.keys import POLICY_KEYS, values_of
@@ -184,6 +185,7 @@ async def test_an_interrupted_change_leaves_each_topic_with_its_old_or_its_new_p
         assert await apply(old) == before
 
 
+@pytest.mark.slow
 async def test_a_change_that_drops_messages_needs_confirmation_and_names_the_topics(client):
     definitions = client.admin.definitions
     topics = {"a/b/own": {"retention": "7d"}, "a/b/empty": {}, "a/b/moved": {}, "a/kafka/t": {"partitions": 1}}
@@ -206,6 +208,7 @@ async def test_a_change_that_drops_messages_needs_confirmation_and_names_the_top
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic", "keys", "error", "message"),
     [
@@ -228,6 +231,7 @@ async def test_nothing_is_changed_if_the_cluster_would_refuse_a_part(client, top
     assert await definitions.export() == before
 
 
+@pytest.mark.slow
 async def test_a_topic_can_rely_on_a_change_of_its_namespace_in_the_same_file(client):
     await client.admin.topics.create("a/b/old")
     keys = {"min_shards": 100, "cleanup": "compact,delete"}
@@ -236,6 +240,7 @@ async def test_a_topic_can_rely_on_a_change_of_its_namespace_in_the_same_file(cl
     assert (await client.admin.definitions.plan(file)).changes == ()
 
 
+@pytest.mark.slow
 async def test_shards_are_kept_and_partitions_are_added(client):
     definitions, topics = client.admin.definitions, client.admin.topics
     await definitions.apply({"topics": {"split": {"shards": 1}, "few": {"shards": 1}, "kafka": {"partitions": 1}}})
@@ -254,6 +259,7 @@ async def test_shards_are_kept_and_partitions_are_added(client):
     assert [one.get("shards") or one["partitions"] for one in found] == [1, 3, 2, 2]
 
 
+@pytest.mark.slow
 async def test_subscriptions_start_where_the_file_says(client):
     await publish(client, "t")
     starts = {"default": {}, "all": {"start": "earliest"}, "dated": {"start": "2001-01-01"}}
@@ -262,6 +268,7 @@ async def test_subscriptions_start_where_the_file_says(client):
     assert backlogs == {"default": 0, "all": 1, "dated": 1}
 
 
+@pytest.mark.slow
 async def test_grants_are_revoked_only_on_request_and_within_the_scope(client):
     async def grants():
         return {(one.topics, one.actions) for one in await client.admin.access.list()}
@@ -278,6 +285,7 @@ async def test_grants_are_revoked_only_on_request_and_within_the_scope(client):
         await client.admin.definitions.plan({"grants": [{"principal": "a", "actions": "admin", "topics": "t"}]})
 
 
+@pytest.mark.slow
 async def test_the_topics_that_clients_manage_are_not_exported_and_keep_their_protection(client):
     async with client.queue_consumer("jobs", subscription="q", dead_letter=DeadLetter(after=1)):
         pass
@@ -285,5 +293,19 @@ async def test_the_topics_that_clients_manage_are_not_exported_and_keep_their_pr
         await producer.send(b"later", deliver_after=3600)
     assert len(await client.admin.topics.list()) == 3
     assert list((await client.admin.definitions.export()).to_dict()["topics"]) == ["public/default/jobs"]
+    assert not (await client.admin.definitions.plan({"cluster": {"ttl": "1m"}})).drops_messages
     plan = await client.admin.definitions.apply({"topics": {"jobs.q.dead": {"ttl": "30d"}}})
     assert summary(plan) == [("update", "public/default/jobs.q.dead", "ttl", "never", "30d")]
+
+
+@pytest.mark.slow
+async def test_replicas_that_a_kafka_setting_overrides_are_no_lasting_difference(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        for number in range(3):
+            await cluster.start_bookie(f"bookie{number}")
+        broker = await cluster.start_broker()
+        await broker.topics.create("a/b/c", 1, Partitions(settings=(("min.insync.replicas", "3"),)))
+        async with connect(f"127.0.0.1:{broker.port}") as client:
+            assert (await client.admin.topics.policy("a/b/c")).sources["replicas"] == "topic"
+            for keys in ({}, {"replicas": "3/3/2"}):
+                assert (await client.admin.definitions.plan({"topics": {"a/b/c": keys}})).changes == ()

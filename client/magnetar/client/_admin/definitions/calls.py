@@ -12,6 +12,7 @@ from magnetar.client._admin.definitions.steps import Step
 from magnetar.client._admin.results import TopicDescription
 from magnetar.client._core.names import checked_name, checked_namespace
 from magnetar.client.errors import MagnetarError
+from magnetar.wire.names import SCHEDULE_SUBSCRIPTION, SCHEDULE_SUFFIX
 
 CALLS_AT_ONCE = 16
 
@@ -77,6 +78,11 @@ def checked_prefix(prefix: str) -> str:
 def is_under(prefix: str, topics: str) -> bool:
     """Returns whether a topic, or every topic of a pattern, is in the tenant or namespace. "" contains all."""
     return not prefix or topics.startswith(f"{prefix}/")
+
+
+def is_schedule(topic: TopicDescription) -> bool:
+    """Returns whether the topic holds scheduled messages, to which no retention applies."""
+    return topic.topic.endswith(SCHEDULE_SUFFIX) and topic.subscriptions == (SCHEDULE_SUBSCRIPTION,)
 
 
 def open_shards(topic: TopicDescription) -> int:

@@ -246,8 +246,10 @@ def _grants(tables: object) -> dict[GrantTarget, frozenset[str]]:
 
 def _grant_text(key: str, value: object) -> str:
     """Normalizes a part of a grant as brokers do. They check its syntax in a dry run."""
-    if not isinstance(value, str) or not value or not value.isprintable():
+    if not isinstance(value, str):
         raise ValueError(f"{key} must be one text in quotes: write a separate grant for each")
+    if not value or not value.isprintable():
+        raise ValueError(f"{key} is empty, or has an invisible character")
     if _SECRET.search(value):
         raise ValueError(f"{key} has the secret of a token, but {_NO_SECRETS}")
     return f"{DEFAULT_TENANT}/{DEFAULT_NAMESPACE}/{value}" if key == "topics" and "/" not in value else value

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 
-from magnetar.client._admin.definitions.calls import AdminApi, Progress, about, is_under, open_shards
+from magnetar.client._admin.definitions.calls import AdminApi, Progress, about, is_schedule, is_under, open_shards
 from magnetar.client._admin.definitions.document import (
     CLUSTER,
     SHARDS_MAX,
@@ -18,7 +18,7 @@ from magnetar.client._admin.definitions.planner import DEAD_LETTER_POLICY, held_
 from magnetar.client._admin.definitions.steps import effective, own_values
 from magnetar.client._admin.results import KAFKA_GROUP
 from magnetar.client.errors import NotAuthorized, TopicNotFound
-from magnetar.wire.names import REDRIVE, SCHEDULE_SUBSCRIPTION, SCHEDULE_SUFFIX
+from magnetar.wire.names import REDRIVE
 
 PIPELINE_STATES = "public/pipelines"
 """The namespace of the topics in which pipelines keep their state."""
@@ -62,7 +62,7 @@ async def _topic(admin: AdminApi, name: str) -> TopicDefinition | None:
     """Returns None for a topic that was just deleted, or that clients create in a way that a file cannot express."""
     with suppress(TopicNotFound), about(entry_name("topics", name)):
         found = await admin.topics.describe(name, open_only=True)
-        if name.endswith(SCHEDULE_SUFFIX) and found.subscriptions == (SCHEDULE_SUBSCRIPTION,):
+        if is_schedule(found):
             return None
         policy = own_values(effective(await admin.topics.policy(name)), "topic")
         if found.subscriptions == (REDRIVE,) and policy == DEAD_LETTER_POLICY:

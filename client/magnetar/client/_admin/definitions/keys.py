@@ -143,6 +143,8 @@ POLICY_KEYS: Mapping[str, Key] = {
 def read_value(key: str, written: object) -> Any:
     """Converts a file's value to the value that the cluster will report for it. Raises ValueError."""
     encoding = _ENCODINGS[key]
+    if encoding.decode in (int, float) and POLICY_KEYS[key].form is PLAIN and isinstance(written, str):
+        raise ValueError("must be a number, without quotes")
     # A boolean would pass as the number 0 or 1.
     value = POLICY_KEYS[key].form.read(str(written).lower() if isinstance(written, bool) else written)
     return _accepted(key, encoding.decode(encoding.encode(key, value)))

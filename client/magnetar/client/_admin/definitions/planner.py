@@ -10,7 +10,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
-from magnetar.client._admin.definitions.calls import AdminApi, Progress, about, call, is_under, open_shards
+from magnetar.client._admin.definitions.calls import AdminApi, Progress, about, call, is_schedule, is_under, open_shards
 from magnetar.client._admin.definitions.document import (
     CLUSTER,
     ClusterDefinitions,
@@ -158,7 +158,7 @@ class Planner:
 
     async def _unlisted_topic(self, topic: str) -> None:
         """Finds out whether a topic that is not in the file can lose messages by what it inherits."""
-        if (found := await self._describe(topic)) is not None:
+        if (found := await self._describe(topic)) is not None and not is_schedule(found):
             with suppress(TopicNotFound):
                 await self._topic_policy(found, None)
 
