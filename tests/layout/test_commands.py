@@ -24,7 +24,7 @@ MUTATING = {
     "create", "delete", "seek", "skip", "produce", "consume", *BENCH,
     "drain", "undrain", "decommission", "repair", "level", "recover", "namespace", "principal",
     "apply", "throttle", "pause", "resume", "cancel", "rollback", "split", "merge", "policy", "redrive",
-    "grant", "revoke", "mode", "run", "reset", "backup", "restore", "forget-disk",
+    "grant", "revoke", "mode", "run", "reset", "backup", "restore", "forget-disk", "maintenance",
     "register", "compatibility", "import", "set", "offload", "partitions", "compact", "abort", "share",
     "add", "remove", "enable", "disable", "switch", "failover", "reseed", "auto",
 }  # fmt: skip

@@ -23,6 +23,7 @@ from magnetar.client._admin.access import (
 from magnetar.client.admin import Admin
 from magnetar.client._admin.results import (
     BookieDescription,
+    BookieMaintenance,
     BookieOrder,
     BrokerDescription,
     BrokerDrain,
@@ -158,6 +159,7 @@ __all__ = [
     "Backoff",
     "Batching",
     "BookieDescription",
+    "BookieMaintenance",
     "BookieOrder",
     "BookieShare",
     "BookieTraffic",

@@ -5,6 +5,7 @@ Results are frozen dataclasses, defined in `_admin/results.py`.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
@@ -34,6 +35,7 @@ from magnetar.client._admin.redrive import RedriveClient, Redriving
 from magnetar.client._admin.results import (
     SUBSCRIPTION_TYPES,
     BookieDescription,
+    BookieMaintenance,
     BookieOrder,
     BrokerDescription,
     BrokerDrain,
@@ -76,11 +78,12 @@ from magnetar.client._admin.transactions import Transactions
 from magnetar.client._core.epochs import take_next_epoch
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import checked_name, checked_namespace, full_topic
+from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client._schema.registry import Schemas
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client.errors import InvalidArgument, MagnetarError, OrderRefused
-from magnetar.client.message import readable_key, to_microseconds
+from magnetar.client.message import from_microseconds, readable_key, to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import LATEST, Position, SubscriptionType, parsed_id, shard_of, start_position
 from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
@@ -757,6 +760,13 @@ class BrokerServers(AdminCalls):
         return (await self._call("UndrainBroker", request, admin_pb2.UndrainBrokerResponse)).was_draining
 
 
+def _period(name: str, value: Duration) -> float:
+    seconds = seconds_of(value)
+    if seconds is None or not 0 <= seconds <= 7 * 24 * 3600:
+        raise InvalidArgument(f'{name} must be a period of at most 7 days, such as "2h" ({name}=`{value}`)')
+    return seconds
+
+
 class BookieServers(AdminCalls):
     """Manages the cluster's bookies (storage nodes)."""
 
@@ -802,8 +812,28 @@ class BookieServers(AdminCalls):
             if any(one.id == bookie for one in await self.list()):
                 raise
 
+    async def maintenance(self, bookie: str, duration: Duration, *, dry_run: bool = False) -> BookieMaintenance:
+        """Makes repair wait for the bookie, so that it can be stopped without its data being copied elsewhere.
+
+        Repair does not wait if one of the bookie's ledgers loses another copy and has fewer than two left.
+
+        Args:
+            bookie: The bookie id.
+            duration: How long the maintenance lasts from now on, such as "2h", up to 7 days. 0 ends it.
+            dry_run: If true, nothing is changed.
+
+        Raises:
+            InvalidArgument: The duration is invalid.
+            OrderRefused: The bookie is unknown, or the cluster's feature level is too low.
+        """
+        seconds = _period("duration", duration)
+        request = repair_pb2.SetMaintenanceRequest(bookie_id=bookie, duration_s=seconds, dry_run=dry_run)
+        response = await self._call("SetMaintenance", request, repair_pb2.SetMaintenanceResponse)
+        until = from_microseconds(response.until_us) if response.until_us else None
+        return BookieMaintenance(bookie, until, response.warning)
+
     async def forget_disk(self, bookie: str, *, dry_run: bool = False) -> int:
-        """Allows a bookie whose disk is permanently lost to start once with an empty directory.
+        """Allows a bookie whose disk is permanently lost to start once with an empty directory in its place.
 
         Returns:
             The number of ledgers that the bookie will copy from other bookies.
@@ -846,27 +876,33 @@ class Cluster(PolicyCalls):
         delay: float | None = None,
         throttle: int | None = None,
         forget_unknown: bool = False,
+        keep_deleted: Duration | None = None,
         dry_run: bool = False,
     ) -> RepairStatus:
         """Applies any given repair settings to the whole cluster, and returns the repair status.
 
         Args:
-            enabled: If false, no new copies are started, for example during maintenance.
+            enabled: If false, no new copies are started.
             delay: Seconds to wait before a single lost bookie is replaced.
             throttle: The copy rate limit of each bookie, in bytes per second.
             forget_unknown: Applies after the metadata was restored from a backup. If true, bookies delete the ledgers
                 that the restored metadata does not list.
+            keep_deleted: How long all bookies keep deleted data, which a restore from a metadata backup may need.
             dry_run: If true, nothing is changed.
 
         Raises:
-            MagnetarError: The broker is too old to support `forget_unknown`.
+            MagnetarError: The broker is too old to support `forget_unknown` or `keep_deleted`.
         """
         request = repair_pb2.ConfigureRepairRequest(
             delay_s=delay, bytes_per_s=throttle, forget_unknown=forget_unknown, dry_run=dry_run
         )
         if enabled is not None:
             request.enabled = enabled
+        if keep_deleted is not None:
+            request.keep_deleted_s = math.ceil(_period("keep_deleted", keep_deleted))
         response = await self._call("ConfigureRepair", request, repair_pb2.ConfigureRepairResponse)
+        if request.keep_deleted_s and not response.settings.keep_deleted_s:
+            raise MagnetarError("the broker is too old to support keep_deleted: upgrade all brokers first")
         if forget_unknown and not response.forgets_unknown:
             raise MagnetarError("the broker is too old to support forget_unknown: upgrade all brokers first")
         return repair_status(response)

@@ -304,6 +304,7 @@ class BookieServers(_Facade[aio_admin.BookieServers]):
     drain = _blocking(aio_admin.BookieServers.drain)
     undrain = _blocking(aio_admin.BookieServers.undrain)
     decommission = _blocking(aio_admin.BookieServers.decommission)
+    maintenance = _blocking(aio_admin.BookieServers.maintenance)
     forget_disk = _blocking(aio_admin.BookieServers.forget_disk)
 
 

@@ -62,7 +62,7 @@ async def test_a_topic_goes_on_after_the_lasting_loss_of_two_disks(cluster: Clus
     assert set(looked.waits_for) == cluster.cut
     refused = await refusal(recover(calls, ledger, accept_loss=True))
     assert refused.reason == common_pb2.ERROR_REASON_REFUSED
-    assert "--repair-bookie bookie0" in refused.message
+    assert "forget-disk bookie0" in refused.message
     cluster.cut.clear()
     for name in ("bookie0", "bookie1"):
         await cluster.lose_disk(name)

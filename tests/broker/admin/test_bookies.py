@@ -122,7 +122,7 @@ async def test_a_drain_that_leaves_ledgers_in_fewer_racks_warns_and_is_recorded(
         response = await world.drain("only", dry_run=dry_run)
         assert response.changed
         assert response.warning.startswith(
-            "only is the only bookie of rack r3 that accepts copies: its ledgers will be spread"
+            "only is the only bookie of rack r3 that accepts copies: its segments will be spread"
         )
     assert (await world.undrain("only")).changed
     assert not (await world.drain("r1a", dry_run=True)).warning, "another bookie of its rack accepts copies"

@@ -37,8 +37,8 @@ def test_without_a_terminal_a_new_reason_is_shown_though_nothing_moved(
 
 
 def test_one_ledger_is_not_one_ledgers() -> None:
-    assert _progress(1, 1, 5.0) == "0 %, 1 of 1 ledger left"
-    assert _progress(2, 1, 5.0) == "50 %, 1 of 2 ledgers left, about 5.0 s to go"
+    assert _progress(1, 1, 5.0) == "0 %, 1 of 1 segment left"
+    assert _progress(2, 1, 5.0) == "50 %, 1 of 2 segments left, about 5.0 s to go"
 
 
 class Silent:

@@ -13,6 +13,7 @@ import typer
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
+    EXIT_USAGE,
     CommandFailed,
     DryRunOption,
     Output,
@@ -20,15 +21,18 @@ from magnetar.cli.framework.command import (
     ServerOption,
     TimeoutOption,
     add_list,
+    fail,
     retry_while_unavailable,
     run_with_client,
 )
 from magnetar.cli.framework.output import Counted, Size, emit_json, human_seconds, note, number_of, plain
+from magnetar.cli.framework.quantities import parse_period
 
 if TYPE_CHECKING:
-    from magnetar.client import BookieDescription, BookieOrder, Client, RepairStatus
+    from magnetar.client import BookieDescription, BookieMaintenance, BookieOrder, Client, RepairStatus
 
 POLL_S = 1.0
+MAINTENANCE_S = 3600.0
 
 BookieArgument = Annotated[str, typer.Argument(help="Id of the bookie.")]
 
@@ -36,18 +40,29 @@ app = typer.Typer(no_args_is_help=True)
 
 
 def _state(bookie: BookieDescription) -> str:
-    return f"{bookie.state}, DRAINING" if bookie.draining and bookie.state != "DRAINING" else bookie.state
+    left_s = 0.0 if bookie.maintenance_until is None else bookie.maintenance_until.timestamp() - time.time()
+    remarks = {
+        "DRAINING": bookie.draining and bookie.state != "DRAINING",
+        "UNREACHABLE": bookie.unreached_by,
+        "wal_dir full": bookie.wal_disk_full,
+        f"MAINTENANCE for {human_seconds(max(0.0, left_s))}": bookie.maintenance_until,
+    }
+    return ", ".join([bookie.state, *(text for text, applies in remarks.items() if applies)])
+
+
+def _used(bookie: BookieDescription) -> str:
+    return f"{100 - 100 * bookie.disk_free_bytes / bookie.disk_total_bytes:.0f} %" if bookie.disk_total_bytes else ""
 
 
 add_list(
     app,
-    "Lists all bookies, including lost ones. The copies column counts the ledger copies that are still to be made.",
+    "Lists all bookies, including lost ones. The column `to copy` counts the segments that must move or be repaired.",
     lambda client: client.admin.bookies.list(),
-    ["bookie", "address", "state", "rack", "ledgers", "copies", "bytes", "disk free", "full in", "version"],
+    ["bookie", "address", "state", "rack", "segments", "to copy", "bytes", "used", "disk free", "full in", "version"],
     lambda one: (
-        one.id, one.address, _state(one), one.rack, one.ledgers, one.copies,
+        one.id, one.address, _state(one), one.rack, one.ledgers, one.copies or "",
         Counted(Size(one.bytes), is_complete=not one.bytes_incomplete and (one.state != "LOST" or not one.ledgers)),
-        Counted(Size(one.disk_free_bytes), is_complete=one.state != "LOST"),
+        _used(one), Counted(Size(one.disk_free_bytes), is_complete=one.state != "LOST"),
         "" if one.disk_full_in_s is None else human_seconds(one.disk_full_in_s), one.version,
     ),
 )  # fmt: skip
@@ -62,7 +77,7 @@ def drain(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Moves the ledgers of a running bookie to other bookies, and places no new ledgers on it.
+    """Moves the segments of a running bookie to other bookies, and places no new segments on it.
 
     Ctrl-C only stops waiting. To cancel the drain, use `undrain`.
     """
@@ -80,9 +95,9 @@ def drain(
     if output is Output.json:
         emit_json({**plain(result), "dry_run": dry_run})
     elif dry_run:
-        note(f"{number_of(result.ledgers, 'ledger')} would move off {bookie}")
+        note(f"{number_of(result.ledgers, 'segment')} would move off {bookie}")
     elif result.ledgers:
-        note(f"{number_of(result.ledgers, 'ledger')} to move off {bookie}: see `magnetar bookies list`")
+        note(f"{number_of(result.ledgers, 'segment')} to move off {bookie}: see `magnetar bookies list`")
     else:
         note(f"{bookie} is empty: stop it and run `magnetar bookies decommission {bookie}`, or keep it as a spare")
 
@@ -101,7 +116,7 @@ async def _wait_until_empty(client: Client, bookie: str) -> None:
             return
         if found is not None and not found.draining:
             raise CommandFailed(
-                f"the drain of {bookie} was cancelled with {number_of(left, 'ledger')} left: start it again with "
+                f"the drain of {bookie} was cancelled with {number_of(left, 'segment')} left: start it again with "
                 f"`magnetar bookies drain {bookie}`"
             )
         problem = _problem(bookie, await retry_while_unavailable(client.admin.cluster.repair))
@@ -120,7 +135,7 @@ def _problem(bookie: str, repair: RepairStatus) -> str:
 def _progress(most: int, left: int, elapsed_s: float) -> str:
     moved = most - left
     ending = f", about {human_seconds(elapsed_s / moved * left)} to go" if moved else ""
-    return f"{100 * moved // most} %, {left:,} of {number_of(most, 'ledger')} left{ending}"
+    return f"{100 * moved // most} %, {left:,} of {number_of(most, 'segment')} left{ending}"
 
 
 def _show(shown: str, progress: str, problem: str) -> str:
@@ -148,7 +163,7 @@ def undrain(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Cancels a drain. The bookie keeps its remaining ledgers and receives new ones again."""
+    """Cancels a drain. The bookie keeps its remaining segments and receives new ones again."""
 
     async def body(client: Client) -> BookieOrder:
         return await client.admin.bookies.undrain(bookie, dry_run=dry_run)
@@ -159,7 +174,7 @@ def undrain(
     elif not result.changed:
         note(f"{bookie} was not draining")
     else:
-        note(f"{bookie} {'would keep' if dry_run else 'keeps'} {number_of(result.ledgers, 'ledger')}")
+        note(f"{bookie} {'would keep' if dry_run else 'keeps'} {number_of(result.ledgers, 'segment')}")
 
 
 @app.command()
@@ -170,7 +185,7 @@ def decommission(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Removes a stopped bookie from the cluster. Fails if the bookie still stores a ledger."""
+    """Removes a stopped bookie from the cluster. Fails if the bookie still stores a segment."""
 
     async def body(client: Client) -> None:
         await client.admin.bookies.decommission(bookie, dry_run=dry_run)
@@ -182,6 +197,39 @@ def decommission(
         note(f"{bookie} {'would be' if dry_run else 'is'} removed: you can delete its directory")
 
 
+@app.command()
+def maintenance(
+    bookie: BookieArgument,
+    duration: Annotated[
+        float | None,
+        typer.Option("--for", parser=parse_period, metavar="PERIOD", help="How long repair waits. Default: 1h."),
+    ] = None,
+    end: Annotated[bool, typer.Option("--end", help="End the maintenance now.")] = False,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Makes repair wait for a bookie for a limited time, as long as its segments have enough other copies."""
+    if end and duration is not None:
+        fail("--for and --end contradict each other: use only one of them", EXIT_USAGE)
+    seconds = 0.0 if end else MAINTENANCE_S if duration is None else duration
+
+    async def body(client: Client) -> BookieMaintenance:
+        return await client.admin.bookies.maintenance(bookie, seconds, dry_run=dry_run)
+
+    result = run_with_client(server, timeout, body)
+    if result.warning:
+        note(f"warning: {result.warning}")
+    verb = "would be" if dry_run else "is"
+    if output is Output.json:
+        emit_json({**plain(result), "dry_run": dry_run})
+    elif result.until is None:
+        note(f"{bookie} {verb} out of maintenance")
+    else:
+        note(f"{bookie} {verb} in maintenance until {result.until:%Y-%m-%d %H:%M:%S} UTC: repair waits for it")
+
+
 @app.command("forget-disk")
 def forget_disk(
     bookie: BookieArgument,
@@ -190,7 +238,7 @@ def forget_disk(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Allows a bookie that has lost its disk to start once with an empty directory and copy its data back."""
+    """Allows a bookie that has lost its disk to start with an empty directory and copy its data back."""
 
     async def body(client: Client) -> int:
         return await client.admin.bookies.forget_disk(bookie, dry_run=dry_run)
@@ -201,6 +249,6 @@ def forget_disk(
     else:
         note(
             f"{bookie} {'could' if dry_run else 'can'} start with an empty directory and copy "
-            f"{number_of(ledgers, 'ledger')} from other bookies: do not stop another bookie until `magnetar cluster "
+            f"{number_of(ledgers, 'segment')} from other bookies: do not stop another bookie until `magnetar cluster "
             "health` exits with 0"
         )

@@ -25,7 +25,7 @@ from magnetar.cli.framework.command import (
     run_with_client,
 )
 from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
-from magnetar.cli.framework.quantities import human_rate, parse_rate
+from magnetar.cli.framework.quantities import human_rate, parse_period, parse_rate
 from magnetar.cli.servers.role_process import needs_server
 
 if TYPE_CHECKING:
@@ -117,6 +117,12 @@ def repair(
             "--forget-unknown", help="After a restore, delete the ledgers and archives that the metadata lacks."
         ),
     ] = False,
+    keep_deleted: Annotated[
+        float | None,
+        typer.Option(
+            parser=parse_period, metavar="PERIOD", help="How long bookies keep deleted data, for metadata backups."
+        ),
+    ] = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
@@ -126,7 +132,12 @@ def repair(
 
     async def body(client: Client) -> RepairStatus:
         return await client.admin.cluster.repair(
-            enabled=on, delay=delay, throttle=throttle, forget_unknown=forget_unknown, dry_run=dry_run
+            enabled=on,
+            delay=delay,
+            throttle=throttle,
+            forget_unknown=forget_unknown,
+            keep_deleted=keep_deleted,
+            dry_run=dry_run,
         )
 
     found = run_with_client(server, timeout, body)
@@ -140,6 +151,7 @@ def repair(
             ("repair", "on" if found.enabled else "off"),
             ("throttle", f"{human_rate(found.throttle)} per bookie"),
             ("delay", human_seconds(found.delay)),
+            *([("keep deleted", human_seconds(found.keep_deleted))] if found.keep_deleted else []),
             *((f"lost {one.id}", "given up" if one.given_up else "waited for") for one in found.lost),
             *((f"copies, {reason}", copies) for reason, copies in found.copies.items()),
             ("copies, stalled", found.stalled),

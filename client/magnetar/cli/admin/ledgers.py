@@ -156,7 +156,7 @@ def _next_step(found: LedgerLoss, accepted: bool) -> str:
         first = min(found.waits_for)
         return (
             "bookies that may have the entries are not responding: start them again; only if a disk is permanently "
-            f"lost, start its bookie with an empty directory and --repair-bookie {first}"
+            f"lost, run `magnetar bookies forget-disk {first}` and start its bookie with an empty directory"
         )
     if found.state == "CLOSED":
         return "with --accept-loss, readers and subscriptions skip the lost entries"

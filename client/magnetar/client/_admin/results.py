@@ -390,8 +390,8 @@ class BookieDescription:
     """A bookie and its storage usage.
 
     Attributes:
-        state: WRITABLE, READ_ONLY, DRAINING, or LOST if the bookie is not registered as running. The address and disk
-            usage of a lost bookie are unknown.
+        state: WRITABLE, READ_ONLY, DRAINING, or LOST if the bookie is not registered as running. The disk usage of a
+            lost bookie is unknown, and its address and rack are the last ones that the cluster has seen, if any.
         ledgers: The number of ledgers with a replica on the bookie.
         bytes: The approximate size of the bookie's entries.
         draining: Whether the bookie is being emptied.
@@ -401,6 +401,9 @@ class BookieDescription:
         disk_full_in_s: Seconds until the disk accepts no more messages, at the rate of the last few hours. None if the
             disk is not expected to fill up.
         bytes_incomplete: Whether `bytes` omits the newest segments of shards that no broker could report.
+        maintenance_until: When the bookie's maintenance ends, or None if it is not in maintenance.
+        unreached_by: The brokers that cannot reach the bookie.
+        wal_disk_full: Whether the bookie is read-only because the disk of its write-ahead log is nearly full.
     """
 
     id: str
@@ -418,6 +421,23 @@ class BookieDescription:
     unknown_gaps: bool = False
     disk_full_in_s: int | None = None
     bytes_incomplete: bool = False
+    maintenance_until: datetime | None = None
+    unreached_by: tuple[str, ...] = ()
+    wal_disk_full: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class BookieMaintenance:
+    """The result of starting or ending the maintenance of a bookie.
+
+    Attributes:
+        until: When the maintenance ends, or None if it has ended.
+        warning: Why the bookie should not be stopped now, or an empty string.
+    """
+
+    id: str
+    until: datetime | None
+    warning: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -465,6 +485,7 @@ class RepairStatus:
         stalled_copies: The `stalled` count, broken down by reason.
         unknown_archives: With `forget_unknown`, the topics whose archived shards are missing from the metadata. The
             objects of these shards will be deleted.
+        keep_deleted: Seconds for which all bookies keep deleted data, unless their own setting is longer.
     """
 
     enabled: bool
@@ -479,6 +500,7 @@ class RepairStatus:
     unknown_bytes: int = 0
     stalled_copies: Mapping[str, int] = field(default_factory=dict)
     unknown_archives: tuple[str, ...] = ()
+    keep_deleted: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -665,6 +687,9 @@ def bookie_description(bookie: admin_pb2.BookieDescription) -> BookieDescription
         unknown_gaps=bookie.unknown_gaps,
         disk_full_in_s=bookie.disk_full_in_s or None,
         bytes_incomplete=bookie.bytes_incomplete,
+        maintenance_until=from_microseconds(bookie.maintenance_until_us) if bookie.maintenance_until_us else None,
+        unreached_by=tuple(bookie.unreached_by),
+        wal_disk_full=bookie.wal_disk_full,
     )
 
 
@@ -686,6 +711,7 @@ def repair_status(response: repair_pb2.ConfigureRepairResponse) -> RepairStatus:
         enabled=response.settings.enabled,
         delay=response.settings.delay_s,
         throttle=response.settings.bytes_per_s,
+        keep_deleted=response.settings.keep_deleted_s,
         copies={_copy_reason(one.reason): one.copies for one in response.copies},
         stalled=sum(one.stalled for one in response.copies),
         problems=tuple(response.problems),

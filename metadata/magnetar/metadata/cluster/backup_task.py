@@ -48,6 +48,7 @@ from magnetar.metadata.model.codec import (
     DamagedRecord,
     decode_bookie,
     decode_counter,
+    decode_repair,
     decode_text,
     decode_topic,
     encode_cookie,
@@ -160,6 +161,7 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
             with gzip.GzipFile(filename="", fileobj=raw, mode="wb", compresslevel=6, mtime=0) as packed:
                 header, count = None, 0
                 kept_s: list[int] = []
+                cluster_kept_s = 0
                 async for page in store.snapshot(keyspace.root):
                     if header is None:
                         header = BackupHeader(cluster, page.revision, now_us, version, instance)
@@ -168,6 +170,9 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
                         if item.key.startswith(keyspace.bookies_prefix()):
                             with suppress(DamagedRecord):
                                 kept_s.append(decode_bookie(item.value).keep_deleted_s)
+                        elif item.key == keyspace.repair():
+                            with suppress(DamagedRecord):
+                                cluster_kept_s = decode_repair(item.value).keep_deleted_s
                     lines = [
                         record_line((item.key, item.value))
                         for item in page.items
@@ -185,7 +190,7 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
     finally:
         with suppress(FileNotFoundError):
             unfinished.unlink()
-    return Backup(header, count, _size_bytes(file), min(kept_s, default=0))
+    return Backup(header, count, _size_bytes(file), max(cluster_kept_s, min(kept_s, default=0)))
 
 
 def _destination(file: Path) -> Path:

@@ -1,4 +1,4 @@
-"""Admin handlers for bookies: list, drain, undrain and decommission.
+"""Admin handlers for bookies: list, drain, undrain, decommission, maintenance and lost disks.
 
 Draining a bookie moves all its ledgers to other bookies. A drain is a record in the metadata store, which the auditor
 (the bookie elected to coordinate repair) and the shard owners watch. Any broker can write the record, and the drain
@@ -14,18 +14,31 @@ from functools import partial
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.catalog.placement import CLUSTER, replication_scopes
+from magnetar.catalog.updates import RecordUpdater
+from magnetar.ledger.ensemble import unreachable
 from magnetar.ledger.replication import Replication
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import read_present
 from magnetar.metadata.deletion import deleting
-from magnetar.metadata.model.codec import decode_bookie, decode_cookie, encode_cookie, encode_drain
+from magnetar.metadata.model.codec import (
+    decode_bookie,
+    decode_cookie,
+    decode_loss,
+    decode_repair,
+    encode_cookie,
+    encode_drain,
+    encode_repair,
+)
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import MAINTENANCE
 from magnetar.metadata.model.records import (
     REPAIRED,
     BookieRegistration,
     BookieState,
     Drain,
     LedgerRecord,
+    RepairSettings,
     Replicas,
 )
 from magnetar.metadata.store import Compare, Delete, KeyValue, MetadataStore, Operation, Put, absent, exists, unchanged
@@ -33,11 +46,14 @@ from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument, unavailable
 from magnetar.node.wording import number_of
+from magnetar.repair.reachability import not_reached
 from magnetar.repair.rebalance.computing import compute
 from magnetar.repair.rebalance.drain_space import DrainSpace, drain_space
 from magnetar.repair.rebalance.operation_records import OperationRecords
 from magnetar.repair.rebalance.planner import FREE_SHARE_MIN
 from magnetar.v1 import admin_pb2, repair_pb2
+
+MAINTENANCE_S_MAX = 7 * 24 * 3600
 
 
 class BookieAdmin:
@@ -82,8 +98,19 @@ class BookieAdmin:
             bookies=[_bookie(one, registered.get(one), ledgers[one], held[one]) for one in sorted(known | set(ledgers))]
         )
         await self._add_drains_and_copies(response)
+        await self._add_absences(response)
         await self._mark_uncounted(response, counted)
         return response
+
+    async def _add_absences(self, response: admin_pb2.ListBookiesResponse) -> None:
+        """Adds the end of each maintenance, and the last address and rack of each lost bookie."""
+        maintenance = (await self._records.repair()).in_maintenance(self._now_us())
+        found = [decode_loss(item.value) async for item in self._records.under(self._keyspace.losses_prefix())]
+        losses = {loss.bookie_id: loss for loss in found}
+        for bookie in response.bookies:
+            bookie.maintenance_until_us = maintenance.get(bookie.bookie_id, 0)
+            if not bookie.state and (loss := losses.get(bookie.bookie_id)) is not None:
+                bookie.address, bookie.rack = loss.address, loss.rack
 
     async def _mark_uncounted(self, response: admin_pb2.ListBookiesResponse, counted: Container[int]) -> None:
         """Marks the bookies that have an open segment of a shard that was not counted."""
@@ -141,7 +168,12 @@ class BookieAdmin:
             compares += [absent(keys.bookie_drain(other)), exists(keys.bookie(other))]
         space, warnings = await self._check_space(bookies), await self._rack_warnings(bookies)
         if space.crowded and not warnings:
-            warnings.append(f"{number_of(space.crowded, 'ledger')} will be in fewer racks: add a bookie or disk space")
+            warnings.append(f"{number_of(space.crowded, 'segment')} will be in fewer racks: add a bookie or disk space")
+        if space.on_fewer_hosts and not warnings:
+            warnings.append(f"{number_of(space.on_fewer_hosts, 'segment')} will be on fewer hosts: add a bookie first")
+        for name, brokers in sorted(unreachable(registered.values()).items()):
+            if name not in bookies:
+                warnings.append(f"{not_reached(name, brokers)}, so it receives nothing")
         if space.fullest[0] > 1 - FREE_SHARE_MIN:
             warnings.append(f"little disk space will be left: {space.fullest[1]} will be {space.fullest[0]:.0%} full")
         return compares, warnings
@@ -226,6 +258,39 @@ class BookieAdmin:
             await self._change(compares, [Put(keys.cookie(bookie), encode_cookie(abandoned))])
         return repair_pb2.ForgetDiskResponse(ledgers=await self._count_ledgers(bookie))
 
+    @rpc("SetMaintenance", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def set_maintenance(
+        self, request: repair_pb2.SetMaintenanceRequest, _context: Context
+    ) -> repair_pb2.SetMaintenanceResponse:
+        """Records until when repair waits for the bookie (see `repair/audit.py`), and drops the expired records."""
+        bookie, keys, now_us = request.bookie_id, self._keyspace, self._now_us()
+        self._drain_key(bookie)
+        if not 0 <= request.duration_s <= MAINTENANCE_S_MAX:
+            raise invalid_argument(f"a maintenance lasts at most 7 days (duration_s=`{request.duration_s:g}`)")
+        await self._check_known(bookie)
+        until_us = now_us + int(request.duration_s * 1e6) if request.duration_s else 0
+        if until_us and (obstacle := await feature_blocker(self._store, keys, MAINTENANCE)):
+            raise operation_refused(f"bookies cannot be put in maintenance yet: {obstacle}")
+
+        def change(settings: RepairSettings) -> RepairSettings:
+            ends = settings.in_maintenance(now_us) | {bookie: until_us}
+            return replace(settings, maintenance=tuple(sorted(item for item in ends.items() if item[1])))
+
+        updater = RecordUpdater(self._store, keys, "setting", decode_repair, encode_repair, RepairSettings())
+        await updater.update(keys.repair(), "repair", change, dry_run=request.dry_run)
+        warning = await self._absent_others(bookie) if until_us else ""
+        return repair_pb2.SetMaintenanceResponse(until_us=until_us, warning=warning)
+
+    async def _absent_others(self, bookie: str) -> str:
+        """Returns a warning if another bookie that stores data is down, and otherwise ""."""
+        keys, registered = self._keyspace, await self._registered()
+        async for item in self._records.under(keys.cookies_prefix()):
+            other = keys.parse_cookie(item.key)
+            is_down = other != bookie and other not in registered
+            if is_down and (await self._store.range(keys.index_prefix(other), limit=1)).items:
+                return f"{other} is down: if both bookies store a segment, stopping {bookie} leaves too few copies"
+        return ""
+
     async def _read(self, key: str, dry_run: bool) -> KeyValue | None:
         """Reads a key whose value may show that there is nothing to do. Only a dry run trusts a stale value."""
         return await (self._store.get(key) if dry_run else read_present(self._store, self._keyspace, key))
@@ -269,7 +334,7 @@ class BookieAdmin:
         rack = registered[bookie].rack
         return (
             f"{bookie} is the only bookie {f'of rack {rack}' if rack else 'without a rack'} that accepts copies: its "
-            "ledgers will be spread over fewer racks; when this rack has a bookie again, `magnetar rebalance plan` "
+            "segments will be spread over fewer racks; when this rack has a bookie again, `magnetar rebalance plan` "
             "shows the moves that restore the spread"
         )
 
@@ -324,4 +389,6 @@ def _bookie(bookie_id: str, found: BookieRegistration | None, ledgers: int, held
         disk_total_bytes=found.disk_total_bytes,
         unknown_gaps=found.has_unknown_gaps(0),
         disk_full_in_s=found.disk_full_in_s,
+        unreached_by=found.unreached_by,
+        wal_disk_full=found.wal_disk_full,
     )

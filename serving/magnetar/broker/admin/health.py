@@ -16,6 +16,7 @@ from magnetar.broker.health.overview import Overview
 from magnetar.broker.health.plaintext import plain_links, plain_metadata_ports, plain_ports
 from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.storage_reports import StorageReports
+from magnetar.broker.health.storage_risks import in_maintenance
 from magnetar.broker.health.summaries import SimilarLedgers, Summaries
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.catalog.compaction import is_only_requested
@@ -139,9 +140,8 @@ class HealthAdmin:
         brokers = await self._brokers()
         bookies = {bookie.bookie_id: bookie for bookie in self._bookies.registered()}
         versions = await read_versions(self._store, self._keyspace)
-        findings = Findings(
-            bookies, brokers.keys(), (await self._records.repair()).enabled, versions, replications=in_use
-        )
+        repair = await self._records.repair()
+        findings = Findings(bookies, brokers.keys(), repair.enabled, versions, replications=in_use)
         # A cluster without TLS is not reported, but a partly encrypted cluster is.
         if any(one.internal_address for one in brokers.values()) or any(b.internal_address for b in bookies.values()):
             findings.plain_links = plain_links(brokers.values(), bookies.values())
@@ -152,6 +152,7 @@ class HealthAdmin:
         restored = await self._store.get(self._keyspace.restored())
         findings.restored = None if restored is None else decode_restored(restored.value)
         findings.of_bookies = [f"bookie {b.bookie_id}: {notice}" for b in bookies.values() for notice in b.notices]
+        findings.of_bookies += in_maintenance(repair, self._now_us())
         can_balance = len(bookies) > 1 and not versions.obstacle(BALANCING)
         if can_balance and await self._store.get(self._keyspace.balancing()) is None:
             findings.of_bookies.append(

@@ -225,8 +225,8 @@ def _check_responded(response: pb.RecoverLedgerResponse) -> None:
         first = min(response.waits_for)
         raise _refused(
             f"{names} may have the entries but does not respond: start it again; only if its disk is permanently "
-            f"lost, start it with an empty directory and --repair-bookie {first}, and repeat this command "
-            f"(reason=`{response.waits_for[first]}`)"
+            f"lost, run `magnetar bookies forget-disk {first}`, start it with an empty directory, and repeat this "
+            f"command (reason=`{response.waits_for[first]}`)"
         )
 
 

@@ -25,7 +25,7 @@ from magnetar.metadata.model.balancing import (
 )
 from magnetar.metadata.model.codec import decode_bookie, decode_copy, decode_loss, decode_repair, encode_repair
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import BALANCING
+from magnetar.metadata.model.levels import BALANCING, MAINTENANCE
 from magnetar.metadata.model.records import CopyTask, RepairSettings
 from magnetar.metadata.store import Delete, MetadataStore, Put, absent
 from magnetar.node.authorization import Rule
@@ -43,6 +43,7 @@ PROBLEMS_MAX = 20
 LIST_ARCHIVES_S = 10.0
 BALANCING_BYTES_PER_S_MAX = 10**12
 DELAY_S_MAX = 7 * 24 * 3600.0
+_SETTINGS = "enabled", "delay_s", "bytes_per_s", "keep_deleted_s"
 
 
 class RepairAdmin:
@@ -62,7 +63,9 @@ class RepairAdmin:
         self, request: pb.ConfigureRepairRequest, _context: Context
     ) -> pb.ConfigureRepairResponse:
         updater = RecordUpdater(self._store, self._keyspace, "setting", decode_repair, encode_repair, RepairSettings())
-        only_reads = request.dry_run or not any(map(request.HasField, ("enabled", "delay_s", "bytes_per_s")))
+        if request.keep_deleted_s and (obstacle := await feature_blocker(self._store, self._keyspace, MAINTENANCE)):
+            raise operation_refused(f"the cluster has no setting for deleted data yet: {obstacle}")
+        only_reads = request.dry_run or not any(map(request.HasField, _SETTINGS))
         after, _ = await updater.update(
             self._keyspace.repair(), "repair", lambda before: _configured(before, request), dry_run=only_reads
         )
@@ -76,9 +79,7 @@ class RepairAdmin:
             unknown_bytes=size_bytes,
             unknown_uncounted=is_uncounted and await self._store.get(self._keyspace.restored()) is not None,
             forgets_unknown=request.forget_unknown,
-            settings=metadata_pb2.RepairSettings(
-                enabled=after.enabled, delay_s=after.delay_s, bytes_per_s=after.bytes_per_s
-            ),
+            settings=metadata_pb2.RepairSettings.FromString(encode_repair(after)),
         )
         await self._add_copies(response)
         if request.forget_unknown:
@@ -164,7 +165,7 @@ class RepairAdmin:
 
 
 def _names_a_change(request: pb.ConfigureRepairRequest) -> bool:
-    return request.forget_unknown or any(map(request.HasField, ("enabled", "delay_s", "bytes_per_s")))
+    return request.forget_unknown or any(map(request.HasField, _SETTINGS))
 
 
 def _configured(before: RepairSettings, request: pb.ConfigureRepairRequest) -> RepairSettings:
@@ -179,6 +180,10 @@ def _configured(before: RepairSettings, request: pb.ConfigureRepairRequest) -> R
         if not request.bytes_per_s:
             raise invalid_argument("repair would never finish at a rate of zero: switch it off instead")
         after = replace(after, bytes_per_s=request.bytes_per_s)
+    if request.HasField("keep_deleted_s"):
+        if request.keep_deleted_s > DELAY_S_MAX:
+            raise invalid_argument(f"deleted data is kept for at most 7 days (seconds=`{request.keep_deleted_s}`)")
+        after = replace(after, keep_deleted_s=request.keep_deleted_s)
     return after
 
 

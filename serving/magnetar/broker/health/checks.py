@@ -339,8 +339,8 @@ class Findings:
             [
                 Finding(
                     f"bookie {bookie} has no session and stores {number_of(ledgers, 'ledger')}: start it "
-                    f"again{leave_it}; if its disk is lost and there is no spare bookie, start it with an empty "
-                    f"directory and --repair-bookie {bookie}",
+                    f"again{leave_it}; if its disk is lost, run `magnetar bookies forget-disk {bookie}` and start it "
+                    "with an empty directory",
                     "bookie",
                     bookie,
                     symptom=Symptom.MISSING_BOOKIE,
@@ -375,7 +375,7 @@ class Findings:
             "bookie",
         )
         read_only = sorted(b.bookie_id for b in self.bookies.values() if b.state is BookieState.READ_ONLY)
-        problems += _limited([_read_only(bookie) for bookie in read_only], "bookie")
+        problems += _limited([_read_only(self.bookies[bookie]) for bookie in read_only], "bookie")
         filling = sorted((b.disk_full_in_s, b.bookie_id) for b in self.bookies.values() if b.disk_full_in_s)
         problems += _limited([_filling(b, left_s) for left_s, b in filling if left_s < FULL_SOON_S], "bookie")
         writable = sum(1 for b in self.bookies.values() if b.state is BookieState.WRITABLE)
@@ -428,9 +428,13 @@ def unknown_copies(bookies: Iterable[BookieRegistration]) -> tuple[int, int]:
     return sum(one.unknown_copies for one in known), sum(one.unknown_bytes for one in known)
 
 
-def _read_only(bookie: str) -> Finding:
-    text = f"bookie {bookie} is read-only: free space on its disk, or add bookies"
-    return Finding(text, "bookie", bookie, symptom=Symptom.READ_ONLY)
+def _read_only(bookie: BookieRegistration) -> Finding:
+    remedy = (
+        "free space on the disk of its wal_dir" if bookie.wal_disk_full else "free space on its disk, or add bookies"
+    )
+    return Finding(
+        f"bookie {bookie.bookie_id} is read-only: {remedy}", "bookie", bookie.bookie_id, symptom=Symptom.READ_ONLY
+    )
 
 
 def _filling(bookie: str, left_s: int) -> Finding:

@@ -127,8 +127,8 @@ def _bookies_down(findings: Findings, *, can_repair: bool) -> Iterator[Incident]
     if not (down := sorted(findings.lost_bookies)):
         return
     details = [
-        "If a disk is lost and there is no spare bookie, start its bookie with an empty directory and "
-        f"--repair-bookie {down[0] if len(down) == 1 else 'ID'}."
+        f"If a disk is lost, run `magnetar bookies forget-disk {down[0] if len(down) == 1 else 'ID'}` and start its "
+        "bookie with an empty directory."
     ]
     halted = {shard for shard, bookies in findings.halted.items() if bookies}
     if can_repair and not (findings.unrecoverable or findings.unreadable or halted):
@@ -150,18 +150,22 @@ def _bookies_down(findings: Findings, *, can_repair: bool) -> Iterator[Incident]
 
 def _bookies_read_only(findings: Findings) -> Iterator[Incident]:
     if full := sorted(name for name, one in findings.bookies.items() if one.state is BookieState.READ_ONLY):
+        logs = [name for name in full if findings.bookies[name].wal_disk_full]
+        data = [name for name in full if name not in logs]
+        actions = [f"Free disk space on {_names(data)}."] if data else []
+        actions += [f"Free space on the disk of wal_dir on {_names(logs)}."] if logs else []
+        largest = (
+            "`magnetar cluster usage` shows the largest topics, and `magnetar cluster traffic` the subscriptions that "
+            "retain the most."
+        )
         yield Incident(
             "bookies_read_only",
             Symptom.READ_ONLY,
             _state("bookie", full, _all_bookies(findings), "out of disk space and read-only"),
-            f"Free disk space on {_names(full)}.",
+            " ".join(actions),
             "New messages are stored only on the other bookies.",
             full,
-            [
-                "`magnetar cluster usage` shows the largest topics, and `magnetar cluster traffic` the subscriptions "
-                "that retain the most.",
-                "You can also start more bookies.",
-            ],
+            [largest, "You can also start more bookies."] if data else [],
         )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
+from magnetar.broker.health.storage_risks import StorageRisks
 from magnetar.catalog.placement import CLUSTER, ReplicationsInUse, bookies_needed
 from magnetar.ledger.ensemble import could_gain_rack, members_possible, racks_of
 from magnetar.metadata.model.racks import has_quorum_in_one_rack
@@ -23,13 +24,16 @@ class RackFindings:
         self._racks = racks_of(bookies)
         self._writable = [bookie for bookie in bookies if bookie.state is BookieState.WRITABLE]
         self._in_use = in_use
-        self._open_lacking_racks = 0
+        self._risks = StorageRisks(bookies, in_use)
+        self._open_lacking: Counter[str] = Counter()
         self._unprotected: Counter[str] = Counter()
 
     def ledgers(self, record: LedgerRecord, shards: Collection[int]) -> None:
         """Checks the ledgers that are placed like this one. `shards` has the shard of each."""
         if record.state is LedgerState.OPEN and could_gain_rack(record, self._bookies):
-            self._open_lacking_racks += len(shards)
+            where = "on fewer hosts" if self._risks.hosts.could_spread(record) else "in fewer racks"
+            self._open_lacking[where] += len(shards)
+        self._risks.ledgers(record, len(shards))
         strict = self._in_use.strict_shards
         if strict and has_quorum_in_one_rack(record, self._racks):
             self._unprotected.update(strict[shard] for shard in shards if shard in strict)
@@ -52,11 +56,11 @@ class RackFindings:
         return found
 
     def notices(self) -> list[str]:
-        found = self._quorums_in_one_rack()
-        if self._open_lacking_racks:
+        found = self._quorums_in_one_rack() + self._risks.notices()
+        for where, ledgers in sorted(self._open_lacking.items()):
             found.append(
-                f"{number_of(self._open_lacking_racks, 'open ledger')} in fewer racks than possible: wait a minute "
-                "for the brokers to continue in new ledgers"
+                f"{number_of(ledgers, 'open ledger')} {where} than possible: wait a minute for the brokers to "
+                "continue in new ledgers"
             )
         return found + [
             f"topic {topic} has strict placement, but one rack may hold an ack quorum of "

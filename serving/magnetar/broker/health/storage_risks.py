@@ -1,0 +1,70 @@
+"""The health notices about what the loss of one host or one bookie would do, and about bookies in maintenance.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from datetime import UTC, datetime
+
+from magnetar.catalog.placement import ReplicationsInUse
+from magnetar.ledger.ensemble import hosts_of
+from magnetar.metadata.model.records import BookieRegistration, BookieState, LedgerRecord, LedgerState, RepairSettings
+from magnetar.node.wording import number_of
+from magnetar.repair.space import shortage_without_one
+
+
+class StorageRisks:
+    """Compares the bookies and the ledgers, which are passed in by group, with the hosts and the disks."""
+
+    def __init__(self, bookies: Collection[BookieRegistration], in_use: ReplicationsInUse) -> None:
+        self._bookies = {one.bookie_id: one for one in bookies if one.state is not BookieState.DRAINING}
+        self.hosts = hosts_of(self._bookies.values())
+        self._in_use = in_use
+        self._lacking_hosts = 0
+
+    def ledgers(self, record: LedgerRecord, count: int) -> None:
+        if record.state is LedgerState.CLOSED and self.hosts.could_spread(record):
+            self._lacking_hosts += count
+
+    def notices(self) -> list[str]:
+        found = [*self._quorums_on_one_host(), *self._shortage()]
+        if self._lacking_hosts:
+            found.append(
+                f"{number_of(self._lacking_hosts, 'closed ledger')} on fewer hosts than possible: `magnetar rebalance "
+                "plan` shows the moves that spread them, which automatic balancing also makes"
+            )
+        return found
+
+    def _quorums_on_one_host(self) -> list[str]:
+        """Nothing is reported for a single host or an ack quorum of 1, where no protection can be expected."""
+        sizes = Counter(one.host for one in self._bookies.values() if one.state is BookieState.WRITABLE)
+        return [
+            f"one host alone can confirm messages of {scope}, so the loss of that host can lose them: add a bookie on "
+            f"another host (replicas=`{replicas}` hosts=`{len(sizes)}`)"
+            for wanted, scope in self._in_use.scopes.items()
+            if len(sizes) > 1 and (replicas := wanted.replicas).ack_quorum > 1
+            if sum(min(size, replicas.ack_quorum - 1) for size in sizes.values())
+            < min(replicas.ensemble_size, sizes.total())
+        ]
+
+    def _shortage(self) -> list[str]:
+        """Without a spare bookie nothing is repaired, however much space there is, so nothing is reported."""
+        short_bytes, bookie = shortage_without_one(self._bookies)
+        if not short_bytes or len(self._bookies) <= self._in_use.of_cluster.replicas.ensemble_size:
+            return []
+        size = f"{short_bytes / (1 << 30):,.1f} GiB" if short_bytes >> 30 else f"{short_bytes / (1 << 20):,.1f} MiB"
+        return [
+            f"the data would not fit without bookie {bookie}: if it is lost, {size} cannot be repaired; add a bookie "
+            "or disk space, or shorten the retention"
+        ]
+
+
+def in_maintenance(settings: RepairSettings, now_us: int) -> list[str]:
+    return [
+        f"bookie {bookie} is in maintenance until {datetime.fromtimestamp(until_us / 1e6, UTC):%Y-%m-%d %H:%M} UTC, so "
+        f"repair waits for it: end that with `magnetar bookies maintenance {bookie} --end`"
+        for bookie, until_us in settings.in_maintenance(now_us).items()
+    ]

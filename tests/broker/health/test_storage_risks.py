@@ -1,0 +1,62 @@
+"""Health warns in advance of shared hosts and of data that would not fit, and names the disk that is full."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from magnetar.broker.health.checks import Findings
+from magnetar.broker.health.incidents import incidents_of
+from magnetar.catalog.placement import CLUSTER, ReplicationsInUse
+from magnetar.ledger.replication import Replication
+from magnetar.metadata.model.records import BookieState, Replicas
+from testing.snapshots import bookie, ledger
+
+GIB = 1 << 30
+REPLICAS = Replicas(3, 3, 2)
+
+
+def findings_of(bookies):
+    in_use = ReplicationsInUse({Replication(REPLICAS): CLUSTER})
+    return Findings({one.bookie_id: one for one in bookies}, (), replications=in_use)
+
+
+def notices(bookies, *ledgers):
+    findings = findings_of(bookies)
+    for record in ledgers:
+        findings.ledger(record)
+    assert findings.problems(3) == []
+    return [one.text.partition(";")[0].partition(", so")[0] for one in findings.notices()]
+
+
+def on_hosts(names):
+    return [replace(bookie(name), address=f"{name[0]}:766{name[1]}") for name in names.split()]
+
+
+def test_shared_hosts_are_reported_unless_the_cluster_has_only_one():
+    [shared] = notices(on_hosts("a1 a2 b1 c1"), ledger(1, ("a1", "a2", "b1")), ledger(2, ("a1", "b1", "c1")))
+    assert shared.startswith("1 closed ledger on fewer hosts than possible")
+    assert notices(on_hosts("a1 a2 b1"), ledger(1, ("a1", "a2", "b1"))) == [
+        f"one host alone can confirm messages of {CLUSTER}"
+    ]
+    assert notices(on_hosts("a1 a2 a3 a4"), ledger(1, ("a1", "a2", "a3"))) == []
+
+
+def test_data_that_would_not_fit_without_one_bookie_is_reported():
+    def filled(names, percent, disk_id=""):
+        disks = (bookie(name, disk=100 * GIB, free=(100 - percent) * GIB) for name in names)
+        return [replace(one, disk_stored_bytes=percent * GIB, disk_id=disk_id) for one in disks]
+
+    assert notices(filled("abcd", 67)) == []
+    assert notices(filled("abcd", 75)) == [
+        "the data would not fit without bookie d: if it is lost, 30.0 GiB cannot be repaired"
+    ]
+    assert notices(filled("abc", 75)) == notices(filled("abcd", 75, disk_id="shared")) == []
+
+
+def test_a_full_log_disk_is_named_instead_of_the_largest_topics():
+    findings = findings_of([*map(bookie, "abc"), replace(bookie("d", state=BookieState.READ_ONLY), wal_disk_full=True)])
+    [problem] = findings.problems(3)
+    [incident] = incidents_of(findings, [problem], REPLICAS)
+    assert "wal_dir" in problem.text
+    assert incident.action == "Free space on the disk of wal_dir on d."
+    assert "largest topics" not in " ".join(incident.details)

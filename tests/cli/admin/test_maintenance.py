@@ -1,0 +1,77 @@
+"""The commands for a bookie's maintenance and for deleted data, and what `bookies list` shows of a lost bookie."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import subprocess
+
+import pytest
+
+from magnetar.client import InvalidArgument, OrderRefused, connect
+from magnetar.metadata.cluster.feature_level import raise_level
+from magnetar.metadata.model.codec import encode_counter, encode_loss
+from magnetar.metadata.model.levels import FEATURE_LEVELS, MAINTENANCE, NEWEST_LEVEL
+from magnetar.metadata.model.records import Loss
+from magnetar.metadata.store import Put
+from testing.broker_world import Cluster
+from testing.forked_server import ForkedServer
+
+
+@pytest.fixture
+async def cluster(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        await raise_level(cluster.store, cluster.keyspace, NEWEST_LEVEL)
+        for number in range(3):
+            await cluster.start_bookie(f"bookie{number}")
+        yield cluster
+
+
+async def test_maintenance_and_the_time_for_deleted_data_are_stored_beside_the_other_settings(cluster):
+    async with connect((await cluster.start_broker()).address) as client:
+        admin = client.admin
+        await admin.bookies.maintenance("bookie1", "1h", dry_run=True)
+        started = await admin.bookies.maintenance("bookie0", "2h")
+        assert (await admin.cluster.repair(delay=5, keep_deleted="10m")).keep_deleted == 600
+        assert [one.maintenance_until for one in await admin.bookies.list()][:2] == [started.until, None]
+        bookie = cluster.bookies["bookie0"]
+        await bookie.collect()
+        assert bookie.collector.keep_deleted_us == 600_000_000
+        assert (await admin.bookies.maintenance("bookie0", 0)).until is None
+        assert not any(one.maintenance_until for one in await admin.bookies.list())
+        assert (await admin.cluster.repair()).keep_deleted == 600
+        with pytest.raises(InvalidArgument, match="at most 7 days"):
+            await admin.bookies.maintenance("bookie0", "8d")
+        with pytest.raises(OrderRefused, match="no such bookie"):
+            await admin.bookies.maintenance("bookie9", "1h")
+        older = encode_counter(FEATURE_LEVELS[MAINTENANCE] - 1)
+        await cluster.store.txn([], [Put(cluster.keyspace.level(), older)])
+        for call in (admin.bookies.maintenance("bookie0", "1h"), admin.cluster.repair(keep_deleted=60)):
+            with pytest.raises(OrderRefused, match="cluster level --raise"):
+                await call
+
+
+@pytest.mark.slow
+async def test_the_commands_show_a_bookie_that_is_down_for_maintenance(cluster):
+    address = (await cluster.start_broker()).address
+
+    async def run(command, code=0):
+        words = [*command.split(), "--server", address]
+        with ForkedServer(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+            text, _ = await asyncio.to_thread(process.communicate, timeout=60)
+        assert process.returncode == code, text
+        return text
+
+    await run("produce orders -m one")
+    assert "bookie0 is in maintenance until" in await run("bookies maintenance bookie0 --for 2h")
+    await cluster.bookies.pop("bookie0").stop()
+    loss = Loss("bookie0", 1, address="host0:7660", rack="r1")
+    await cluster.store.txn([], [Put(cluster.keyspace.loss("bookie0"), encode_loss(loss))])
+    listed = await run("bookies list")
+    assert re.search(r"bookie0 +host0:7660 +LOST, MAINTENANCE for .* r1 ", listed), listed
+    assert re.search(r"bookie1 .* \d+ % ", listed), listed
+    assert "maintenance until" in " ".join((await run("cluster health", 10)).split())
+    assert "warning: bookie0 is down" in await run("bookies maintenance bookie1 --dry-run")
+    ended = json.loads(await run("bookies maintenance bookie0 --end --output json"))
+    assert ended == {"id": "bookie0", "until": None, "warning": "", "dry_run": False}
