@@ -90,6 +90,10 @@ async def test_each_part_of_a_message_and_of_a_topic_is_compared(old, new, compa
     expected |= {"lag topic absent", "divergence setting other", "divergence partitions other"}
     assert (exit_code, {line for line in listed(found) if not line.startswith("notice")}) == (10, expected)
     assert [(await compare("--topics", topic))[0] for topic in ("same", "absent", "none")] == [0, 3, 1]
+    differing = "key|null|header|time|other"
+    assert [(await compare("--exclude-topics", differing + more))[0] for more in ("", "|abs", "|abs.*")] == [3, 3, 0]
+    lines = (await compare("--print", "mirror-maker", "--exclude-topics", differing))[1]["lines"]
+    assert {"topics = absent, same", "new.producer.compression.type = zstd"} <= set(lines)
     assert (await compare("--print", "switch", "--topics", "key"))[0] == 10
     _, created, changed = (await compare("--print", "topics"))[1]["lines"]
     assert "--create --topic absent --partitions 1 --config cleanup.policy=delete" in created

@@ -12,7 +12,7 @@ from magnetar.cli.kafka.settings import MESSAGE_BYTES, Topic, carried_over
 from magnetar.cli.kafka.survey import Survey
 from magnetar.text.format import human_bytes, number_of
 
-DELETE_REJECTED = "Delete these messages in the old cluster, or leave the topic out with --topics"
+DELETE_REJECTED = "Delete these messages in the old cluster, or leave the topic out with --exclude-topics"
 UNTIMED = "some messages have no timestamp, and their copies get the time of copying"
 _Jobs = defaultdict[tuple[str, int], dict[str, int]]
 """The offset of each Quix Streams job with state, by partition."""
@@ -50,7 +50,7 @@ def check_size_limit(survey: Survey, topic: Topic) -> None:
 def check_retention(survey: Survey, topic: Topic, subject: str, size_bytes: int) -> None:
     """Reports a partition whose copy would lose its oldest messages, which may happen only after the switch."""
     if topic.retention_bytes is not None and size_bytes > topic.retention_bytes:
-        detail = f"an uncompressed copy takes about {human_bytes(size_bytes)}, so retention.bytes would shorten it"
+        detail = f"a copy takes up to {human_bytes(size_bytes)} (uncompressed), so retention.bytes may shorten it"
         survey.add(Severity.DIVERGENCE, "setting", subject, detail, "Raise retention.bytes in both clusters")
 
 

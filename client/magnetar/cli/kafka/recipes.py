@@ -25,7 +25,8 @@ BATCH_OVERHEAD_BYTES = 1 << 10
 def mirror_maker(survey: Survey) -> Iterator[str]:
     """Yields the lines of the properties file for `connect-mirror-maker.sh`."""
     endpoints, topics = (survey.old.endpoint, survey.new.endpoint), _copied_topics(survey)
-    has_all = survey.topic_pattern is None and topics == survey.topic_names()
+    is_selection = survey.topic_pattern is not None or survey.excluded_pattern is not None
+    has_all = not is_selection and topics == survey.topic_names()
     settings = {
         "clusters": "old, new",
         **{f"{one.name}.bootstrap.servers": one.servers for one in endpoints},
@@ -38,6 +39,7 @@ def mirror_maker(survey: Survey) -> Iterator[str]:
         "old.consumer.isolation.level": "read_committed",
         "new.producer.max.request.size": str(survey.new.message_bytes_max + BATCH_OVERHEAD_BYTES),
         "new.producer.enable.idempotence": "true",
+        "new.producer.compression.type": "zstd",  # MirrorMaker decompresses what it reads.
         "config.properties.exclude": ", ".join((*AFTER_COPYING, ".*throttled.replicas", "confluent.*")),
         "sync.topic.configs.enabled": "false",  # It would reset the settings that the old topics inherit.
         "sync.topic.acls.enabled": "false",
@@ -45,10 +47,12 @@ def mirror_maker(survey: Survey) -> Iterator[str]:
         "offset-syncs.topic.location": "target",
         "emit.heartbeats.enabled": "false",
     }
-    if survey.topic_pattern is not None:
+    if is_selection:
         # MirrorMaker stores its settings in the new cluster, and would first copy the topics of the previous selection.
         # Its offsets stay shared, so that a wider selection copies nothing twice.
-        selection = f"mm2-{zlib.crc32(survey.topic_pattern.pattern.encode()):08x}"
+        text = ".*" if survey.topic_pattern is None else survey.topic_pattern.pattern
+        text += "" if survey.excluded_pattern is None else f" without {survey.excluded_pattern.pattern}"
+        selection = f"mm2-{zlib.crc32(text.encode()):08x}"
         settings["new.group.id"] = selection
         settings |= {f"new.{kind}.storage.topic": f"{selection}-{kind}.internal" for kind in ("config", "status")}
     for one in endpoints:

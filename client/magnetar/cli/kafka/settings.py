@@ -16,7 +16,7 @@ _COMPACTION = (
 )  # fmt: skip
 _TIME_LIMITS = tuple(f"message.timestamp.{side}.max.ms" for side in ("before", "after", "difference"))
 AFTER_COPYING = (MESSAGE_BYTES, "message.timestamp.type", *_TIME_LIMITS)
-"""These settings would make the new cluster reject or change the copies, which are old and not compressed."""
+"""These settings would make the new cluster reject or change the copies, which are old and may be larger."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,6 +59,10 @@ def compare(
     topics: Annotated[
         str | None, typer.Option("--topics", metavar="REGEX", help="Only the topics whose whole name matches.")
     ] = None,
+    exclude_topics: Annotated[
+        str | None,
+        typer.Option("--exclude-topics", metavar="REGEX", help="Leave out the topics whose whole name matches."),
+    ] = None,
     groups: Annotated[
         str | None, typer.Option("--groups", metavar="REGEX", help="Only the groups whose whole name matches.")
     ] = None,
@@ -71,7 +75,7 @@ def compare(
     """
     if before and recipe:
         raise CommandFailed("--before and --print are separate steps: use one of them", EXIT_USAGE)
-    patterns = _pattern(topics, "--topics"), _pattern(groups, "--groups")
+    patterns = _pattern(topics, "--topics"), _pattern(groups, "--groups"), _pattern(exclude_topics, "--exclude-topics")
     try:
         from magnetar.cli.kafka import cluster, survey
 

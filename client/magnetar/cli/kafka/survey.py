@@ -21,7 +21,7 @@ INTERNAL_TOPICS = re.compile(
     r"__consumer_offsets|__transaction_state|__share_group_state|mm2.*\.internal|.*\.checkpoints\.internal"
 )
 TEMPORARY_GROUPS = re.compile(r"console-consumer-.*")
-LEAVE_OUT = "Move the topic's data by other means, and leave the topic out with --topics"
+LEAVE_OUT = "Move the topic's data by other means, and leave the topic out with --exclude-topics"
 QUIX_CHANGELOG = "changelog__"
 
 
@@ -38,6 +38,7 @@ class Survey:
     new: KafkaCluster
     topic_pattern: re.Pattern[str] | None = None
     group_pattern: re.Pattern[str] | None = None
+    excluded_pattern: re.Pattern[str] | None = None
     on_progress: Callable[[float], None] = lambda _: None
     report: Report = field(default_factory=Report)
     incomplete: Difference | None = None
@@ -45,8 +46,12 @@ class Survey:
     def topic_names(self) -> list[str]:
         """Returns the selected topics. Raises CommandFailed if there is none, because nothing would be checked."""
         names = _selected(list(self.old.partitions), self.topic_pattern, INTERNAL_TOPICS)
+        if self.excluded_pattern is not None:
+            names = _selected(names, None, self.excluded_pattern)
         if not names:
-            raise CommandFailed("the old cluster shows no matching topic: check --topics and the client's permissions")
+            raise CommandFailed(
+                "the old cluster shows no matching topic: check --topics, --exclude-topics and the client's permissions"
+            )
         return names
 
     def group_names(self) -> list[str]:
@@ -70,7 +75,7 @@ class Survey:
         not below those of its group.
         """
         detail = "the offsets change, so this Quix Streams job would ignore state in its changelog"
-        remedy = "Leave the job's changelogs out with --topics, and rebuild its state under a new consumer group"
+        remedy = "Leave the job's changelogs out with --exclude-topics, and rebuild its state under a new group"
         self.add(Severity.DIVERGENCE, "offsets", subject, detail, remedy)
 
     def add(self, severity: Severity, kind: str, subject: str, detail: str, remedy: str = "") -> None:
