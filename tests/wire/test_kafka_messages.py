@@ -16,6 +16,7 @@ from magnetar.wire.batch import BatchBody, Columns, MalformedBatch, encode_batch
 from magnetar.wire.columns import property_bytes
 from magnetar.wire.kafka_compression import CodecMissing, RecordsCodec
 from magnetar.wire.kafka_encoding import SLICE, records_of_body
+from magnetar.wire.kafka_messages import keys_of_records
 from magnetar.wire.kafka_records import parse_records_header, seal_records, with_append_time
 from testing.record_batches import KafkaRecord, read_records, record_batch
 
@@ -59,7 +60,9 @@ def for_kafka(body: BatchBody, first_offset: int = 0) -> list[tuple[int, KafkaRe
 def test_native_consumers_read_what_kafka_clients_sent(records: list[KafkaRecord], codec: RecordsCodec) -> None:
     body = opened(record_batch(records, codec=codec))
     assert body.payloads == [record.value or b"" for record in records]
-    assert body.keys or [None] * len(records) == [record.key for record in records]
+    assert (body.keys or [None] * len(records)) == [record.key for record in records]
+    keys = keys_of_records(memoryview(record_batch(records, codec=codec)), len(records), 1 << 30)
+    assert keys == [record.key for record in records if record.key is not None]
     assert list(body.deleted or bytes(len(records))) == [record.value is None for record in records]
     assert body.event_times == [record.timestamp * 1000 for record in records]
     found = [dict(pairs or {}) for pairs in body.properties or [None] * len(records)]
@@ -155,8 +158,11 @@ def test_damaged_records_are_refused_and_never_crash_the_reader(codec: RecordsCo
             damaged[rng.randrange(len(damaged))] = rng.randrange(256)
         damaged = damaged[: rng.randrange(len(damaged) + 1)] if rng.random() < 0.3 else damaged
         header = {"first_offset": 0, "attributes": int(codec), "first_timestamp": 0, "max_timestamp": 0}
+        sealed = seal_records([bytes(damaged)], count=6, **header)
         try:
-            body = opened(seal_records([bytes(damaged)], count=6, **header))
+            keys = keys_of_records(memoryview(sealed), 6, 1 << 30)
+            body = opened(sealed)
+            assert keys == [key for key in body.keys or () if key is not None]
             assert len(body.payloads) == 6
             _ = body.properties
         except MalformedBatch:

@@ -74,6 +74,39 @@ def block_of_records(batch: memoryview, count: int, size_bytes_max: int) -> Bloc
     )
 
 
+def keys_of_records(batch: memoryview, count: int, size_bytes_max: int) -> list[bytes]:
+    """Returns the keys that are not null, and skips the rest of each record. See `block_of_records`."""
+    codec = parse_records_header(batch, check=False).codec
+    records = decompress_records(codec, batch[RECORDS_HEADER_SIZE:], size_bytes_max)
+    keys, end = [], 0
+    try:
+        for _ in range(count):
+            size, position = records[end], end + 1
+            if size > 127:
+                if (high := records[position]) > 127:
+                    size, position = unsigned_varint(records, end)
+                else:
+                    size, position = high << 7 | size & 127, position + 1
+            end = position + (size >> 1)
+            position += 1
+            while records[position] > 127:  # The timestamp delta.
+                position += 1
+            position += 1
+            while records[position] > 127:  # The offset delta.
+                position += 1
+            size = records[position + 1]
+            position += 2
+            if size > 127:
+                size, position = unsigned_varint(records, position - 1)
+            if not size & _NULL:
+                keys.append(records[position : position + (size >> 1)])
+    except IndexError:
+        end = -1
+    if end != len(records):
+        raise MalformedBatch(f"the records do not fill their batch (count=`{count}` bytes=`{len(records)}`)")
+    return keys
+
+
 def _parse(records: bytes, count: int) -> tuple[list[bytes | None], list[bytes | None], list[bytes], list[int]]:
     """Returns the keys, values, properties in stored format, and timestamp deltas of the records.
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Sequence
+from itertools import repeat
 
 from murmurhash2 import murmurhash2
 
@@ -32,6 +33,15 @@ def murmur2(key: bytes) -> int:
     """Returns Kafka's hash of a key, as an unsigned 32-bit number."""
     hashed: int = murmurhash2(key, SEED)
     return hashed
+
+
+def murmur2_of_all(keys: Sequence[bytes]) -> list[int]:
+    return list(map(murmurhash2, keys, repeat(SEED)))
+
+
+def slots_of_hashes(hashes: Sequence[int]) -> list[int]:
+    """Returns the slots of keys that are seen only once, and would displace others from the cache of `slots_of`."""
+    return [_REVERSED[hashed & 0xFF] << 8 | _REVERSED[hashed >> 8 & 0xFF] for hashed in hashes]
 
 
 def slot_of(key: bytes) -> int:

@@ -151,6 +151,32 @@ async def test_every_table_agrees_with_the_model(users: Users, mode: str, seed: 
         assert await users.pipeline() == users.expected()
 
 
+@pytest.mark.parametrize("producer", ["native", "java", "librdkafka"])
+async def test_keys_that_follow_one_partitioner_are_never_listed(users: Users, producer: str, monkeypatch) -> None:
+    keys = [f"key {number}" for number in range(30)]
+    if producer == "native":
+        async with users.native.producer(TOPIC) as native:
+            await native.send_many([b"x"] * len(keys), keys)
+    for key in keys if producer != "native" else ():
+        partition = crc32(key.encode()) % PARTITIONS if producer == "librdkafka" else None
+        await users.kafka.send_and_wait("users", b"x", key.encode(), partition)
+    monkeypatch.setattr(key_listing, "keys_in", None)
+    for partition, log in enumerate(users.logs):
+        await users.expire(partition)
+        assert (log.start_offset > 0, log.record.compaction.uncompared_us) == (True, 0)
+
+
+@pytest.mark.parametrize("deletes", [True, False])
+async def test_a_native_message_supersedes_a_value_that_another_partitioner_placed(users: Users, deletes) -> None:
+    async with users.native.producer(TOPIC) as native:
+        shard = (await native.send(b"{}", key="ann")).shard
+        own = next(at for at, log in enumerate(users.logs) if log.record.shard_id == shard)
+        await users.write("ann", own - 1 if own else 1)
+        await (native.delete("ann") if deletes else native.send(b"{}", key="ann"))
+    await users.expire(own)
+    assert await users.view() == {}
+
+
 async def test_a_pipeline_refuses_a_superseded_value_until_its_key_is_deleted_again(users: Users) -> None:
     await users.write(KEYS[0], 0)
     await users.write(KEYS[1], 0)

@@ -7,7 +7,7 @@ In most topics, all producers use the same partitioner. A shard therefore record
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
 
 from magnetar.broker.compaction import partitioners
@@ -37,7 +37,7 @@ class KeyListing:
     def __init__(self, owners: ShardOwners) -> None:
         self._owners = owners
 
-    async def pages(self, shard_id: int, request: pb.ListKeysRequest) -> AsyncIterator[pb.ListKeysResponse]:
+    async def pages(self, shard_id: int, request: pb.ListKeysRequest) -> AsyncGenerator[pb.ListKeysResponse]:
         """Yields the keys up to the shard's present end, and advances the request past them. Raises RpcError."""
         request.end_offset = 0
         while True:
@@ -102,6 +102,8 @@ def _add_keys(
     salt = request.salt
     for batch, entry in batches:
         if request.kind == pb.KEY_KIND_VALUES:
+            if _is_left_out(page, batch, request):
+                continue
             values = [(key, at) for key, at, deleted in changes_in(batch) if not deleted]
             page.followed = partitioners.followed_by([key for key, _ in values], request.place, page.followed)
             if not page.followed & request.unless_following:
@@ -113,6 +115,16 @@ def _add_keys(
         if len(page.keys) >= PAGE_KEYS:
             page.next_offset = batch.end_offset
             return
+
+
+def _is_left_out(page: pb.ListKeysResponse, batch: EntryBatch, request: pb.ListKeysRequest) -> bool:
+    """Returns whether a quick look shows that the caller needs no key of the batch. If so, updates `page.followed`."""
+    if not page.followed & request.unless_following:
+        return False
+    followed = partitioners.followed_by_batch(batch.batch, request.place, page.followed)
+    if followed is not None and followed & request.unless_following:
+        page.followed = followed
+    return followed is None or bool(followed & request.unless_following)
 
 
 def cost_bytes(batch: EntryBatch) -> int:

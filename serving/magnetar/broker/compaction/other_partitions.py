@@ -9,6 +9,8 @@ separately, so no value is removed because of another partition. Instead:
 
 Brokers do not decode Kafka batches when they store them, and could not do so at that rate. Topics that are not
 compacted are therefore compared only within a budget.
+
+In most topics, all keys follow one partitioner. Retention checks that first, which takes a fraction of the time.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
@@ -80,6 +83,24 @@ class _Removed:
                 if len(self.keys) >= KEYS_MAX:
                     return batch.end_offset
         return entries[-1].end_offset
+
+
+@dataclass(slots=True)
+class _Routing:
+    """The partitioners that all keys of some messages follow, and the time of the last batch with a key."""
+
+    place: pb.PartitionPlace
+    followed: int = partitioners.ALL
+    last_us: int | None = None
+
+    def add(self, entries: Sequence[StoredEntry], offsets: range) -> None:
+        for entry in entries:
+            for batch in entry.batches:
+                if self.followed and batch.end_offset > offsets.start and batch.first_offset < offsets.stop:
+                    followed = partitioners.followed_by_batch(batch.batch, self.place, self.followed)
+                    if followed is not None:
+                        self.followed = followed
+                        self.last_us = max(self.last_us or 0, first_published_us(batch, entry))
 
 
 class _Budget:
@@ -164,6 +185,8 @@ class OtherPartitions:
                 async with self._turns[budget]:
                     if size_bytes is not None:
                         self._budget.begin(size_bytes)
+                    if await self._shares_no_key(record, read, offsets, budget):
+                        return True
                     async for shard_id, _, older in self._compare(record, read, offsets, budget):
                         await self._send(record.topic, shard_id, older)
                 return True
@@ -174,6 +197,39 @@ class OtherPartitions:
                     break
             await asyncio.sleep(RETRY_S * 2**attempt)
         return False
+
+    async def _shares_no_key(self, record: ShardRecord, read: LogRead, offsets: range, budget: _Budget | None) -> bool:
+        """Returns True if these messages and the older values of the other partitions follow the same partitioner."""
+        topic, offset, spent_bytes = (await self._topics.read(record.topic)).record, offsets.start, 0
+        places = partitioners.places_of(topic)
+        if (place := places.pop(record.shard_id, None)) is None:
+            return False
+        routing = _Routing(place)
+
+        def spend(size_bytes: int) -> None:
+            nonlocal spent_bytes
+            spent_bytes += size_bytes
+            if budget is not None:
+                budget.spend(size_bytes)
+
+        while offset < offsets.stop and routing.followed and (entries := await read(offset)):
+            spend(size_bytes := sum(cost_bytes(batch) for entry in entries for batch in entry.batches))
+            await asyncio.to_thread(routing.add, entries, range(offset, offsets.stop))
+            await asyncio.sleep(size_bytes / BYTES_PER_S)
+            offset = entries[-1].end_offset
+        is_apart = offset >= offsets.stop and bool(routing.followed)
+        for shard_id, other in places.items():
+            if not is_apart or routing.last_us is None:
+                break
+            request = _values_request(topic, other, os.urandom(DIGEST_BYTES), routing.followed, routing.last_us)
+            async with aclosing(self._listing.pages(shard_id, request)) as pages:
+                async for page in pages:
+                    spend(CALL_BYTES + page.read_bytes)
+                    if not (is_apart := not page.keys):
+                        break
+        if not is_apart:
+            spend(-spent_bytes)  # The full comparison reads the same messages, and must not be refused for that.
+        return is_apart
 
     async def _compare(
         self,
@@ -204,15 +260,7 @@ class OtherPartitions:
                 offset = await asyncio.to_thread(removed.add, entries, range(offset, offsets.stop))
                 await asyncio.sleep(size_bytes / BYTES_PER_S)
             for shard_id, other in places.items() if removed.keys else ():
-                request = pb.ListKeysRequest(
-                    topic=record.topic,
-                    salt=removed.salt,
-                    kind=pb.KEY_KIND_VALUES,
-                    place=other,
-                    unless_following=removed.followed,
-                    # The copy of an old message can arrive from the peer at any time.
-                    until_us=0 if topic.geo.peer_origins else removed.last_us,
-                )
+                request = _values_request(topic, other, removed.salt, removed.followed, removed.last_us)
                 newer, older = BitMap64(), BitMap64()
                 async for page in self._listing.pages(shard_id, request):
                     if budget is not None:
@@ -235,6 +283,19 @@ class OtherPartitions:
     @rpc("SupersedeValues", needs=Rule.BROKERS, changes=Changes.ROUTINE)
     async def respond(self, request: pb.SupersedeValuesRequest, _context: Context) -> pb.SupersedeValuesResponse:
         return await _record(await self._owners.find_here(topic_name(request.topic), request.shard_id), request)
+
+
+def _values_request(
+    topic: TopicRecord, place: pb.PartitionPlace, salt: bytes, followed: int, last_us: int
+) -> pb.ListKeysRequest:
+    return pb.ListKeysRequest(
+        topic=topic.topic,
+        salt=salt,
+        kind=pb.KEY_KIND_VALUES,
+        place=place,
+        unless_following=followed,
+        until_us=0 if topic.geo.peer_origins else last_us,  # The copy of an old message can arrive at any time.
+    )
 
 
 def _has_several(topic: TopicRecord) -> bool:

@@ -12,7 +12,9 @@ from zlib import crc32
 from magnetar.catalog.partitions import partition_shards
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.v1 import compaction_pb2 as pb
-from magnetar.wire.slots import murmur2, slot_of
+from magnetar.wire.batch import BODY_BYTES_MAX, BatchBody, MalformedBatch, kafka_records_of, parse_header
+from magnetar.wire.kafka_messages import keys_of_records
+from magnetar.wire.slots import murmur2_of_all, slots_of_hashes
 
 NATIVE, JAVA, LIBRDKAFKA = 1, 2, 4
 ALL = NATIVE | JAVA | LIBRDKAFKA
@@ -34,11 +36,38 @@ def places_of(topic: TopicRecord) -> dict[int, pb.PartitionPlace]:
 
 def followed_by(keys: Sequence[bytes], place: pb.PartitionPlace, candidates: int) -> int:
     """Returns the candidates that send all of the keys to this place."""
-    number, count, slots = place.partition, place.partitions, range(place.first_slot, place.end_slot)
-    if candidates & NATIVE and any(slot_of(key) not in slots for key in keys):
-        candidates ^= NATIVE
-    if candidates & JAVA and any((murmur2(key) & 0x7FFFFFFF) % count != number for key in keys):
-        candidates ^= JAVA
-    if candidates & LIBRDKAFKA and any(crc32(key) % count != number for key in keys):
+    number, count = place.partition, place.partitions
+    if not keys:
+        return candidates
+    if candidates & LIBRDKAFKA and {hashed % count for hashed in map(crc32, keys)} != {number}:
         candidates ^= LIBRDKAFKA
+    hashes = murmur2_of_all(keys) if candidates & (NATIVE | JAVA) else []
+    if candidates & JAVA and {(hashed & 0x7FFFFFFF) % count for hashed in hashes} != {number}:
+        candidates ^= JAVA
+    if candidates & NATIVE:
+        slots = slots_of_hashes(hashes)
+        candidates ^= 0 if _has_slots(place, min(slots), max(slots)) else NATIVE
     return candidates
+
+
+def followed_by_batch(batch: bytes, place: pb.PartitionPlace, candidates: int) -> int | None:
+    """Returns some of the candidates that send all keys of a stored batch to this place, or None if it has no keys.
+
+    Only the keys are decoded, and not even those for a native batch, whose header has the range of their slots.
+    Messages that compaction has removed may count.
+    """
+    header = parse_header(batch, check=False)
+    try:
+        if (records := kafka_records_of(batch)) is not None:
+            keys = keys_of_records(records, header.count, BODY_BYTES_MAX)
+        elif header.keyed and candidates & NATIVE and _has_slots(place, header.min_slot, header.max_slot):
+            return NATIVE
+        else:
+            keys = [key for key in BatchBody(batch, header).keys or () if key is not None]
+    except MalformedBatch:
+        return 0  # The full comparison reports the error.
+    return followed_by(keys, place, candidates) if keys else None
+
+
+def _has_slots(place: pb.PartitionPlace, lowest: int, highest: int) -> bool:
+    return place.first_slot <= lowest and highest < place.end_slot
