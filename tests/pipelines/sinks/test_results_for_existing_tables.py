@@ -106,6 +106,50 @@ async def test_a_column_that_the_user_has_changed_takes_other_values(target):
     assert target.column("zip") == ["10115", "N1", "501"]
 
 
+@pytest.mark.parametrize("target", [*DATABASES, "delta", "iceberg"], indirect=True)
+@pytest.mark.parametrize("key", ["id"])
+async def test_columns_that_a_sink_created_grow_without_a_restart(target):
+    sink, rows = target.table.sink, []
+    columns = ResultColumns(target.state, {sink.name: sink})
+    writer = SinkWriter(sink, "w", target.state, columns, print, lambda: True)
+    await writer.open(pytest.fail)
+    for id, (type, total, weight) in enumerate(
+        [((8, 2), "9.99", 3), ((12, 2), "1234567.89", 4), ((14, 4), "0.0001", 2.5)]
+    ):
+        columns.declare(sink.name, {"id": BIGINT, "total": pa.decimal128(*type)}, strict=not id)
+        rows.append({"id": id, "total": Decimal(total), "weight": weight, "note": "a"})
+        columns.check(sink.name, rows[-1:])
+        add_results(target.state, sink.name, [StepResult(to_json(rows[-1]), None, None)])
+        assert writer.start(at_once=True)
+        await writer.task
+        writer.note_arrivals()
+        assert not writer.is_unavailable
+        assert [Decimal(str(one)) for one in target.column("total")] == [row["total"] for row in rows]
+    assert (target.column("weight"), [one.name for one in sink.columns("w")]) == ([3, 4, 2.5], list(rows[0]))
+    assert sink.last("w") == 3
+
+
+@pytest.mark.parametrize("target", ALL, indirect=True)
+async def test_a_decimal_gets_more_digits_but_no_stored_integer_is_rounded(target):
+    for digits, total in ((8, "9.99"), (12, "1234567.89")):
+        row = {"id": digits, "total": Decimal(total), "n": 2**53 + 1}
+        assert not await target.run(row, declared={"total": pa.decimal128(digits, 2)})
+    assert len(await target.run({"id": 20, "n": 0.5})) == 1
+    assert ([*map(str, target.column("total"))], target.column("n")) == (["9.99", "1234567.89"], [2**53 + 1] * 2)
+
+
+async def test_a_delta_table_of_another_program_is_widened_only_once_it_has_the_property(tmp_path):
+    from deltalake import DeltaTable, write_deltalake
+
+    target = Target(FILES["delta"](tmp_path, None), None)
+    uri = target.table.sink.name.partition(":")[2]
+    write_deltalake(uri, pa.table({"id": [1], "day": [1], "n": [1]}), partition_by="day")
+    assert len(await target.run({"id": 2, "n": 0.5})) == 1
+    DeltaTable(uri).alter.set_table_properties({"magnetar.widen-columns": "true"}, raise_if_not_exists=False)
+    assert not await target.run({"id": 2, "n": 0.5})
+    assert (target.column("n"), DeltaTable(uri).metadata().partition_columns) == ([1, 0.5], ["day"])
+
+
 @pytest.mark.parametrize("target", DATABASES, indirect=True)
 async def test_a_column_that_another_pipeline_created_is_still_widened(target):
     target.table.sink.write("other", 0, 1, pa.table({"id": [0], "price": [1]}))

@@ -31,6 +31,7 @@ class EachStep:
         key: The column that becomes the key of a result, or None to keep the key of the input row.
         errors: What happens to a row that cannot be read, or for which the function raises.
         typed: The `typed` argument of `Pipeline.each`.
+        keeps_properties: Whether a result has the properties of its input message.
     """
 
     name: str
@@ -41,6 +42,7 @@ class EachStep:
     function: Function
     takes_state: bool
     typed: bool = False
+    keeps_properties: bool = False
 
     @property
     def topics(self) -> list[str]:
@@ -57,6 +59,7 @@ class StreamInput:
         time: The column that holds the event time, or None to use the time of the message.
         late_us: How long after newer rows of the same shard a row may arrive.
         columns: DuckDB types by column name, for columns that cannot be inferred from the first rows.
+        message_columns: The types of the columns that come from the message instead of its payload.
     """
 
     name: str
@@ -64,6 +67,7 @@ class StreamInput:
     time: str | None = None
     late_us: int = field(default_factory=lambda: microseconds("late", LATE))
     columns: Mapping[str, str] = field(default_factory=dict)
+    message_columns: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +83,7 @@ class TableInput:
     key: str | None = None
     time: str | None = None
     columns: Mapping[str, str] = field(default_factory=dict)
+    message_columns: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def history(self) -> str:
@@ -108,6 +113,7 @@ class SqlStep:
         keys: The key columns of a running query's results, if the step or its sink names them.
         ttl_us: How long a running query keeps the state of a key that gets no more rows, or None for no limit.
         unmatched: What happens to the key of a row that has no result, or None if the program has not chosen.
+        keeps_key: Whether a result has the key of its input message. `keeps_properties` is similar.
         is_append_only: Whether the program has chosen that a running query ignores the deletions in its streams.
         is_strict: Whether a row that is valid under its topic's schema but does not fit its column stops the run.
     """
@@ -130,6 +136,8 @@ class SqlStep:
     unmatched: Unmatched | None = None
     is_append_only: bool = False
     is_strict: bool = False
+    keeps_key: bool = False
+    keeps_properties: bool = False
 
     @property
     def every_us(self) -> int | None:

@@ -185,6 +185,7 @@ class Publishing:
     async def finish(self) -> None:
         """Waits for the topics and writes the results pending for sinks. Raises the errors of `note_arrivals`."""
         await self.arrived()
+        await self._wait([writer for writer in self._sinks if not writer.pending], END_S)  # They create empty tables.
         while waiting := [writer for writer in self._sinks if writer.pending and (writer.task or not writer.rejected)]:
             former = [writer.has for writer in waiting]
             ends = self._ends()

@@ -24,6 +24,7 @@ import pyarrow as pa
 from magnetar.client._core.dead_letters import REASON, REASON_CHARACTERS_MAX, TIME
 from magnetar.pipelines._model.functions import StepResult
 from magnetar.pipelines._model.steps import SqlStep
+from magnetar.pipelines._model.value_types import NULL, type_name
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.first_results import first_numbers
 from magnetar.pipelines._state.outbox import confirm, last_number, set_last_number
@@ -90,6 +91,7 @@ class SinkWriter:
         _rows_max: Limits the size of writes while the writer searches for a row that violates a constraint.
         _counted: The last result number whose size is included in `pending_bytes`.
         _existing: The lowercase names of the columns that the table had when the writer was opened.
+        _is_missing: Whether the table does not exist, and no write has started.
         _removed: The result columns that the table lacked then, and that have not been written since.
         _omitted: Those of them that the source has dropped too. They are left out while they have only NULL.
     """
@@ -117,6 +119,7 @@ class SinkWriter:
         self._documents: list[str] = []
         self._removed: set[str] = set()
         self._omitted: set[str] = set()
+        self._is_missing = False
         self.task: asyncio.Task[int] | None = None
         self._wrote_at = time.monotonic()
         self._reported_at = -REPORT_S
@@ -152,6 +155,7 @@ class SinkWriter:
             if (columns := await self._read(read_columns, when_unavailable)) is None:
                 return
             self._columns.use_table(name, columns)
+            self._is_missing = not columns and not has
             self._existing = {column.name.lower() for column in columns}
             self._removed = {one for one in self._columns.types(name) if one.lower() not in self._existing}
         if read_notices := getattr(self.sink, "_notices", None):
@@ -199,14 +203,34 @@ class SinkWriter:
             self.pending_bytes += rows[str(number)].size_bytes
         self._counted = max(self._counted, newest)
         pause_s = 0 if at_once or self.pending_bytes >= WRITE_BYTES_MAX else self.sink.pause_s
+        if self._is_missing and not rows:
+            return self._start_creating()
         if self.task is not None or self.rejected or not rows or time.monotonic() - self._wrote_at < pause_s:
             return False
-        self._wrote_at = time.monotonic()
+        self._wrote_at, self._is_missing = time.monotonic(), False
         self._columns.fix(self.sink.name)
         types, firsts = dict(self._columns.types(self.sink.name)), first_numbers(self._state, self.sink.name)
         self._documents = self._columns.documents(self.sink.name)
         self._omitted = self._removed & self._columns.dropped.get(self.sink.name, set())
         self.task = asyncio.create_task(self._write(self._next_rows(), types, firsts))
+        return True
+
+    def _start_creating(self) -> bool:
+        """Starts to create the copy of a mirrored table that has no rows, once the types of all columns are known."""
+        types = dict(self._columns.types(self.sink.name))
+        is_known = self.sink.name in self._columns.dropped and types and type_name(NULL) not in types.values()
+        if not is_known or not getattr(self.sink, "creates_empty", False):
+            return False
+
+        async def create() -> int:
+            try:
+                await asyncio.to_thread(self.sink.write, self._writer, 0, 0, self._table(types, []))
+            except (Conflict, SinkRejected, SinkUnavailable) as error:
+                self._report(f"the empty table was not created, which the first result will try again: {error}")
+            return self.has
+
+        self._is_missing, self._documents = False, self._columns.documents(self.sink.name)
+        self.task = asyncio.create_task(create())
         return True
 
     async def close(self) -> None:

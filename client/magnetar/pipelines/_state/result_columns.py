@@ -48,6 +48,7 @@ from magnetar.pipelines._state.store import RESULT_COLUMNS, RESULT_KEYS, RESULTS
 from magnetar.pipelines.sinks import DOCUMENT, JSON_TYPE, MISSING, MIXED, Sink, can_delete, key_columns
 from magnetar.pipelines.sinks.column_types import Column, stored_type
 from magnetar.pipelines.sinks.fitting import GENERATED, misfit
+from magnetar.pipelines.sinks.lake_widening import with_full_precision
 
 TABLE_COLUMNS = "table-columns"
 """The state space that lists, for each sink, the columns whose types come from the table instead of from results."""
@@ -60,6 +61,13 @@ KEY_FORMS = "key-forms"
 
 _SAME, _OTHER = b"same", b"other"
 """The stored values that say whether all results of a step have had the same keys as their input messages."""
+
+
+_STAND_INS = {"VARCHAR": "'unknown'", "BOOLEAN": "false", "DATE": "'1970-01-01'", "TIMESTAMP": "'1970-01-01'"}
+
+
+class NullKey(ValueError):
+    """A result has NULL in a key column of its sink. The text has the remedy, which is rarely to skip the row."""
 
 
 class ResultColumns:
@@ -119,8 +127,12 @@ class ResultColumns:
 
     def fix(self, target: str) -> None:
         """Records that the table exists. If the sink cannot widen columns, their types are fixed from now on."""
-        if not self._sinks[target].widens:
+        if not self._widens(target):
             self._fixed.add(target)
+
+    def _widens(self, target: str) -> bool:
+        sink, columns = self._sinks[target], self._stored.get(target, {}).values()
+        return sink.widens or (getattr(sink, "widens_own_tables", False) and all(one.widens for one in columns))
 
     def use_table(self, target: str, columns: Sequence[Column]) -> None:
         """Checks the following results against the columns that the user or another pipeline created or changed."""
@@ -172,6 +184,8 @@ class ResultColumns:
             if self._has_new_form(target, name, known, type, is_starting=strict):
                 known = NULL
             found = declared_type(known, type, widens=target not in self._fixed)
+            if known == NULL and not self._widens(target):
+                found = with_full_precision(type)  # The source's column may grow, and this one cannot.
             column = self._table_column(target, name)
             if column and column.is_generated:
                 if strict and type != NULL:
@@ -231,7 +245,11 @@ class ResultColumns:
         for result in results:
             for key in keys:
                 if result.get(key) is None:
-                    raise ValueError(f"a result has no value in column {key}, which is the key of {target}")
+                    raise NullKey(
+                        f"a result has no value in column {key}, which is the key of {target}: give such rows a key, "
+                        f"as in coalesce({key}, {_STAND_INS.get(known.get(key, ''), '0')}) AS {key} with GROUP BY ALL, "
+                        "or filter them out"
+                    )
             for name, value in result.items():
                 type = types.get(name)
                 if value is None:
@@ -339,9 +357,10 @@ class ResultColumns:
         if row.key is None or step.target is None:
             return []
         # The step has no key column. A function's results then keep the key of their input row, but a query's have no
-        # key.
+        # key by default.
         if not columns:
-            return [StepResult(b"", row.key, row.event_time_us)] if sink is None and isinstance(step, EachStep) else []
+            keeps_key = isinstance(step, EachStep) or step.keeps_key
+            return [StepResult(b"", row.key, row.event_time_us)] if sink is None and keeps_key else []
         values, keys = named_values(row.key, columns), self._keys_of(step)
         if keys == _SAME or (keys is None and values is not None):
             with suppress(TypeError, ValueError):

@@ -72,7 +72,8 @@ class Sink(Protocol):
 
     A sink may also have a method `columns(writer)`, which returns a `Column` for each column of its table and raises
     the same errors as `last`. Results are then checked against these columns, and their fields may be marked as MIXED,
-    MISSING or DOCUMENT.
+    MISSING or DOCUMENT. If such a sink has a true attribute `creates_empty`, it may get a write without results, in
+    which `last` equals `after`, so that the copy of an empty table exists.
 
     Attributes:
         name: Identifies the target in the pipeline's state and in errors. It contains no secrets. It also omits the
@@ -80,7 +81,8 @@ class Sink(Protocol):
         key: The column or columns by which a row replaces an earlier row, or None if rows are appended. `key_columns`
             returns them as a tuple.
         pause_s: The minimum time between two writes, in seconds.
-        widens: Whether a numeric column can be widened after the table was created.
+        widens: Whether a numeric column can be widened after the table was created. A sink that can do so only in
+            some tables has the attribute `widens_own_tables` instead, and sets `widens` in the columns of those.
     """
 
     @property

@@ -11,6 +11,7 @@ import re
 import tempfile
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
@@ -23,10 +24,11 @@ from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, RowsRejected, SinkR
 from magnetar.pipelines.sinks.column_types import INTERVAL, TIME, Column, columns_of, needed_columns, schema_of
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
 from magnetar.pipelines.sinks.kept_columns import check_not_kept, checked_replace, mark_of, replaced_columns
+from magnetar.pipelines.sinks.lake_widening import OWN_TABLE, wider_types, with_full_precision, with_widening
 from magnetar.pipelines.sinks.local_files import sync_files
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
 from magnetar.pipelines.sinks.new_fields import adding_fields
-from magnetar.pipelines.sinks.sql import quoted
+from magnetar.pipelines.sinks.sql import quoted, quoted_list
 from magnetar.pipelines.sinks.values import to_text
 
 if TYPE_CHECKING:
@@ -62,6 +64,8 @@ class Delta:
     """
 
     widens = False
+    widens_own_tables = True
+    creates_empty = True
     pause_s = LAKE_PAUSE_S
 
     def __init__(self, uri: str, key: str | Sequence[str] | None = None, *, replace: Sequence[str] = ()) -> None:
@@ -113,9 +117,11 @@ class Delta:
             table = self._table() or self._created(rows.schema)
             if self._number(table, writer) != after:
                 raise conflict(self.name)
+            if wider := wider_types(_columns(table), rows, partial(_extremes, table)):
+                _rewrite(table, wider)
             existing = _columns(table)
             with adding_fields(existing, rows) as fields:
-                columns = needed_columns(existing, fields, _SUBSTITUTES)
+                columns = _needed(existing, fields)
                 replaced = replaced_columns(self.name, self._replace, columns)
                 changes = changes_of(self.name, self.key, rows, deleted, columns, replaced=replaced)
                 marks = self._new_marks(table, changes, replaced, writer) if changes.key and len(changes.rows) else []
@@ -181,7 +187,13 @@ class Delta:
     def _created(self, columns: pa.Schema) -> DeltaTable:
         from deltalake import DeltaTable
 
-        table = DeltaTable.create(self._uri, schema_of(needed_columns([], columns, _SUBSTITUTES)), mode="ignore")
+        table = DeltaTable.create(
+            self._uri,
+            schema_of(_needed([], columns)),
+            mode="ignore",
+            configuration=OWN_TABLE,
+            raise_if_key_not_exists=False,
+        )
         _sync(table, 0)
         return table
 
@@ -212,8 +224,39 @@ def _columns(table: DeltaTable) -> list[Column]:
     converters = {pa.string(): _partition_text, pa.binary(): _partition_bytes}
     return [
         column._replace(convert=converters.get(column.type)) if column.name in partitions else column
-        for column in columns_of(pa.schema(table.schema().to_arrow()))
+        for column in with_widening(columns_of(pa.schema(table.schema().to_arrow())), table.metadata().configuration)
     ]
+
+
+def _needed(existing: Sequence[Column], fields: pa.Schema) -> list[Column]:
+    """Like `needed_columns`. New decimal columns get all digits, because adding digits would rewrite the table."""
+    columns = needed_columns(existing, fields, _SUBSTITUTES)
+    new = (one._replace(type=with_full_precision(one.type)) for one in columns[len(existing) :])
+    return [*columns[: len(existing)], *new]
+
+
+def _extremes(table: DeltaTable, name: str) -> pa.ChunkedArray:
+    from deltalake import QueryBuilder
+
+    query = " UNION ALL ".join(f"SELECT {one}({quoted(name)}) AS value FROM stored" for one in ("min", "max"))
+    return pa.table(QueryBuilder().register("stored", table).execute(query).read_all()).column(0)
+
+
+def _rewrite(table: DeltaTable, types: Mapping[str, pa.DataType]) -> None:
+    """Gives columns other types, in a commit that replaces all files. The library cannot do that in the log alone."""
+    from deltalake import CommitProperties, QueryBuilder, write_deltalake
+
+    schema = pa.schema([one.with_type(types.get(one.name, one.type)) for one in pa.schema(table.schema().to_arrow())])
+    stored = QueryBuilder().register("stored", table).execute(f"SELECT {quoted_list(schema.names)} FROM stored")
+    write_deltalake(
+        table,
+        pa.RecordBatchReader.from_batches(schema, (pa.record_batch(batch).cast(schema) for batch in stored)),
+        mode="overwrite",
+        schema_mode="overwrite",
+        partition_by=table.metadata().partition_columns or None,
+        commit_properties=CommitProperties(max_commit_retries=0),
+    )
+    _sync(table, table.version())
 
 
 def _check_features(table: DeltaTable) -> None:

@@ -75,6 +75,7 @@ class DuckDB:
     """
 
     widens = True
+    creates_empty = True
     pause_s = 0.0
 
     def __init__(self, file: str | os.PathLike[str], table: str, key: str | Sequence[str] | None = None) -> None:

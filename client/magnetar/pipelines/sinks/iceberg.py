@@ -6,9 +6,9 @@ library would store duplicates if another instance had written the same rows in 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -20,6 +20,7 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable, checked_key
 from magnetar.pipelines.sinks.column_types import INTERVAL, Column, columns_of, needed_columns, schema_of, storage_type
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
+from magnetar.pipelines.sinks.lake_widening import OWN_TABLE, keeps_values, wider_types, with_widening
 from magnetar.pipelines.sinks.local_files import sync_files
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
 from magnetar.pipelines.sinks.new_fields import adding_fields
@@ -46,6 +47,8 @@ class Iceberg:
     """
 
     widens = False
+    widens_own_tables = True
+    creates_empty = True
     pause_s = LAKE_PAUSE_S
 
     def __init__(self, table: str, key: str | Sequence[str] | None = None) -> None:
@@ -91,6 +94,10 @@ class Iceberg:
                 raise conflict(self.name)
             table.metadata.properties.update(NO_RETRIES)
             _keep_null_collections()
+            if wider := wider_types(_columns(table), rows, partial(_extremes, table)):
+                _widen(table, wider)
+                self.write(writer, after, last, rows, deleted)
+                return
             existing = _columns(table)
             with adding_fields(existing, rows) as fields:
                 columns = needed_columns(existing, fields, _SUBSTITUTES)
@@ -131,7 +138,8 @@ class Iceberg:
             if columns is None:
                 return None
         catalog.create_namespace_if_not_exists(self._table.rpartition(".")[0])
-        return catalog.create_table_if_not_exists(self._table, schema_of(needed_columns([], columns, _SUBSTITUTES)))
+        schema = schema_of(needed_columns([], columns, _SUBSTITUTES))
+        return catalog.create_table_if_not_exists(self._table, schema, properties={**OWN_TABLE})
 
     def _failure(self, error: Exception) -> Exception:
         """Maps an exception to a sink error.
@@ -164,7 +172,59 @@ class Iceberg:
 
 def _columns(table: Table) -> list[Column]:
     defaults = {field.name: field.write_default for field in table.schema().fields}
-    return [column._replace(default=defaults[column.name]) for column in columns_of(table.schema().as_arrow())]
+    columns = with_widening(columns_of(table.schema().as_arrow()), table.properties)
+    return [column._replace(default=defaults[column.name]) for column in columns]
+
+
+def _extremes(table: Table, name: str) -> pa.Array:
+    batches = table.scan(selected_fields=(name,)).to_arrow_batch_reader()
+    found = [one for batch in batches for one in pc.min_max(batch.column(0)).as_py().values()]
+    return pa.array(found, batches.schema.field(0).type)
+
+
+def _widen(table: Table, types: Mapping[str, pa.DataType]) -> None:
+    """Gives columns wider types in one commit. Only the precision of a decimal can grow without a rewrite."""
+    from pyiceberg.expressions import AlwaysTrue
+    from pyiceberg.io.pyarrow import ArrowScan
+    from pyiceberg.types import DecimalType, DoubleType
+
+    former = _without_ids(table.schema().as_arrow())
+    schema = pa.schema([one.with_type(types.get(one.name, one.type)) for one in former])
+    rewritten = [name for name, type in types.items() if not keeps_values(former.field(name).type, type)]
+    tasks = list(table.scan().plan_files()) if rewritten else []
+    scan = ArrowScan(table.metadata, table.io, table.schema(), AlwaysTrue())
+    with table.transaction() as transaction, _tidy(table.io) as written:
+        if tasks:
+            with transaction.update_snapshot().overwrite() as overwrite:
+                for task in tasks:
+                    overwrite.delete_data_file(task.file)
+        for name, type in types.items():
+            new = DecimalType(type.precision, type.scale) if pa.types.is_decimal(type) else DoubleType()
+            with transaction.update_schema(allow_incompatible_changes=True) as update:
+                if name not in rewritten:
+                    update.update_column((name,), new)
+                    continue
+                update.delete_column((name,)).add_column((name,), new, required=not former.field(name).nullable)
+            with transaction.update_schema() as update:
+                if at := former.names.index(name):
+                    update.move_after((name,), (former.names[at - 1],))
+                else:
+                    update.move_first((name,))
+        _append_all(transaction, (scan.to_table([task]).cast(schema) for task in tasks))
+        _sync(table, written)
+    _sync(table, [table.metadata_location])
+
+
+def _append_all(transaction: Transaction, parts: Iterable[pa.Table]) -> None:
+    """Adds rows to a table, in files of bounded size."""
+    kept: list[pa.Table] = []
+    for part in parts:
+        kept.append(part)
+        if sum(rows.nbytes for rows in kept) >= REWRITE_BYTES_MAX:
+            transaction.append(pa.concat_tables(kept))
+            kept = []
+    if any(map(len, kept)):
+        transaction.append(pa.concat_tables(kept))
 
 
 def _with_defaults(changes: Changes, columns: Sequence[Column]) -> Changes:
@@ -287,18 +347,17 @@ def _delete(table: Table, transaction: Transaction, changes: Changes) -> None:
     keys, metadata = set(key_values(changes.keys)), transaction.table_metadata
     scan = ArrowScan(metadata, table.io, metadata.schema(), AlwaysTrue())
     schema = _without_ids(changes.rows.schema)
-    files, kept = [], []
-    for task in table.scan(row_filter=_candidates(changes.keys)).plan_files():
-        stored = scan.to_table([task])
-        stays = [key not in keys for key in key_values(stored.select(changes.key))]
-        if not all(stays):
-            files.append(task.file)
-            kept.append(stored.filter(stays).cast(schema))
-        if sum(rows.nbytes for rows in kept) >= REWRITE_BYTES_MAX:
-            transaction.append(pa.concat_tables(kept))
-            kept = []
-    if any(map(len, kept)):
-        transaction.append(pa.concat_tables(kept))
+    files = []
+
+    def remaining() -> Iterator[pa.Table]:
+        for task in table.scan(row_filter=_candidates(changes.keys)).plan_files():
+            stored = scan.to_table([task])
+            stays = [key not in keys for key in key_values(stored.select(changes.key))]
+            if not all(stays):
+                files.append(task.file)
+                yield stored.filter(stays).cast(schema)
+
+    _append_all(transaction, remaining())
     if files:
         with transaction.update_snapshot().overwrite() as overwrite:
             for file in files:

@@ -182,6 +182,11 @@ class Postgres:
     def __repr__(self) -> str:
         return f"<Postgres {self.name}>"
 
+    @property
+    def creates_empty(self) -> bool:
+        """A table is created with its primary key, which a query may supply only with its first row."""
+        return self.key is not None
+
     def last(self, writer: str) -> int:
         """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
         with self._connected() as database:
