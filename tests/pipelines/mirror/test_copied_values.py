@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
-from magnetar.client import EARLIEST, LATEST, MagnetarError, Schema
-from magnetar.pipelines import Deletion, Pipeline, Postgres
+from magnetar.client import EARLIEST, LATEST, MagnetarError, Schema, sync
+from magnetar.pipelines import Deletion, Pipeline, Postgres, read_sql
 from magnetar.pipelines._mirror.topics import TableTopic
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._tools.admin import reset_pipeline
+from testing.tables import FILES, use_catalogue
 
 
 async def test_quotients_among_the_first_rows_are_numbers_in_a_new_table(shop):
@@ -66,6 +69,44 @@ async def test_an_enum_is_ordered_as_text_while_that_is_its_order(shop):
     shop.sql("ALTER TYPE grade ADD VALUE 'a'", "INSERT INTO t VALUES (3, 'a')")
     with pytest.raises(MagnetarError, match="v has the type enum"):
         await shop.copy(sink, query)
+
+
+async def test_an_enum_sorts_as_in_postgres_and_a_pipeline_is_told_how(shop, server):
+    shop.sql("CREATE TYPE step AS ENUM ('new', 'it''s paid', 'done'); CREATE TABLE t (id int PRIMARY KEY, v step)")
+    shop.sql("INSERT INTO t VALUES (1, 'done'), (2, 'new'), (3, NULL), (4, 'it''s paid')")
+    await shop.run()
+    with sync.connect(server) as client:
+        for query in (
+            "SELECT id, v FROM {} t ORDER BY t.v DESC NULLS LAST",
+            "SELECT v, count(*) FROM {} GROUP BY 1 ORDER BY 1",
+            "SELECT id, rank() OVER (ORDER BY v) FROM {} ORDER BY id",
+            "SELECT -id AS v FROM {} ORDER BY v",
+        ):
+            found = read_sql(query.format(shop.topic), client=client).to_pylist()
+            assert [tuple(row.values()) for row in found] == shop.sql(query.format("t"))
+    sink, query = Postgres(shop.dsn, "c", key="id"), "SELECT id FROM t ORDER BY {} LIMIT 2"
+    with pytest.raises(MagnetarError, match="alphabetically") as refusal:
+        await shop.copy(sink, query.format("v"))
+    await shop.copy(sink, query.format(re.search(r"v::ENUM\(.*?\)", str(refusal.value))[0]))
+    assert shop.sql("TABLE c ORDER BY id") == [(2,), (4,)]
+
+
+async def test_the_copy_of_an_empty_table_exists_and_takes_later_rows(shop, tmp_path, monkeypatch):
+    use_catalogue(tmp_path, monkeypatch)
+    shop.sql("CREATE TABLE t (id int PRIMARY KEY, total numeric(8,2))")
+    tables = [FILES[kind](tmp_path, None) for kind in ("duckdb", "delta", "iceberg")]
+    pipeline = Pipeline(shop.name)
+    for number, sink in enumerate([*(one.sink for one in tables), Postgres(shop.dsn, "c", key="id")]):
+        pipeline.sql(f"FROM {shop.topic}", to=sink, name=f"copy{number}")
+    for statement in ("SELECT", "INSERT INTO t VALUES (1, 9.99)", "ALTER TABLE t ALTER total TYPE numeric(14,4)"):
+        shop.sql(statement, "UPDATE t SET total = 1234567.8901" if "ALTER" in statement else "SELECT")
+        await shop.run()
+        await PipelineRun(shop.client, pipeline, wait=False).run()
+        assert all([column.name for column in one.sink.columns("")] == ["id", "total"] for one in tables)
+        source = shop.sql("TABLE t")
+        assert shop.sql("TABLE c") == source
+        for table in tables if source else ():
+            assert [tuple(row.values()) for row in table.read()] == source
 
 
 async def test_a_number_is_seconds_in_an_interval_unless_it_comes_from_debezium(shop):

@@ -231,7 +231,7 @@ def test_a_row_uses_as_much_state_with_many_keys_as_with_few(name, monkeypatch):
         ("FROM s ORDER BY x LIMIT 5 OFFSET 1", "ORDER BY or LIMIT"),
         ("SELECT k, count(*) FROM s GROUP BY k ORDER BY 2", "ORDER BY"),
         ("FROM s LIMIT 5", "ORDER BY or LIMIT"),
-        ("SELECT DISTINCT ON (k) * FROM s", "DISTINCT ON"),
+        ("SELECT DISTINCT ON (k) * FROM s LIMIT 3", "DISTINCT ON together with LIMIT"),
         ("SELECT DISTINCT * FROM s", r"\* with DISTINCT"),
         ("SELECT k, count(*) FROM s GROUP BY ROLLUP (k)", "ROLLUP"),
         ("SELECT count(*) FROM s WHERE to_timestamp(t) > now()", "now .* ttl="),

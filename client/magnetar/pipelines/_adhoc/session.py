@@ -29,8 +29,10 @@ from magnetar.pipelines._adhoc.scan import Progress, TopicScan
 from magnetar.pipelines._adhoc.statement import Statement
 from magnetar.pipelines._adhoc.topic_rows import DELETED, FIRST_PUBLISHED, KEY, OFFSET, SHARD, TopicInput, TopicRows
 from magnetar.pipelines._model.columns import OWN, check_type
+from magnetar.pipelines._model.sql.enum_order import with_enum_order
+from magnetar.pipelines._model.sql.hidden_columns import hiding
 from magnetar.pipelines._model.value_types import quoted
-from magnetar.pipelines._sql.opaque_fields import checked_guards, opaque_names
+from magnetar.pipelines._sql.opaque_fields import checked_guards, enum_columns, opaque_names
 from magnetar.pipelines._sql.queries import SETTINGS
 
 RESULT = f"{OWN}result"
@@ -87,7 +89,8 @@ class QuerySession:
 
     @property
     def _query(self) -> str:
-        return self.statement.hiding({scan.rows.of.name.lower(): scan.rows.hidden for scan in self.scans})
+        query = hiding(self.statement.text, {scan.rows.of.name.lower(): scan.rows.hidden for scan in self.scans})
+        return with_enum_order(query, enum_columns([scan.rows.input for scan in self.scans]))
 
     def _guard(self) -> None:
         """Raises InvalidArgument if the query would treat a value as its text. SUMMARIZE gets a remark instead."""

@@ -7,15 +7,13 @@ Pure: DuckDB only parses the query and does not run it.
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Collection, Iterator, Mapping
-from typing import Any
+from collections.abc import Collection
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines._model.plan import common_tables, query_text, row_by_row, syntax_tree, tables_in
-
-_Node = dict[str, Any]
+from magnetar.pipelines._model.plan import query_text, row_by_row, syntax_tree, tables_in
+from magnetar.pipelines._model.sql.syntax import nodes
+from magnetar.pipelines._model.sql.tumble import without_tumble
 
 
 class Statement:
@@ -32,41 +30,24 @@ class Statement:
     def __init__(self, query: str) -> None:
         """Raises InvalidArgument if the query is not a single SELECT statement."""
         try:
-            tree = syntax_tree(query)
+            tree = syntax_tree(query := without_tumble(query))
         except InvalidArgument as error:
             if unquoted := re.search(r"(?i)\b(?:FROM|JOIN)\s+([\w.]+[-/][\w./-]+)", query):
                 raise InvalidArgument(f'this name needs double quotes: write "{unquoted[1]}" ({error})') from None
             raise
-        if any(node.get("type") == "SHOW_REF" and not node.get("query") for node in _nodes(tree)):
+        if any(node.get("type") == "SHOW_REF" and not node.get("query") for node in nodes(tree)):
             raise InvalidArgument("SHOW is not supported: `magnetar topics list` lists the topics")
-        dotted = [node for node in _nodes(tree) if node.get("type") == "BASE_TABLE" and node["schema_name"]]
+        dotted = [node for node in nodes(tree) if node.get("type") == "BASE_TABLE" and node["schema_name"]]
         for node in dotted:
             name = ".".join(node["qualified_name"]["path"])
             node["alias"] = node["alias"] or node["table_name"]
             node.update(catalog_name="", schema_name="", table_name=name, qualified_name={"path": [name]})
         self.text = query_text(tree) if dotted else query
         self.tables = tables_in(self.text)
-        listed = (node.get("column_names") or node.get("using_columns") or () for node in _nodes(tree))
+        listed = (node.get("column_names") or node.get("using_columns") or () for node in nodes(tree))
         self.names = frozenset(name.lower() for names in listed for name in names)
-        self.describes = any(node.get("show_type") == "DESCRIBE" for node in _nodes(tree))
-        self.summarizes = any(node.get("show_type") == "SUMMARY" for node in _nodes(tree))
-
-    def hiding(self, hidden: Mapping[str, Collection[str]]) -> str:
-        """Returns the query with these columns left out of each `*`. `hidden` is keyed by lowercase table name."""
-        if not any(hidden.values()):
-            return self.text
-        tree = syntax_tree(self.text)
-        before = json.dumps(tree)
-        for select, defined in list(_selects(tree, frozenset())):
-            tables = [one for one in _tables_of(select["from_table"]) if one[0] not in defined]
-            for star in _stars(select["select_list"]):
-                wanted = star["relation_name"].lower()
-                named = [name for name, alias in tables if wanted in ("", alias)]
-                columns = {column for name in named for column in hidden.get(name, ())}
-                star["exclude_list"] += sorted(columns - {name.lower() for name in star["exclude_list"]})
-        if any(node.get("ref_type") == "NATURAL" for node in _nodes(tree)):
-            raise InvalidArgument("a NATURAL JOIN would also compare the message columns: join with USING instead")
-        return self.text if json.dumps(tree) == before else query_text(tree)
+        self.describes = any(node.get("show_type") == "DESCRIBE" for node in nodes(tree))
+        self.summarizes = any(node.get("show_type") == "SUMMARY" for node in nodes(tree))
 
     def is_row_by_row(self, streams: Collection[str]) -> bool:
         """Returns whether each result depends on only one row of these tables, whose names are in lowercase."""
@@ -75,45 +56,3 @@ class Statement:
         except InvalidArgument:
             return False
         return True
-
-
-def _nodes(node: Any) -> Iterator[_Node]:
-    if isinstance(node, dict):
-        yield node
-    for one in node.values() if isinstance(node, dict) else node if isinstance(node, list) else ():
-        yield from _nodes(one)
-
-
-def _selects(node: Any, defined: frozenset[str]) -> Iterator[tuple[_Node, frozenset[str]]]:
-    """Yields each SELECT, with the names that refer to common table expressions in it instead of to topics."""
-    if isinstance(node, dict):
-        for name, query in common_tables(node):
-            yield from _selects(query, defined)
-            defined |= {name}
-        if node.get("type") == "SELECT_NODE":
-            yield node, defined
-        node = [one for field, one in node.items() if field != "cte_map"]
-    for one in node if isinstance(node, list) else ():
-        yield from _selects(one, defined)
-
-
-def _tables_of(source: _Node) -> Iterator[tuple[str, str]]:
-    """Yields the lowercase name and alias of each table that a FROM clause reads without a subquery."""
-    if source["type"] == "BASE_TABLE":
-        yield source["table_name"].lower(), (source["alias"] or source["table_name"]).lower()
-    elif source["type"] == "JOIN":
-        yield from _tables_of(source["left"])
-        if source["join_type"] not in ("SEMI", "ANTI"):
-            yield from _tables_of(source["right"])
-
-
-def _stars(node: Any) -> Iterator[_Node]:
-    """Yields each `*` of a select list, but not those of its subqueries."""
-    if isinstance(node, dict) and node.get("class") == "STAR":
-        if node["expr"] is None:
-            yield node
-        else:
-            yield from _stars(node["expr"])
-    elif isinstance(node, list) or (isinstance(node, dict) and node.get("class") != "SUBQUERY"):
-        for one in node.values() if isinstance(node, dict) else node:
-            yield from _stars(one)

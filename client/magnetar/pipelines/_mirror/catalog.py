@@ -128,11 +128,16 @@ SELECT DISTINCT ON (number) attname::text, atttypid, atttypmod, type, modifier, 
   a.xmin::text, coalesce(digest, ''),
   CASE (SELECT array_agg(oid ORDER BY enumsortorder) = array_agg(oid ORDER BY enumlabel) FROM pg_enum
         WHERE enumtypid = type)
-    WHEN true THEN 'text' WHEN false THEN 'enum ' || format_type(type, modifier) ELSE format_type(type, modifier) END
+    WHEN true THEN 'text' WHEN false THEN concat_ws(' ', 'enum', format_type(type, modifier),
+      (SELECT json_agg(enumlabel ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = type))
+    ELSE format_type(type, modifier) END
 FROM resolved JOIN pg_attribute a ON (attrelid, attnum) = (%(oid)s, number) LEFT JOIN digests USING (number)
 ORDER BY number, depth DESC
 """
-"""Returns the fields of each `Column` of a table. An enum whose labels are in alphabetical order counts as text."""
+"""Returns the fields of each `Column` of a table.
+
+An enum whose labels are in alphabetical order counts as text. The type of any other lists them for `enum_order.py`.
+"""
 
 PUBLISHED = """
 SELECT c.oid, pubinsert AND pubupdate AND pubdelete AND pubtruncate AND r.prqual IS NULL AND r.prattrs IS NULL

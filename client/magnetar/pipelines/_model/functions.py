@@ -14,6 +14,7 @@ from decimal import Decimal
 from typing import Any, NamedTuple, Protocol, TypeAlias
 from uuid import UUID
 
+from magnetar.client._producer.batching import properties_size
 from magnetar.client._producer.validation import MESSAGE_BYTES_MAX
 from magnetar.client._schema.codecs import as_json
 from magnetar.client.errors import InvalidArgument, MagnetarError
@@ -111,6 +112,15 @@ def step_result(payload: bytes, key: str | bytes | None, event_time_us: int | No
     if size_with_key(payload, key) > MESSAGE_BYTES_MAX:
         raise ValueError("a result with its key is larger than 5 MiB")
     return StepResult(payload, key, event_time_us)
+
+
+def with_properties(result: StepResult, row: InputRow) -> StepResult:
+    """Gives a result the properties of its input row. Raises ValueError if that makes it too large."""
+    if not row.properties:
+        return result
+    if size_with_key(result.payload, result.key) + properties_size(row.properties) > MESSAGE_BYTES_MAX:
+        raise ValueError("a result with its key and properties is larger than 5 MiB")
+    return result._replace(properties=row.properties)
 
 
 def size_with_key(payload: bytes, key: str | bytes | None) -> int:
@@ -294,6 +304,8 @@ def _results(step: EachStep, row: InputRow, returned: Any, targets: Targets) -> 
         raise InvalidArgument("the function returned results, but the step has no target: pass to= to each()")
     rows = [one for one in found if isinstance(one, dict)]
     encoded = iter([step_result(to_json(one), _key(step.key, one, row), row.event_time_us) for one in rows])
+    if step.keeps_properties:
+        encoded = iter([with_properties(one, row) for one in encoded])
     if rows:
         check_keys(rows)
         targets.check(step.target, rows)

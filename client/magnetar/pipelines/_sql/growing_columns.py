@@ -25,6 +25,7 @@ from magnetar.pipelines._model.evolution.versions import document_fields, recast
 from magnetar.pipelines._model.functions import InputRow, StepFailed
 from magnetar.pipelines._model.inference import Inference
 from magnetar.pipelines._model.json_values import object_of
+from magnetar.pipelines._model.message_columns import with_message_columns
 from magnetar.pipelines._model.result_origins import reads_rows_as_values, reads_whole_rows
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.sql.column_uses import needs_values, spells
@@ -70,6 +71,7 @@ class GrowingColumns:
         columns_of: Callable[[str], TopicColumns | None],
     ) -> None:
         self._topic, self._steps, self._connection, self._columns_of = of.topic, steps, connection, columns_of
+        self._message_columns = of.message_columns
         names = [of.key or ""] if isinstance(of, TableInput) else []
         self._text = " ".join([*names, *(f"{step.query} {step.key or ''}" for step in steps)]).lower()
         self._needs_types = any(is_sink(step.target) for step in steps) or "natural " in self._text
@@ -87,7 +89,7 @@ class GrowingColumns:
         start, size = 0, len(rows)
         while start < len(rows):
             some = rows if size == len(rows) and not start else RowGroup(rows[start : start + size])
-            some = with_tags(columns, some)
+            some = with_message_columns(self._message_columns, with_tags(columns, some))
             table, unfit = to_rows(columns, some)
             for at, (index, _) in enumerate(unfit):
                 if self._widened(columns, some[index]) == columns:

@@ -14,6 +14,7 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 from typing import NamedTuple
 
 import duckdb
@@ -24,6 +25,7 @@ from magnetar.pipelines._model.field_paths import Field, path_text, with_types
 from magnetar.pipelines._model.guards import Guard, RequiredText, normalized
 from magnetar.pipelines._model.json_values import from_json, json_text
 from magnetar.pipelines._model.plan import function_names, query_text, syntax_tree
+from magnetar.pipelines._model.sql.enum_order import enum_type
 from magnetar.pipelines._model.sql.lineage import ORDERED_STRING, Origin, Use, Value, uses_in, with_marked_casts
 from magnetar.pipelines._model.sql.syntax import Node, expression, nodes, select, table
 from magnetar.pipelines._model.value_types import DOUBLE, JSON, OPEN_DECIMAL, VARCHAR, quoted
@@ -121,6 +123,16 @@ def opaque_names(input: QueryInput) -> list[str]:
     return list(dict.fromkeys(one.field.path[0] for one in _opaque([input])))
 
 
+def enum_columns(inputs: Sequence[QueryInput]) -> dict[str, str]:
+    """Returns DuckDB's type for each enum by its lowercase name, unless other columns or fields have that name too."""
+    types = defaultdict[str, set[str | None]](set)
+    for input, declared in product(inputs, (False, True)):
+        for field in input.columns.nested_fields(declared=declared):
+            is_plain = field.type == VARCHAR and len(field.path) == 1 and not declared
+            types[field.path[-1].lower()].add(enum_type(field.shape.source_type) if is_plain else None)
+    return {name: type for name, (type, *others) in types.items() if type and not others}
+
+
 def _opaque(inputs: Sequence[QueryInput]) -> list[_Opaque]:
     return [
         _Opaque(one, field)
@@ -156,6 +168,8 @@ def _text_fault(one: _Opaque, use: Use, fields: Sequence[_Opaque]) -> str | None
     if _PADDED.fullmatch(type):
         is_safe = not use.origin.calls and _harmless_padding(one, use, fields) == _ANY_TEXT
         return None if is_safe else "take the spaces that pad its values for text"
+    if use.kind == "order" and type.startswith("enum "):
+        return "order its labels alphabetically instead of as they were defined"
     if use.kind == "order":
         return "order its values as text, in which 9 is above 100"
     if use.kind == "equality" and (_SPELLED.match(type) or (_NUMBERS.match(type) and not _is_alike(one, use, fields))):
@@ -275,6 +289,8 @@ def _explained(one: _Opaque, use: Use, fault: str, *, is_step: bool) -> str:
         return f"{name} has the type JSON, which holds values of several types, and the query would {fault}: {remedy}"
     casts = {"interval": f"{name}::INTERVAL", "numeric": f"{name}::DECIMAL(38,9)", "decimal": f"{name}::DECIMAL(38,9)"}
     casts |= {"character": f"rtrim({name})", "duration": f"replace({name}, ',', '')::INTERVAL"}
+    if enum := enum_type(type):
+        casts, type = {"enum": f"{name}::{enum[:1000]}"}, type.partition(' ["')[0]
     example = next((f", as in {cast}" for start, cast in casts.items() if type.startswith(start)), "")
     remedy = f"convert it{example}, or declare {declaration(one.input.columns.types[column])} to use its text"
     return f"{name} has the type {type[:100]} in its source, and the query would {fault}: {remedy}"

@@ -48,7 +48,17 @@ _CLOCKS = frozenset({
     "current_localtimestamp", "ago",
 })  # fmt: skip
 
-_RANKING = "use QUALIFY row_number() OVER (PARTITION BY key ORDER BY value DESC) = 1 to keep one row for each key"
+_REPLACEMENTS = {
+    "last": "say which row is the last, as in arg_max(price, placed_at)",
+    "first": "say which row is the first, as in arg_min(price, placed_at)",
+    **dict.fromkeys(
+        ("array_agg", "list", "string_agg", "listagg", "group_concat"),
+        "its value would grow without limit; keep the last rows of each key instead, as in SELECT lot, price, "
+        "row_number() OVER (PARTITION BY lot ORDER BY placed_at DESC) AS place FROM bids QUALIFY place <= 3; or "
+        f"{WINDOW_REMEDY}",
+    ),
+}
+"""The remedies for the aggregates that tutorials often use."""
 
 
 def unsupported(what: str, remedy: str = WINDOW_REMEDY) -> InvalidArgument:
@@ -117,7 +127,8 @@ class RunningForms:
             if name in _CLOCKS and ("function_name" in one or name.startswith(("current_", "local"))):
                 raise unsupported(
                     f"{name} if the query combines rows or reads only tables",
-                    "results change only when rows arrive; ttl= expires them",
+                    "results change only when rows arrive; group by date_trunc('hour', placed_at) AS hour, and compare "
+                    'that with the clock where you read the results; ttl="1 day" forgets idle keys',
                 )
             if one.get("class") == "COLLATE":
                 raise unsupported(
@@ -127,9 +138,12 @@ class RunningForms:
 
     def check_query(self, query: Node) -> None:
         """Checks a part of the query. The planner checks the subqueries in expressions when it rewrites them."""
-        if is_distinct(query) and query["modifiers"][0]["distinct_on_targets"]:
-            raise unsupported("DISTINCT ON", _RANKING)
-        if len(query["modifiers"]) > is_distinct(query) and not _is_top_list(query):
+        if distinct_on(query):
+            if query["qualify"] or not _is_first_of_each(query):
+                raise unsupported(
+                    "DISTINCT ON together with LIMIT, OVER, unnest() or ORDER BY ALL", "move DISTINCT ON to a subquery"
+                )
+        elif len(query["modifiers"]) > is_distinct(query) and not _is_top_list(query):
             raise unsupported(
                 "ORDER BY or LIMIT in this way",
                 "results have no order, so sort them where you read them; to keep only the top rows, use both, as in "
@@ -161,7 +175,8 @@ class RunningForms:
         if call["function_name"] not in AGGREGATES:
             raise unsupported(
                 f"the aggregate {call['function_name']}()",
-                f"use count, sum, avg, min, max, arg_min, arg_max, bool_and or bool_or; or {WINDOW_REMEDY}",
+                _REPLACEMENTS.get(call["function_name"])
+                or f"use count, sum, avg, min, max, arg_min, arg_max, bool_and or bool_or; or {WINDOW_REMEDY}",
             )
         if len(call["arguments"]) > 2:
             raise unsupported(
@@ -233,10 +248,19 @@ def _is_top_list(query: Node) -> bool:
         "LIMIT_MODIFIER",
     ]:
         return False
-    order, limit = query["modifiers"]
+    limit = query["modifiers"][1]
     is_count = limit["limit_type"] == "ROW_COUNT" and limit["limit"] and integer(limit["limit"]) and not limit["offset"]
-    multiplies = contains(query["select_list"], is_unnest) or contains(order, lambda one: one.get("class") == "STAR")
-    return bool(is_count) and not multiplies and not has_windows(query) and not contains(order, is_window)
+    return bool(is_count) and _can_be_ranked(query)
+
+
+def _is_first_of_each(query: Node) -> bool:
+    """Returns whether a query with DISTINCT ON equals a ranking with row_number()."""
+    return all(one["type"] == "ORDER_MODIFIER" for one in query["modifiers"][1:]) and _can_be_ranked(query)
+
+
+def _can_be_ranked(query: Node) -> bool:
+    has_all = contains(query["modifiers"], lambda one: one.get("class") == "STAR" or is_window(one))
+    return not has_all and not has_windows(query) and not contains(query["select_list"], is_unnest)
 
 
 def is_unnest(node: Node) -> bool:
@@ -244,7 +268,12 @@ def is_unnest(node: Node) -> bool:
 
 
 def is_distinct(query: Node) -> bool:
-    return any(one["type"] == "DISTINCT_MODIFIER" for one in query["modifiers"])
+    """Returns whether a query has DISTINCT without ON."""
+    return any(one["type"] == "DISTINCT_MODIFIER" for one in query["modifiers"]) and not distinct_on(query)
+
+
+def distinct_on(query: Node) -> list[Node]:
+    return [target for one in query["modifiers"] for target in one.get("distinct_on_targets", ())]
 
 
 def is_grouped(query: Node) -> bool:

@@ -35,19 +35,18 @@ class _Side:
     Args:
         key: The SQL of the join key, which is NULL if the row can have no partner.
         is_outer: Whether a row without a partner is a result too.
-
-    Attributes:
-        skips_unchanged: Whether a row that is replaced by an equal row counts as no change.
     """
 
     def __init__(self, context: Context, name: str, feed: Feed, key: str, *, is_outer: bool) -> None:
         self.feed, self.is_outer, self._context, self._name = feed, is_outer, context, name
-        self.skips_unchanged = False
         self.rows = Lists(context.state, name, removes=feed.is_changing)
         self._read = feed.statement([key], feed.columns)
 
     def change(self, event: Event, expired: Sequence[str]) -> _Delta:
-        """Removes the rows that are gone. The caller stores the new rows."""
+        """Removes the rows that are gone. The caller stores the new rows.
+
+        A row that is replaced by an equal row counts as no change, so an update of other columns reads no partners.
+        """
         gone = [] if self.feed.is_changing else [one for key in expired for one in self.rows.replace(key, [])]
         read, ids, replaced = self.feed.read(self._read, event)
         gone += self.rows.remove_rows(replaced)
@@ -58,20 +57,22 @@ class _Side:
             for (key, text), id in zip(read, ids, strict=True)
             if key is not None or self.is_outer
         ]
-        if self.skips_unchanged and (same := {*new} & {*gone}):
+        if gone and (same := {*new} & {*gone}):
             for member in sorted(same):
                 self.rows.add(member)
             new, gone = ([one for one in some if one not in same] for some in (new, gone))
         return _Delta(new, gone, dict.fromkeys(one.key for one in chain(gone, new)))
 
-    def stored(self, own: _Delta, other: _Delta, *, other_is_outer: bool) -> list[Member]:
+    def stored(self, own: _Delta, other: _Delta, *, other_is_outer: bool, is_exact: bool) -> list[Member]:
         """Returns the stored rows that the changes need.
 
         A *partner* is a matching row of the other side. To decide whether a row of an outer side has a partner, all
-        rows of this side with the same key are needed.
+        rows of this side with the same key are needed, or any one of them if the key is the whole condition.
         """
-        keys = other.keys | own.keys if other_is_outer else other.keys
-        return [member for key in keys for member in self.rows.members(key)]
+        found = [member for key in other.keys for member in self.rows.members(key)]
+        for key in (one for one in own.keys if other_is_outer and one not in other.keys):
+            found += self.rows.members(key, 1 if is_exact else None)
+        return found
 
 
 class Join(KeyedOperator):
@@ -82,8 +83,7 @@ class Join(KeyedOperator):
         condition: The SQL of the join condition.
         pairs: The SQL of the left and the right operand of each equality in the condition. Without any, all
             rows have the same key.
-        is_subquery: Whether the right side has the values of a subquery. Most rows of a subquery do not change these
-            values, and then the rows of the left side are not read.
+        is_exact: Whether the condition consists only of these equalities.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class Join(KeyedOperator):
         condition: str,
         pairs: Sequence[tuple[str, str]],
         *,
-        is_subquery: bool = False,
+        is_exact: bool,
     ) -> None:
         left, right = feeds
         pairs = pairs or [("0", "0")]
@@ -107,7 +107,7 @@ class Join(KeyedOperator):
         left_key, right_key = (_key([pair[at] for pair in pairs], types) for at in (0, 1))
         self._left = _Side(context, f"{name} left", left, left_key, is_outer=type in ("LEFT", "FULL"))
         self._right = _Side(context, f"{name} right", right, right_key, is_outer=type in ("RIGHT", "FULL"))
-        self._right.skips_unchanged = is_subquery
+        self._is_exact = is_exact
         self._join = (
             f"SELECT l.{INDEX}, r.{INDEX}, {encoded(columns)} FROM {decoded(left.columns, '_left')} l {type} JOIN "
             f"{decoded(right.columns, '_right')} r ON l.{KEY} = r.{KEY} AND {condition} "
@@ -123,8 +123,8 @@ class Join(KeyedOperator):
         left, right = self._left.change(event, expired), self._right.change(event, expired)
         if not left.keys and not right.keys:
             return None
-        lefts = self._left.stored(left, right, other_is_outer=self._right.is_outer)
-        rights = self._right.stored(right, left, other_is_outer=self._left.is_outer)
+        lefts = self._left.stored(left, right, other_is_outer=self._right.is_outer, is_exact=self._is_exact)
+        rights = self._right.stored(right, left, other_is_outer=self._left.is_outer, is_exact=self._is_exact)
         replaced = self._replaced(left, right, lefts, rights) if self.is_changing else []
         tables = {}
         for name, side, old, new in (

@@ -101,7 +101,7 @@ class Lists:
 
     def members(self, key: str, limit: int | None = None) -> list[Member]:
         size = self.size(key)
-        return [self._member(key, at) for at in range(0 if limit is None else max(0, size - limit), size)]
+        return [self.member(key, at) for at in range(0 if limit is None else max(0, size - limit), size)]
 
     def add(self, member: Member) -> None:
         size = self.size(member.key)
@@ -113,15 +113,21 @@ class Lists:
         place = self._places.get(id)
         return None if place is None else place.partition(" ")[2]
 
+    def with_id(self, id: str) -> Member:
+        """Returns a member that is known to exist. Only for lists that use `remove`."""
+        assert self._places is not None
+        at, _, key = (self._places.get(id) or "").partition(" ")
+        return self.member(key, int(at))
+
     def remove(self, id: str) -> Member | None:
         """Removes a member, and moves the last member of its list into the gap. Returns None for an unknown id."""
         assert self._places is not None
         if (place := self._places.get(id)) is None:
             return None
         at, _, key = place.partition(" ")
-        found, last = self._member(key, int(at)), self.size(key) - 1
+        found, last = self.member(key, int(at)), self.size(key) - 1
         if int(at) != last:
-            self._put(self._member(key, last), int(at))
+            self._put(self.member(key, last), int(at))
         self._members.changes[f"{last} {key}"] = self._places.changes[id] = None
         self._sizes.changes[key] = str(last) if last else None
         return found
@@ -148,7 +154,7 @@ class Lists:
             self._sizes.changes[key] = str(len(members)) if members else None
         return former
 
-    def _member(self, key: str, at: int) -> Member:
+    def member(self, key: str, at: int) -> Member:
         stored = self._members.get(f"{at} {key}")
         assert stored is not None
         id, _, value = stored.partition("\n")

@@ -1,7 +1,7 @@
 """Resolves the names in one SELECT, so that the planner can move its expressions to other queries.
 
 Afterwards every table has an alias, every column reference starts with such an alias, every result column has a name,
-and the query has no `*`, no USING, no LIMIT and no reference to the alias of a result column.
+and the query has no `*`, no USING, no LIMIT, no DISTINCT ON and no reference to the alias of a result column.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from magnetar.pipelines._model.columns import OWN
-from magnetar.pipelines._model.sql.running_forms import is_distinct, unsupported
+from magnetar.pipelines._model.sql.running_forms import distinct_on, is_distinct, unsupported
 from magnetar.pipelines._model.sql.syntax import (
     Node,
     all_of,
@@ -18,6 +18,7 @@ from magnetar.pipelines._model.sql.syntax import (
     column_path,
     contains,
     expression,
+    fingerprint,
     integer,
     is_aggregate,
     named,
@@ -78,17 +79,20 @@ def resolved_inside(query: Node, enclosing: Node, names_of: NamesOf, parameter: 
 
 
 def _as_ranking(query: Node, items: Sequence[Node], scope: _Scope) -> Node:
-    """Returns the fields of a SELECT that replace its ORDER BY and LIMIT by QUALIFY."""
-    order, limit = query["modifiers"]
+    """Returns the fields of a SELECT that replace its ORDER BY, and its LIMIT or DISTINCT ON, by QUALIFY."""
     aliases = {one["alias"].lower(): one for one in items if one["alias"]}
 
     def term(one: Node) -> Node:
         at = _position(one)
         return named(items[at - 1] if at else aliases.get(".".join(column_path(one))) or scope.qualified(one), "")
 
-    orders = [{**one, "expression": term(one["expression"])} for one in order["orders"]]
-    rank = {**expression("row_number() OVER ()"), "orders": orders}
-    return {"modifiers": [], "qualify": expression("a <= b", a=rank, b=limit["limit"])}
+    keys = list(map(term, distinct_on(query)))
+    orders = [{**one, "expression": term(one["expression"])} for m in query["modifiers"] for one in m.get("orders", ())]
+    # The first term that can differ within a key decides which of two tied rows is kept.
+    orders = [one for one in orders if fingerprint(one["expression"]) not in map(fingerprint, keys)]
+    rank = {**expression("row_number() OVER ()"), "partitions": keys, "orders": orders}
+    limit = expression("1") if keys else query["modifiers"][-1]["limit"]
+    return {"modifiers": [], "qualify": expression("a <= b", a=rank, b=limit)}
 
 
 def _position(term: Node) -> int | None:

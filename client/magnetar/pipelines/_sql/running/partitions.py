@@ -1,7 +1,8 @@
 """The operator for functions with OVER, such as `row_number() OVER (PARTITION BY lot ORDER BY price DESC)`.
 
 The operator stores the rows of each partition. When one of them changes, DuckDB computes the functions again for that
-partition. If the query keeps only the top rows, it needs fewer rows:
+partition. `neighbours.py` avoids that for functions such as `lag()`. If the query keeps only the top rows, it also
+needs fewer rows:
 
 - In an append-only input, a row that has left the top can never return, so it is not stored.
 - In a changing input, any row may move up when others are withdrawn. All rows are stored, but only a *shortlist* of the
@@ -77,14 +78,10 @@ class Partitions(KeyedOperator):
         expired = self.expiry.take_due(event.expires_us)
         for key in expired:
             self._rows.replace(key, [])
-        read, ids, replaced = self._feed.read(self._read, event)
-        gone = self._rows.remove_rows(replaced)
-        keys = list(dict.fromkeys([*(member.key for member in gone), *(key for key, _ in read)]))
+        gone, new = self._input(event)
+        keys = list(dict.fromkeys(member.key for member in chain(gone, new)))
         if not keys:
             return Change(text_rows([]), [], expired) if expired else None
-        self.expiry.touch(keys, event.time_us)
-        numbered = zip(read, ids or [""] * len(read), self._context.state.numbers(len(read)), strict=True)
-        new = [Member(key, id, f"{number} {text}") for (key, text), id, number in numbered]
         if self._top is not None and not self._feed.is_changing:
             ranked = self._best(keys, new)
         else:
@@ -94,9 +91,27 @@ class Partitions(KeyedOperator):
         shown = [(key, row.text) for key, rows in ranked.items() for row in rows if row.text is not None]
         return Change(text_rows([text for _, text in shown]), [key for key, _ in shown], list(ranked))
 
+    def _input(self, event: Event) -> tuple[list[Member], list[Member]]:
+        """Returns the withdrawn rows, which it removes from the state, and the new rows, which the caller stores."""
+        read, ids, replaced = self._feed.read(self._read, event)
+        gone = self._rows.remove_rows(replaced)
+        rows = [Member(key, id, text) for (key, text), id in zip(read, ids or [""] * len(read), strict=True)]
+        if (
+            gone and self._top is None
+        ):  # An update of other columns changes nothing, but it does reorder a ranking's ties.
+            former = {one._replace(value=one.value.partition(" ")[2]): one for one in gone}
+            for same in (one for one in rows if one in former):
+                self._rows.add(former[same])
+            rows = [one for one in rows if former.pop(one, None) is None]
+            gone = list(former.values())
+        numbers = self._context.state.numbers(len(rows)) if rows else range(0)
+        new = [one._replace(value=f"{number} {one.value}") for one, number in zip(rows, numbers, strict=True)]
+        self.expiry.touch(dict.fromkeys(one.key for one in new), event.time_us)
+        return gone, new
+
     def _ranked(self, keys: Iterable[str], members: Iterable[Member]) -> dict[str, list[_Ranked]]:
         """Computes the functions for these members, and returns the rows of each key in the order of arrival."""
-        members = sorted(members, key=_arrival)
+        members = sorted(members, key=arrival)
         table = text_rows([one.value.partition(" ")[2] for one in members], [one.key for one in members])
         found: dict[str, list[_Ranked]] = {key: [] for key in keys}
         for member, rank, text in zip(members, *self._context.run(self._compute, _partitions=table), strict=True):
@@ -138,5 +153,6 @@ class Partitions(KeyedOperator):
         return found
 
 
-def _arrival(member: Member) -> int:
+def arrival(member: Member) -> int:
+    """Returns the number of a stored row in the order of arrival."""
     return int(member.value.partition(" ")[0])

@@ -19,7 +19,7 @@ of that order is a change of the stored format.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -64,6 +64,7 @@ from magnetar.pipelines._sql.running.grouping import Grouping
 from magnetar.pipelines._sql.running.join_order import equalities, has_single_row, with_ordered_joins
 from magnetar.pipelines._sql.running.joins import Join
 from magnetar.pipelines._sql.running.names import resolved
+from magnetar.pipelines._sql.running.neighbours import Neighbours, reach_of
 from magnetar.pipelines._sql.running.operators import KEY, Context, Feed, KeyedOperator, Operator, Source
 from magnetar.pipelines._sql.running.partitions import Partitions
 from magnetar.pipelines._sql.running.subqueries import SubqueryJoins, is_self_contained, is_subquery_join
@@ -124,7 +125,9 @@ def plan(context: Context, step: SqlStep, empty: Mapping[str, pa.Table], keys: M
         # The query is valid as a whole, so planning has separated a subquery from a column that it reads.
         raise unsupported(
             "LATERAL, or this reference from a subquery to the rows around it",
-            "use a join with ON, or move the subquery to the select list of an enclosing query",
+            "move the subquery to the select list, as in (SELECT count(*) FROM bids b WHERE b.lot = l.id), or keep the "
+            "top rows of a join, as in FROM lots l JOIN bids b ON b.lot = l.id QUALIFY row_number() OVER (PARTITION BY "
+            "l.id ORDER BY b.price DESC) = 1",
         ) from None
     key = None if part.key is None else [one["column_names"][-1] for one in part.key]
     operators = [one for one in planner.operators.values() if isinstance(one, KeyedOperator)]
@@ -161,8 +164,13 @@ class _Planner:
         drivers = [self.operators[name] for name in names if name in self.operators]
         return Feed(self._context, row_by_row(query_text(query), self.operators.__contains__), drivers)
 
-    def query(self, query: Node, limits: Mapping[str, int]) -> _Part:
-        """Plans a query. `limits` has the highest value that the enclosing query accepts in some result columns."""
+    def query(self, query: Node, limits: Mapping[str, int], wanted: Collection[str] | None = None) -> _Part:
+        """Plans a query.
+
+        Args:
+            limits: The highest value that the enclosing query accepts in some result columns.
+            wanted: If set, it includes the lowercase names of all result columns that the enclosing query reads.
+        """
         if query["type"] == "SET_OPERATION_NODE":
             return _Part({**query, "children": [self.query(one, {}).tree for one in query["children"]]})
         has_star = any(one["class"] == "STAR" for one in query["select_list"])
@@ -174,7 +182,7 @@ class _Planner:
             return self.query(_as_groups(query), {})
         if is_grouped(query):
             return self.query(self._grouped(query), limits)
-        query = with_ordered_joins(query, self.forms)
+        query = with_ordered_joins(query if is_plain else _pruned(query, wanted), self.forms)
         if subqueries := self._joined_subqueries(query):
             joins = SubqueryJoins(self._context, self.forms, query, self._subquery_numbers)
             query = joins.without(subqueries)
@@ -184,23 +192,24 @@ class _Planner:
             return self.query(self._partitioned(query, limits), {})
         if (join := self._two_sided(query["from_table"])) is not None:
             return self.query(self._joined(query, join), {})
-        source = self._source(query["from_table"], _limits(query["where_clause"]))
+        source = self._source(query["from_table"], _limits(query["where_clause"]), _mentioned(query))
         is_one_to_one = not contains(query["select_list"], is_unnest)
         return _Part({**query, "from_table": source.tree}, _shown(source.key, query) if is_one_to_one else None)
 
-    def _source(self, source: Node, limits: Mapping[str, int]) -> _Part:
+    def _source(self, source: Node, limits: Mapping[str, int], wanted: Collection[str] | None) -> _Part:
         """Plans a FROM clause without a two-sided join. The keys of `limits` are fingerprints of expressions."""
         if source["type"] == "JOIN":
             side = self.forms.driving_side(source)
             assert side is not None
-            return _Part({**source, side: self._source(source[side], limits).tree})
+            return _Part({**source, side: self._source(source[side], limits, None).tree})
         alias, is_renamed = source["alias"], bool(source["column_name_alias"])
         if source["type"] == "SUBQUERY":
             inner = source["subquery"]["node"]
             prints = (
                 {} if is_renamed else {name: fingerprint(column(alias, name)) for name in self._context.names_of(inner)}
             )
-            part = self.query(inner, {name: limits[one] for name, one in prints.items() if one in limits})
+            highest = {name: limits[one] for name, one in prints.items() if one in limits}
+            part = self.query(inner, highest, None if is_renamed else wanted)
             key = None if part.key is None or is_renamed else [column(alias, *one["column_names"]) for one in part.key]
             return _Part(subquery(part.tree, alias, source["column_name_alias"]), key)
         if source["table_name"] in self.operators:
@@ -273,8 +282,11 @@ class _Planner:
         lifted = _Lifted(query["from_table"])
         outputs = {print: column(name, f"over{at}") for at, print in enumerate(calls)}
         items, where = rewritten(own, lambda one: outputs.get(fingerprint(one)) or lifted.reference(one, name))
+        lifted_calls = lifted.rewrite(list(calls.values()))
+        reach = reach_of(lifted_calls)
         functions = {
-            f"over{at}": expression_text(_by_key(lifted.rewrite(one))) for at, one in enumerate(calls.values())
+            f"over{at}": expression_text(_by_key(one, is_sorted=reach is not None))
+            for at, one in enumerate(lifted_calls)
         }
         keys = [expression_text(one) for one in lifted.rewrite(first["partitions"])]
         part = self.query(select(lifted.items, query["from_table"], query["where_clause"]), {})
@@ -289,7 +301,8 @@ class _Planner:
             rank = [] if top == 1 else [outputs[fingerprint(first)]]
             by_rank = [*lifted.rewrite(first["partitions"], name), *rank]
             key = by_rank if key is None or _shown(by_rank, {"select_list": items}) is not None else key
-        return select(items, self._add(Partitions(self._context, name, feed, keys, functions, top), key), where)
+        given = self._context, name, feed, keys, functions
+        return select(items, self._add(Neighbours(*given, reach) if reach else Partitions(*given, top), key), where)
 
     # --- joins ---
 
@@ -323,8 +336,8 @@ class _Planner:
                 "ttl= if it compares every row of a stream with one value",
                 "these rows have no key that could expire; group them first, or leave out ttl=",
             )
-        is_one_to_one = is_subquery_join(join)
-        operator = Join(self._context, name, feeds, join["join_type"], condition, pairs, is_subquery=is_one_to_one)
+        is_one_to_one, is_exact = is_subquery_join(join), len(pairs) == len(conjuncts(join["condition"]))
+        operator = Join(self._context, name, feeds, join["join_type"], condition, pairs, is_exact=is_exact)
         key = parts[0].key if is_one_to_one else _join_key(join["join_type"], parts[0].key, parts[1].key, pairs)
         self._add(operator, None if key is None else [column(name, *one["column_names"]) for one in key])
         return dict(rest)
@@ -375,6 +388,26 @@ def _without(source: Node, join: Node, replacement: Node) -> Node:
     return {**source, **{side: _without(source[side], join, replacement) for side in sides}}
 
 
+def _mentioned(query: Node) -> set[str] | None:
+    """Returns the lowercase names that a resolved SELECT uses outside FROM, or None if it may read any column."""
+    found = list(nodes({**query, "from_table": None}))
+    if any(one.get("class") in ("STAR", "POSITIONAL_REFERENCE", "SUBQUERY") for one in found):
+        return None
+    return {name for one in found for name in column_path(one)}
+
+
+def _pruned(query: Node, wanted: Collection[str] | None) -> Node:
+    """Returns a resolved SELECT with NULL in place of the plain columns that the enclosing query does not read.
+
+    A join under it then stores only the other columns, and ignores the updates that change none of them.
+    """
+    if wanted is None or has_windows(query):
+        return query
+    unread = [bool(column_path(one)) and one["alias"].lower() not in wanted for one in query["select_list"]]
+    pairs = zip(query["select_list"], unread, strict=True)
+    return {**query, "select_list": [named(expression("NULL"), one["alias"]) if skip else one for one, skip in pairs]}
+
+
 def _as_groups(query: Node) -> Node:
     """Rewrites SELECT DISTINCT as GROUP BY ALL."""
     items = query["select_list"]
@@ -383,14 +416,17 @@ def _as_groups(query: Node) -> Node:
     return {**select(outer, subquery(inner, "distinct_rows")), "aggregate_handling": "FORCE_AGGREGATES"}
 
 
-def _by_key(call: Node) -> Node:
+def _by_key(call: Node, *, is_sorted: bool) -> Node:
     """Returns a function with OVER as `Partitions` takes it.
 
     Rows that tie in `row_number()` are ordered by arrival, in the direction of the first ORDER BY term. Otherwise, each
     computation could number them differently.
+
+    Args:
+        is_sorted: Whether the operator sorts the rows itself, as `Neighbours` does.
     """
-    orders = list(call["orders"])
-    if call["function_name"] == "row_number" and not arguments(call):
+    orders = [] if is_sorted else list(call["orders"])
+    if is_sorted or (call["function_name"] == "row_number" and not arguments(call)):
         direction = orders[0]["type"] if orders else "ASCENDING"
         orders.append({"type": direction, "null_order": "ORDER_DEFAULT", "expression": column(INDEX)})
     return {**call, "partitions": [column(KEY)], "orders": orders}
