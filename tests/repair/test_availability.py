@@ -129,6 +129,17 @@ async def test_without_brokers_a_copy_is_read_back_through_the_advertised_addres
     assert (await world.check_complete(1)).bookies() == set("bcd")
 
 
+async def test_a_last_copy_is_copied_to_an_unreachable_bookie_but_replaces_nothing_yet(world, monkeypatch):
+    await world.start("cd")
+    await world.put_ledger(record := closed_ledger(1, 5, (0, tuple("abc"))))
+    rpc = world.directory.rpc
+    monkeypatch.setattr(world.directory, "rpc", lambda name: Unreachable(name) if name == "d" else rpc(name))
+    await world.put_task(1, "a", "d")
+    await world.until(lambda: problems(world), "the copy waits")
+    copies, waiting = await world.copies(record), await world.record(1)
+    assert (copies["d"], waiting.bookies(), waiting.copy.target) == (copies["c"], set("abc"), "d")
+
+
 async def test_a_bookie_knows_which_brokers_reach_it(world):
     await world.start("a", replicate=False)
     now = [0.0]
@@ -145,7 +156,7 @@ async def test_a_bookie_knows_which_brokers_reach_it(world):
     probing = asyncio.create_task(keep_confirming(world.directory, "near"))
     await world.until(lambda: reachability.unreached_by() == ("far",), "one broker has confirmed")
     probing.cancel()
-    await world.store.txn([], [Delete(world.keyspace.broker(name)) for name in ("near", "far", "old")])
-    await world.until(lambda: not reachability._known_since and not reachability._older, "the brokers are gone")
+    await world.store.txn([], [Delete(world.keyspace.broker(name)) for name in ("old", "near", "far")])
+    await world.until(lambda: not reachability.has_brokers, "the brokers are gone")
     assert reachability.unconfirmed() == ("far",), "the loss of all brokers does not make the bookie reachable"
     await reachability.close()

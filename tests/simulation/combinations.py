@@ -9,6 +9,7 @@ from itertools import combinations
 
 from simulation.feature import Feature
 from simulation.features import cluster, core, detection_drills, geo_drills, races, tier_drills
+from simulation.features.availability import Availability
 from simulation.features.balancing import Balancing
 from simulation.features.compaction import Compaction
 from simulation.features.compaction_drills import CompactionDrills
@@ -39,6 +40,7 @@ FEATURES: dict[str, type[Feature]] = {
         TransactionDrills,
         GeoDrills,
         Balancing,
+        Availability,
         detection_drills.DetectionDrills,
         races.Races,
         Shared,
@@ -74,6 +76,7 @@ MIX = {
     "transaction-drills": 1,
     "geo-drills": 1,
     "balancing": 1,
+    "availability": 1,
 }
 """How often a seed runs each of these if no features are named."""
 PARTS = {
@@ -100,6 +103,7 @@ WORKLOADS = (
     "transaction-drills",
     "geo-drills",
     "balancing",
+    "availability",
     "detection-drills",
     "races",
 )
@@ -113,7 +117,10 @@ EXCLUDED = {
     **REFUSED,
     **dict.fromkeys(combinations(WORKLOADS, 2), "a run has one workload"),
     **dict.fromkeys(
-        [("cluster", name) for name in ("shared", "geo-drills", "balancing", "detection-drills", "races")],
+        [
+            ("cluster", name)
+            for name in ("shared", "geo-drills", "balancing", "availability", "detection-drills", "races")
+        ],
         "this workload has a cluster of its own",
     ),
     **dict.fromkeys(combinations(TRANSITIONS, 2), "a run has one transition"),

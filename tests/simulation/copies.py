@@ -73,6 +73,7 @@ class Copies:
         self.racks: dict[str, str] = {}
         """Of all bookies, whether they run or not."""
         self.on_removed: Callable[[str], None] = lambda bookie: None
+        self.on_copied: Callable[[CopyTask, LedgerRecord, LedgerRecord], None] = lambda task, before, after: None
 
     def applied(self, by: str, operations: Sequence[Operation]) -> None:
         """A transaction of this process. What it does to ledgers is judged by the tasks that stood before it."""
@@ -122,6 +123,7 @@ class Copies:
                 self._fail(f"copies: the fragments changed otherwise than claimed: {before} {after}")
             if task.reason is CopyReason.REBALANCE and self._racks_of(new) < self._racks_of(old):
                 self._fail(f"copies: a rebalancing cost a rack: {task} {before} {after} {self.racks}")
+        self.on_copied(task, before, after)
         if task.operation and claim.replaces not in after.bookies():
             self._carried[task.operation].add((before.ledger_id, claim.replaces, claim.target))
         self._undo(after)

@@ -31,6 +31,7 @@ class SimulatedDisk:
 
     def __init__(self, loop: SimulatedLoop, seed: str) -> None:
         self.full = False
+        self.used_share = 0.5
         self.fails_sync = False
         self.slow = 1.0
         self.unreadable = 0.0
@@ -67,7 +68,7 @@ class SimulatedDisk:
         self._store = None
 
     def usage(self) -> DiskUsage:
-        return DiskUsage(0 if self.full else SIZE_BYTES // 2, SIZE_BYTES)
+        return DiskUsage(0 if self.full else int(SIZE_BYTES * (1 - self.used_share)), SIZE_BYTES)
 
     async def _sync(self) -> None:
         roll = self._rng.random()

@@ -37,6 +37,7 @@ class Network:
         self.rng = random.Random(seed)
         self._random = self.rng.random
         self._cut: set[tuple[str, str]] = set()
+        self._blocked: set[tuple[str, str]] = set()
         self._slow: dict[str, float] = {}
         self._silent: dict[str, float] = {}
         self._held: dict[tuple[str, str], list[Callable[[], None]]] = {}
@@ -81,11 +82,20 @@ class Network:
             circuit.watch()
 
     def heal(self, source: str, target: str) -> None:
-        if (source, target) not in self._cut:
+        if (source, target) not in self._cut or (source, target) in self._blocked:
             return
         self._cut.discard((source, target))
         for again in self._held.pop((source, target), []):
             again()
+
+    def block(self, source: str, target: str) -> None:
+        """Cuts a link in one direction, as a firewall does. Only `unblock` heals it."""
+        self._blocked.add((source, target))
+        self.cut(source, target)
+
+    def unblock(self, source: str, target: str) -> None:
+        self._blocked.discard((source, target))
+        self.heal(source, target)
 
     def heal_all(self) -> None:
         for source, target in sorted(self._cut):

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from simulation import (
+    planted_availability,
     planted_balancing,
     planted_combinations,
     planted_compaction,
@@ -309,6 +310,7 @@ PLANTS: dict[str, Callable[[], None]] = {
     "cancelled rebalancing that is taken up again": cancelled_rebalancing_that_is_taken_up_again,
     "hand-off counted though it was refused": hand_off_counted_though_it_was_refused,
     **planted_balancing.PLANTS,
+    **planted_availability.PLANTS,
     **planted_detection.PLANTS,
     **planted_cuts.PLANTS,
     **planted_returns.PLANTS,

@@ -47,6 +47,7 @@ from magnetar.metadata.model.records import (
 from magnetar.placement.peers import ADMIN_SERVICE
 from magnetar.repair.copying import runs_of
 from magnetar.repair.workers import RepairWorkers
+from magnetar.roles.bookie import follow_reachability
 from magnetar.roles.segment_lifetimes import segment_lifetimes
 from magnetar.v1 import metadata_pb2, rebalance_pb2, repair_pb2
 
@@ -116,6 +117,9 @@ class Workers:
             room=bookie.room_bytes,
             lifetimes=(lambda: segment_lifetimes(metadata, world.keyspace)) if balances else None,
             now_us=now_us,
+            reachability=await follow_reachability(bookie, metadata, world.keyspace)
+            if world.shape.has_probes
+            else None,
         )
         workers.start()
         return cls(bookie, workers)

@@ -44,7 +44,9 @@ def test_an_unknown_bug_to_plant_is_answered_with_the_known_ones() -> None:
     assert "Traceback" not in result.stderr
 
 
-@pytest.mark.parametrize("workload", ["tier-drills", "compaction-drills", "transaction-drills", "balancing"])
+@pytest.mark.parametrize(
+    "workload", ["tier-drills", "compaction-drills", "transaction-drills", "balancing", "availability"]
+)
 def test_seeds_of_the_other_simulations_violate_nothing(workload: str) -> None:
     result = run("--with", workload, "--seeds", "2", "--first", "1")
     assert result.returncode == 0, result.stdout[-4000:] + result.stderr

@@ -35,6 +35,7 @@ from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.client.client import Client
 from magnetar.kafka.server import KafkaServer
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
+from magnetar.ledger.transport.probe import keep_confirming
 from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.managed_log.settings import LogSettings
 from magnetar.managed_log.tier_access import TierSettings
@@ -68,6 +69,10 @@ NOT_YET = (MetadataError, BookieStartError, IdInUse)
 class Shape:
     bookies: int = 4
     racks: tuple[str, ...] = ()
+    hosts: tuple[str, ...] = ()
+    """The host that each bookie advertises. Without them, each bookie has its own."""
+    has_probes: bool = False
+    """Whether brokers confirm to the bookies that they reach them, which slows a run down."""
     is_strict: bool = False
     brokers: int = 2
     write_quorum: int = 3
@@ -153,6 +158,7 @@ class World:
             name = f"broker{number}{suffix}"
             self.hosts[name] = Host(name, lambda process, name=name: self._start_broker(name, process))
         self.racks = dict(zip(self.bookies(), shape.racks, strict=False))
+        self.host_of = dict(zip(self.bookies(), shape.hosts, strict=False))
 
     def watch_boundaries(self, fail: Callable[[str], NoReturn]) -> None:
         """Looks at every answer of a bookie and every change of metadata from now on."""
@@ -374,7 +380,7 @@ class World:
             data_dir=Path(name),
             cluster=CLUSTER,
             listen=f"{name}:7660",
-            advertised_address=f"{name}:7660",
+            advertised_address=f"{self.host_of.get(name, name)}:7660",
             memory_bytes=16 * MIB,
             lease_s=shape.lease_s,
             gc_interval_s=shape.gc_interval_s,
@@ -459,6 +465,8 @@ class World:
             schedule_target=lambda *_: ScheduleClient(self.client(process, SCHEDULE_TIMEOUT_S)),
         )
         self._observe_its_own_hand_offs(broker)
+        if shape.has_probes:
+            self.spawn(process, keep_confirming(directory, name), f"probes {name}")
         return broker
 
     def _observe_its_own_hand_offs(self, broker: Broker) -> None:

@@ -308,7 +308,10 @@ def _assigned(
     roomy = [bookie for bookie in able if _has_room(bookie, task, record)]
     suitable = [bookie for bookie in roomy if bookie.bookie_id not in cut_off]
     if not suitable and not may_wait(task, record, cluster.bookies, others):
-        suitable = [bookie for bookie in able if bookie.bookie_id not in cut_off] or able
+        reached = [bookie for bookie in able if bookie.bookie_id not in cut_off]
+        if not reached and any(bookie.bookie_id == task.target for bookie in able):
+            return task  # The target already keeps the entries, and another one would be no easier to reach.
+        suitable = reached or able
     if not suitable:
         problem = NO_RACK if record.rack_members_max else NO_TARGET
         if able and (roomy or task.reason is not CopyReason.DRAINING):

@@ -35,7 +35,8 @@ class Reachability:
         """The registered brokers that send probes."""
         self._older: set[str] = set()
         self._confirmed_at: dict[str, float] = {}
-        self._last_unreached: tuple[str, ...] = ()
+        self._last_unconfirmed: tuple[str, ...] = ()
+        """The unconfirmed brokers just before the last change of the registered ones."""
 
     async def start(self) -> None:
         """Raises MetadataUnavailable."""
@@ -51,21 +52,24 @@ class Reachability:
         self._confirmed_at[broker] = now
 
     @property
+    def has_brokers(self) -> bool:
+        return bool(self._known_since or self._older)
+
+    @property
     def is_conclusive(self) -> bool:
         """Whether there are brokers, and all of them send probes."""
         return bool(self._known_since) and not self._older
 
     def unconfirmed(self) -> tuple[str, ...]:
-        """Returns the unconfirmed brokers. While no broker is registered, the last result of `unreached_by` stands."""
+        """Returns the unconfirmed brokers. While no broker is registered, the verdict on the last one stands."""
         if not self._known_since:
-            return () if self._older else self._last_unreached
+            return () if self._older else self._last_unconfirmed
         since = self._now() - REACHED_S
         return tuple(sorted(name for name in self._known_since if self._confirmed_at.get(name, since) <= since))
 
     def unreached_by(self) -> tuple[str, ...]:
         since = self._now() - REACHED_S
-        self._last_unreached = tuple(name for name in self.unconfirmed() if self._known_since.get(name, since) <= since)
-        return self._last_unreached
+        return tuple(name for name in self.unconfirmed() if self._known_since.get(name, since) <= since)
 
     def _listed(self, items: Sequence[KeyValue]) -> None:
         for name in {*self._known_since, *self._older} - {self._keyspace.parse_broker(item.key) for item in items}:
@@ -78,6 +82,7 @@ class Reachability:
             self._set(self._keyspace.parse_broker(change.key), change.current)
 
     def _set(self, broker: str, registration: KeyValue | None) -> None:
+        self._last_unconfirmed = self.unconfirmed()
         since = self._known_since.pop(broker, self._now())
         self._older.discard(broker)
         if registration is None:

@@ -18,7 +18,8 @@ records why it is stalled. Only the auditor can assign the task to another booki
 A copy that may wait (see `urgency.py`) has two more conditions. It needs room on the disk (see `space.py`), which is
 checked before the claim and after each chunk. And the brokers must reach this bookie (see `reachability.py`), which is
 checked before the claim and before step 4. Without their word, the bookie reads the copy back through its advertised
-address. If a condition fails, the copy gives up its claim, so that it cannot block a repair of the ledger.
+address. If a condition fails, the copy gives up its claim, so that it cannot block a repair of the ledger. A copy
+that cannot wait is made anyway, but does not reach step 4 while this bookie is unreachable. Its claim protects it.
 """
 
 from __future__ import annotations
@@ -340,12 +341,11 @@ class Replicator:
         try:
             self._reserve_room(key, ledger.record, task.task)
             if not task.task.completes:
-                self._check_confirmed(ledger.record, task.task)
+                if (problem := self._unconfirmed(task.task)) and self._may_wait(ledger.record, task.task):
+                    raise MustWait(problem)
                 ledger = await self._claim(ledger, task)
             await self._copying_task(ledger, task.task).run()
-            if not task.task.completes:
-                self._check_confirmed(ledger.record, task.task)
-                await self._read_back(ledger.record, task.task)
+            await self._check_reachable(ledger.record, task.task)
         except MustWait:
             if copies.is_claim_of(ledger.record, task.task):
                 await self._send(copies.give_up(self._keyspace, ledger, task, task.task))
@@ -370,29 +370,39 @@ class Replicator:
             raise MustWait(NO_SPACE)
         self._expected[key] = size_bytes
 
-    def _check_confirmed(self, record: LedgerRecord, task: CopyTask) -> None:
-        """Raises MustWait if the copy may wait, and a broker that reaches other bookies may not reach this one."""
-        unconfirmed = () if self._reachability is None else self._reachability.unconfirmed()
+    def _unconfirmed(self, task: CopyTask) -> str:
+        """Returns why a broker that reaches other bookies may not reach this one, or "" if none is in doubt."""
+        if self._reachability is None:
+            return ""
+        if task.reason is CopyReason.REBALANCE and not self._reachability.has_brokers:
+            return f"no broker is running to confirm that {self._bookie_id} is reachable: start one"
         others = [bookie for bookie in self._bookies.registered() if bookie.bookie_id != self._bookie_id]
-        brokers = [name for name in unconfirmed if any(name not in other.unreached_by for other in others)]
-        if brokers and self._may_wait(record, task):
-            raise MustWait(f"{not_reached(self._bookie_id, brokers)}: check its advertised address and the firewall")
+        brokers = [name for name in self._reachability.unconfirmed() if any(name not in b.unreached_by for b in others)]
+        return f"{not_reached(self._bookie_id, brokers)}: check its address and the firewall" if brokers else ""
 
-    async def _read_back(self, record: LedgerRecord, task: CopyTask) -> None:
-        """Raises MustWait if no broker's word is available, and the copy is not readable at the advertised address.
+    async def _unreadable(self, record: LedgerRecord, task: CopyTask) -> str:
+        """Without the brokers' word, reads the copy back through the advertised address. Returns why that failed.
 
         The brokers' word is better in both ways: a firewall does not block a host from itself, and NAT often does.
         """
         run = next(runs_of(record, task), None)
-        if run is None or (self._reachability and self._reachability.is_conclusive) or not self._may_wait(record, task):
-            return
+        if run is None or (self._reachability is not None and self._reachability.is_conclusive):
+            return ""
         group = ReadGroup(record.ledger_id, record.epoch, record.token, run.last, run.last, headers_only=True)
         result = await self._bookies.rpc(self._bookie_id).read(group)
-        if not result.responses or result.responses[0].outcome is not EntryOutcome.HAVE:
-            raise MustWait(
-                f"the copy cannot be read through the advertised address of {self._bookie_id}: check that address "
-                f"and the firewall (error=`{result.message}`)"
-            )
+        if result.responses and result.responses[0].outcome is EntryOutcome.HAVE:
+            return ""
+        return (
+            f"the copy cannot be read through the advertised address of {self._bookie_id}: check that address and the "
+            f"firewall (error=`{result.message}`)"
+        )
+
+    async def _check_reachable(self, record: LedgerRecord, task: CopyTask) -> None:
+        """Raises CopyStalled unless the finished copy may replace the old one."""
+        if task.completes or (task.reason is CopyReason.REBALANCE and not task.operation):
+            return  # The second kind replaces a bookie that lacks the ledger (see `displaced_copies.py`).
+        if problem := await self._unreadable(record, task) or self._unconfirmed(task):
+            raise MustWait(problem) if self._may_wait(record, task) else CopyStalled(problem)
 
     def _crowds_host(self, record: LedgerRecord, task: CopyTask) -> bool:
         """Returns whether an operation's move would put more copies on one host. Raises CopyStalled if unknown."""

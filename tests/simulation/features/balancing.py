@@ -39,7 +39,7 @@ class Balancing(Feature):
     def attach(self) -> None:
         world = self.run.world
         world.with_workers = partial(Workers.start, world, balances=True)
-        # A full disk may shed any segment, a bookie that has lost data accepts no old ones, and ages need clocks.
+        # A full disk may shed any segment, a lost disk has its copies restored first, and ages need clocks.
         self.run.site.spare("full disk", "lose disk", "jump clock")
         self._copies = world.boundaries.copies
         self._payloads = [self.rng.randbytes(MESSAGE_BYTES) for _ in range(SEGMENTS)]
