@@ -11,7 +11,7 @@ from magnetar.pipelines import Pipeline
 from magnetar.pipelines._sql.running import planner, sorted_lists
 from magnetar.pipelines._sql.running.keyed_state import Space, StepState
 from magnetar.pipelines._sql.running.sorted_lists import SortedList
-from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines._state.store import RUNNING, PipelineState
 from testing.running_queries import Reference, Run, generated_messages, pipeline_of
 
 pytestmark = pytest.mark.slow
@@ -36,6 +36,7 @@ def land(tax):
     ("query", "key", "history", "change"),
     [
         (LAG, "n", bids, bids([10**6])),
+        (LAG.replace("lag", "sum"), "n", bids, bids([10**6])),
         (LAG, "n", lambda numbers: bids(2 * n for n in numbers), bids([101])),
         (
             "SELECT name, avg(age) OVER (PARTITION BY land ORDER BY age DESC ROWS 3 PRECEDING) FROM users",
@@ -46,7 +47,7 @@ def land(tax):
         (BY_LAND.format("(FROM (FROM users JOIN lands ON land = code))"), None, users, land(5)),
         (BY_LAND.format("lands LEFT JOIN users ON land = code"), None, users, users([10**6])),
     ],
-    ids=["lag", "late-row", "deletion", "unread-column", "join", "join-in-view", "outer-join"],
+    ids=["lag", "total", "late-row", "deletion", "unread-column", "join", "join-in-view", "outer-join"],
 )  # fmt: skip
 def test_ten_times_the_history_needs_at_most_half_as_many_rows_more(query, key, history, change, monkeypatch):
     def rows_used(count):
@@ -70,11 +71,15 @@ NEARBY = [
     "FOLLOWING), lag(age, 2) OVER (PARTITION BY age > 0 ORDER BY score, name) FROM users",
     "SELECT d, count(*) FROM (SELECT c - lag(c) OVER (PARTITION BY lot > 0 ORDER BY c, who, lot) AS d "
     "FROM (SELECT lot, who, count(*) AS c FROM bids GROUP BY ALL)) GROUP BY d",
+    "SELECT n, sum(price) OVER w, count(who) FILTER (weight > 0) OVER w, max(who) OVER w, sum(weight) OVER w FROM bids "
+    "WINDOW w AS (PARTITION BY lot > 0 ORDER BY seen)",
+    "SELECT name, row_number() OVER w, count(*) OVER w, lead(age) OVER w, lag(age, 2) OVER w, min(score) OVER w "
+    "FROM users WINDOW w AS (PARTITION BY age > 1 ORDER BY age, name ROWS UNBOUNDED PRECEDING)",
 ]
 
 
-@pytest.mark.parametrize(("query", "key"), list(zip(NEARBY, ["n", "n", "name", None], strict=True)))
-def test_nearby_rows_give_the_results_of_all_rows_even_from_a_state_without_their_order(query, key, monkeypatch):
+@pytest.mark.parametrize(("query", "key"), list(zip(NEARBY, ["n", "n", "name", None, "n", "name"], strict=True)))
+def test_some_rows_give_the_results_of_all_rows_even_from_a_state_without_their_order(query, key, monkeypatch):
     monkeypatch.setattr(sorted_lists, "PAGE_ENTRIES_MAX", 2)
     with monkeypatch.context() as patch:
         patch.setattr(planner, "reach_of", lambda _: None)  # Released versions used only `Partitions`.
@@ -86,6 +91,16 @@ def test_nearby_rows_give_the_results_of_all_rows_even_from_a_state_without_thei
             run.handle(topic, messages)
             reference.add(topic, messages)
             assert run.rows("q") == reference.rows(query)
+
+
+def test_an_expired_partition_leaves_no_order_and_no_totals():
+    run = Run(pipeline_of({"q": (LAG.replace("lag", "sum"), "n")}, ttl="1 hour"))
+    run.handle(*bids(range(100)))
+    run.advance(10**10)
+    assert (run.rows("q"), [one for one in run.state.spaces if one.startswith(RUNNING)]) == (
+        {},
+        [f"{RUNNING}q-out/step"],
+    )
 
 
 def test_the_order_is_built_again_when_its_column_widens_and_ties_keep_their_arrival():

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b
-from itertools import islice, takewhile
+from itertools import compress, islice, takewhile
 from typing import NamedTuple
 
 import duckdb
@@ -39,12 +39,23 @@ class Reach(NamedTuple):
 
 
 def reach_of(calls: Sequence[Node]) -> Reach | None:
-    """Returns None unless all functions have the same order, and read only a fixed number of rows."""
-    offsets = [offset for call in calls for offset in _offsets(call)]
+    """Returns None unless all functions have the same order, and are totals or read only a fixed number of rows."""
+    offsets = [offset for call in calls for offset in ([0] if is_total(call) else _offsets(call))]
     known = [one for one in offsets if one is not None]
     if len(known) < len(offsets) or len({fingerprint(one["orders"]) for one in calls}) > 1:
         return None
     return Reach(-min(0, *known), max(0, *known), calls[0]["orders"])
+
+
+def is_total(call: Node) -> bool:
+    """Returns whether a function's value follows from its value for the row before. See `totals.py`."""
+    if call["distinct"] or call["arg_orders"] or not call["orders"]:
+        return False
+    if call["function_name"] == "row_number":  # In descending order, its ties are not in the order of arrival.
+        return bool(call["orders"][0]["type"] != "DESCENDING")
+    is_prefix = call["start"] == "UNBOUNDED_PRECEDING" and call["end"] in ("CURRENT_ROW_ROWS", "CURRENT_ROW_RANGE")
+    is_plain = call["exclude_clause"] == "NO_OTHER" and len(call["arguments"]) < 2
+    return is_prefix and is_plain and call["function_name"] in ("sum", "count", "count_star", "min", "max")
 
 
 def _offsets(call: Node) -> list[int | None]:
@@ -94,19 +105,26 @@ class Neighbours(Partitions):
         removed, added = defaultdict[str, list[str]](list), defaultdict[str, list[str]](list)
         for at, (member, entry) in enumerate(zip([*gone, *new], entries, strict=True)):
             (removed if at < len(gone) else added)[member.key].append(entry)
-        rows: list[Member] = []
-        changed: set[int] = set()
+        replaced += (withdrawn := [str(arrival(one)) for one in gone])
+        self._forget(withdrawn)
+        rows: list[tuple[Member, str, bool]] = []
         for key in dict.fromkeys([*removed, *added]):
             if (found := self._update(key, removed[key], added[key])) is None:
                 replaced.append(key)  # `Partitions` may have output these rows, with the key as their id.
                 found = self._rebuild(key)
-            rows += [self._member(key, entry) for entry in sorted(found)]
-            changed |= {_number(entry) for entry, is_changed in found.items() if is_changed}
-        table = text_rows([one.value.partition(" ")[2] for one in rows], [one.key for one in rows])
-        computed = zip(map(arrival, rows), self._context.run(self._compute, _partitions=table)[1], strict=True)
-        shown = sorted(one for one in computed if one[0] in changed)
+            rows += [(self._member(key, entry), entry, found[entry]) for entry in sorted(found)]
+        numbers = [number_of(entry) for _, entry, is_changed in rows if is_changed]
+        shown = sorted(zip(numbers, self._outputs(rows), strict=True))
         ids = [str(number) for number, _ in shown]
-        return Change(text_rows([text for _, text in shown]), ids, [*replaced, *map(str, map(arrival, gone)), *ids])
+        return Change(text_rows([text for _, text in shown]), ids, [*replaced, *ids])
+
+    def _outputs(self, rows: Sequence[tuple[Member, str, bool]]) -> list[str]:
+        """Returns the outputs that may have changed, given sorted rows with their entries and that flag."""
+        table = text_rows([one.value.partition(" ")[2] for one, _, _ in rows], [one.key for one, _, _ in rows])
+        return list(compress(self._context.run(self._compute, _partitions=table)[1], (row[2] for row in rows)))
+
+    def _forget(self, ids: Sequence[str]) -> None:
+        """Removes what a subclass has stored for these rows."""
 
     def _expire(self, event: Event) -> list[str]:
         """Forgets the keys that have expired, and returns the ids of their rows."""
@@ -116,6 +134,7 @@ class Neighbours(Partitions):
             order = SortedList(self._context.state, self._lists, key)
             order.reset(self._order)
             order.save()
+        self._forget(ids)
         return ids
 
     def _store(self, member: Member) -> str:
@@ -134,11 +153,7 @@ class Neighbours(Partitions):
         return [f"{key} {arrival(one):012x} {place}" for key, (one, place) in zip(keys, rows, strict=True)]
 
     def _update(self, key: str, removed: Sequence[str], added: Sequence[str]) -> dict[str, bool] | None:
-        """Changes the order of a partition. Returns None if the stored order cannot be used.
-
-        Returns:
-            The entries of the rows that DuckDB must see, each with whether its values may have changed.
-        """
+        """Changes the order of a partition. Returns `_affected`, or None if the stored order cannot be used."""
         order = SortedList(self._context.state, self._lists, key)
         if self._rows.size(key) == len(added) and not removed:
             order.reset(self._order)
@@ -147,6 +162,10 @@ class Neighbours(Partitions):
         for entry in added:
             order.add(entry)
         order.save()
+        return self._affected(order, removed, added)
+
+    def _affected(self, order: SortedList, removed: Sequence[str], added: Sequence[str]) -> dict[str, bool]:
+        """Returns the entries of the rows that DuckDB must see, each with whether its values may have changed."""
         found, places = dict.fromkeys(added, True), {*added}
         before, after, _ = self._reach
         for entry in [*removed, *added]:
@@ -168,7 +187,7 @@ class Neighbours(Partitions):
         return dict.fromkeys(entries, True)
 
 
-def _number(entry: str) -> int:
+def number_of(entry: str) -> int:
     return int(entry.split(" ", 2)[1], 16)
 
 

@@ -4,7 +4,7 @@ DuckDB evaluates every expression. The operators only decide which rows DuckDB m
 Each part of the query that combines rows is divided into three:
 
 1. A *feed*, which computes from each input row the columns that the operator needs.
-2. The operator: `Grouping`, `Partitions` or `Join`.
+2. The operator: `Grouping`, `Join`, or `Partitions` or one of its subclasses.
 3. The rest of the query, which now reads the output of the operator, and is planned in the same way.
 
 For example, `SELECT k, avg(x) FROM s WHERE x > 0 GROUP BY k` has the feed `SELECT k, x FROM s WHERE x > 0`, a grouping
@@ -64,10 +64,11 @@ from magnetar.pipelines._sql.running.grouping import Grouping
 from magnetar.pipelines._sql.running.join_order import equalities, has_single_row, with_ordered_joins
 from magnetar.pipelines._sql.running.joins import Join
 from magnetar.pipelines._sql.running.names import resolved
-from magnetar.pipelines._sql.running.neighbours import Neighbours, reach_of
+from magnetar.pipelines._sql.running.neighbours import Neighbours, is_total, reach_of
 from magnetar.pipelines._sql.running.operators import KEY, Context, Feed, KeyedOperator, Operator, Source
 from magnetar.pipelines._sql.running.partitions import Partitions
 from magnetar.pipelines._sql.running.subqueries import SubqueryJoins, is_self_contained, is_subquery_join
+from magnetar.pipelines._sql.running.totals import Totals
 
 _RANKS = ("row_number", "rank", "dense_rank", "rank_dense")
 
@@ -283,7 +284,7 @@ class _Planner:
         outputs = {print: column(name, f"over{at}") for at, print in enumerate(calls)}
         items, where = rewritten(own, lambda one: outputs.get(fingerprint(one)) or lifted.reference(one, name))
         lifted_calls = lifted.rewrite(list(calls.values()))
-        reach = reach_of(lifted_calls)
+        reach = reach_of(lifted_calls) if top is None else None
         functions = {
             f"over{at}": expression_text(_by_key(one, is_sorted=reach is not None))
             for at, one in enumerate(lifted_calls)
@@ -302,6 +303,8 @@ class _Planner:
             by_rank = [*lifted.rewrite(first["partitions"], name), *rank]
             key = by_rank if key is None or _shown(by_rank, {"select_list": items}) is not None else key
         given = self._context, name, feed, keys, functions
+        if reach and any(map(is_total, lifted_calls)):
+            return select(items, self._add(Totals(*given, reach, lifted_calls), key), where)
         return select(items, self._add(Neighbours(*given, reach) if reach else Partitions(*given, top), key), where)
 
     # --- joins ---
