@@ -428,9 +428,10 @@ def test_a_cluster_without_problems_is_healthy(cluster: Any) -> None:
     while "is slow, with writes of" in str(health := asked(cluster, "cluster", "health")):
         assert time.monotonic() < deadline, health
         time.sleep(1)
+    assert health.pop("overview")["disk_total_bytes"]
     assert health == {
         "healthy": True, "brokers": 1, "bookies": 3, "under_replicated_ledgers": 0, "unavailable_shards": 0,
-        "problems": [], "notices": [], "findings": [], "incidents": [], "cache_age_s": None,
+        "problems": [], "notices": [], "findings": [], "incidents": [], "cache_age_s": None, "down": [],
     }  # fmt: skip
     assert cluster.call("cluster", "health").out.startswith("healthy                   yes\n")
 

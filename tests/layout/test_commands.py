@@ -24,7 +24,7 @@ MUTATING = {
     "create", "delete", "seek", "skip", "produce", "consume", *BENCH,
     "drain", "undrain", "decommission", "repair", "level", "recover", "namespace", "principal",
     "apply", "throttle", "pause", "resume", "cancel", "rollback", "split", "merge", "policy", "redrive",
-    "grant", "revoke", "mode", "run", "reset", "backup", "restore", "forget-disk", "maintenance",
+    "grant", "revoke", "mode", "run", "reset", "backup", "restore", "forget", "forget-disk", "maintenance",
     "register", "compatibility", "import", "set", "offload", "partitions", "compact", "abort", "share",
     "add", "remove", "enable", "disable", "switch", "failover", "reseed", "auto",
 }  # fmt: skip
@@ -59,7 +59,7 @@ def test_every_verb_and_every_parameter_has_a_help_text() -> None:
 
 def test_every_verb_has_a_row_with_its_own_options() -> None:
     for path, verb in verbs().items():
-        rows = re.findall(rf"^\| `magnetar {' '.join(path)}\b(.*)$", PAGE, re.MULTILINE)
+        rows = re.findall(rf"^\| `magnetar {' '.join(path)}(?![\w-])(.*)$", PAGE, re.MULTILINE)
         assert len(rows) == 1, path
         shared = OF_MOST_VERBS | (OF_ALL_BENCHMARKS if path[0] == "bench" else set())
         own = {name for parameter in verb.params for name in (*parameter.opts, *parameter.secondary_opts)} - shared

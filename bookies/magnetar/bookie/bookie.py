@@ -60,6 +60,7 @@ from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataSto
 from magnetar.metadata.watch_prefix import Follower
 from magnetar.node.authorization import Authorizer, certificates_only
 from magnetar.node.lifecycle import Stack
+from magnetar.node.memory_limit import memory_notices
 from magnetar.node.registration import IdInUse, Registration
 from magnetar.node.server import InternalPort, PortCertificate, serve
 from magnetar.node.settings import BookieSettings
@@ -315,6 +316,7 @@ class Bookie:
             disk_full_in_s=self._disk_full_in_s(),
             unknown_copies=self.collector.unknown.copies,
             unknown_bytes=self.collector.unknown.size_bytes,
+            unknown_uncounted=not self.collector.unknown.is_counted,
             unreached_by=self.unreached_by(),
             wal_disk_full=self._disk.is_log_disk_full,
         )
@@ -506,7 +508,11 @@ class Bookie:
             f'the background task "{name}" keeps failing: read the log of this bookie ({error[:300]})'
             for name, error in sorted(self.failing_tasks().items())
         )
-        return *failing, *(() if self._certificate is None else self._certificate.notices())
+        return (
+            *failing,
+            *memory_notices(self.settings),
+            *(() if self._certificate is None else self._certificate.notices()),
+        )
 
     async def _watch_disk(self) -> None:
         loop = self._loop

@@ -82,7 +82,8 @@ from magnetar.client.errors import (
     SubscriptionNotFound,
     TopicNotFound,
 )
-from magnetar.client._admin.incidents import HealthIncident
+from magnetar.client._admin.incidents import DownServer, HealthIncident
+from magnetar.client._admin.ports import CheckedPort, PortCheck
 from magnetar.client._admin.ledger_verification import LedgerVerification
 from magnetar.client._admin.locate import MessageLocation, MessagePlace
 from magnetar.client.message import Message, MessageBatch
@@ -138,7 +139,13 @@ from magnetar.client._admin.overview import (
     SubscriptionMatches,
     TopicUsage,
 )
-from magnetar.client._admin.traffic import ClusterTraffic, SubscriptionBehind, TopicTraffic
+from magnetar.client._admin.traffic import (
+    ClusterOverview,
+    ClusterTraffic,
+    RunningRebalance,
+    SubscriptionBehind,
+    TopicTraffic,
+)
 from magnetar.rpc.version import VERSION as __version__
 
 __all__ = [
@@ -169,11 +176,13 @@ __all__ = [
     "BrokerDrain",
     "BrokerTraffic",
     "Cause",
+    "CheckedPort",
     "Client",
     "ClientClosed",
     "ClusterDefinitions",
     "ClusterHealth",
     "ClusterLevel",
+    "ClusterOverview",
     "ClusterTraffic",
     "ClusterUnavailable",
     "ClusterUsage",
@@ -187,6 +196,7 @@ __all__ = [
     "DeadLetter",
     "DefinitionChange",
     "DefinitionPlan",
+    "DownServer",
     "Edge",
     "EndOfTopic",
     "FragmentDescription",
@@ -230,6 +240,7 @@ __all__ = [
     "PeekedMessage",
     "Periodic",
     "PolicyDescription",
+    "PortCheck",
     "Position",
     "Producer",
     "ProducerFenced",
@@ -247,6 +258,7 @@ __all__ = [
     "RegisteredSchema",
     "RepairStatus",
     "RetriableError",
+    "RunningRebalance",
     "Schema",
     "SchemaMismatch",
     "SchemaSubject",

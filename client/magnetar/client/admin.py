@@ -16,7 +16,7 @@ from magnetar.client._admin.causes import Cause, causes
 from magnetar.client._admin.compaction import CompactionCalls
 from magnetar.client._admin.definitions.api import Definitions
 from magnetar.client._admin.geo import Geo
-from magnetar.client._admin.incidents import health_incident
+from magnetar.client._admin.incidents import DownServer, down_server, health_incident
 from magnetar.client._admin.ledger_verification import LedgerVerification, LedgerVerifier
 from magnetar.client._admin.limits import Limits
 from magnetar.client._admin.locate import MessageLocation, message_location
@@ -30,6 +30,7 @@ from magnetar.client._admin.overview import (
 )
 from magnetar.client._admin.peek import MessageState, PeekedMessage, peeked_messages, state_code
 from magnetar.client._admin.policies import PolicyCalls, PolicyDescription, PolicyValues
+from magnetar.client._admin.ports import PortCheck, port_check, try_client_ports
 from magnetar.client._admin.rebalance import Rebalance
 from magnetar.client._admin.redrive import RedriveClient, Redriving
 from magnetar.client._admin.results import (
@@ -71,9 +72,9 @@ from magnetar.client._admin.results import LostBookie as LostBookie
 from magnetar.client._admin.results import PastCut as PastCut
 from magnetar.client._admin.results import SegmentDescription as SegmentDescription
 from magnetar.client._admin.results import ShardDescription as ShardDescription
-from magnetar.client._admin.rollout import rollout_blockers
+from magnetar.client._admin.rollout import broker_blockers, rollout_blockers
 from magnetar.client._admin.tier import Tier
-from magnetar.client._admin.traffic import ClusterTraffic, cluster_traffic
+from magnetar.client._admin.traffic import ClusterTraffic, cluster_overview, cluster_traffic
 from magnetar.client._admin.transactions import Transactions
 from magnetar.client._core.epochs import take_next_epoch
 from magnetar.client._core.lifetime import Lifetime
@@ -722,6 +723,23 @@ class BrokerServers(AdminCalls):
             for b in response.brokers
         ]
 
+    async def crashed(self) -> tuple[DownServer, ...]:
+        """Returns the brokers that stopped without shutting down during the last day, and have not returned."""
+        response = await self._ask("ListBrokers", admin_pb2.ListBrokersRequest(), admin_pb2.ListBrokersResponse)
+        return tuple(map(down_server, response.crashed))
+
+    async def forget(self, broker: str, *, dry_run: bool = False) -> bool:
+        """Stops reporting a crashed broker that will not return.
+
+        Returns:
+            Whether the broker was reported as crashed.
+
+        Raises:
+            OrderRefused: The broker is running.
+        """
+        request = admin_pb2.ForgetBrokerRequest(broker_id=broker, dry_run=dry_run)
+        return (await self._call("ForgetBroker", request, admin_pb2.ForgetBrokerResponse)).was_crashed
+
     async def describe(self, broker: str, *, count: int = 20) -> BrokerDetails:
         """Returns a broker's traffic, its settings, and its `count` busiest shards (at most 1,000).
 
@@ -867,7 +885,15 @@ class Cluster(PolicyCalls):
             tuple(map(health_finding, response.findings)),
             tuple(map(health_incident, response.incidents)),
             response.cache_age_s if response.HasField("cache_age_s") else None,
+            tuple(map(down_server, response.down)),
+            cluster_overview(response.overview) if response.HasField("overview") else None,
         )
+
+    async def check_ports(self) -> PortCheck:
+        """Makes every broker connect to all other servers, and connects to the brokers' ports for clients."""
+        response = await self._ask("CheckPorts", admin_pb2.CheckPortsRequest(), admin_pb2.CheckPortsResponse)
+        own = await try_client_ports(response.client_ports, self._brokers().tls)
+        return port_check([*response.attempts, *own], dict(response.silent_brokers))
 
     async def repair(
         self,
@@ -908,7 +934,7 @@ class Cluster(PolicyCalls):
         return repair_status(response)
 
     async def check_rollout(self, *, bookies: int | None = None) -> tuple[str, ...]:
-        """Checks whether a rolling restart of the bookies, such as an upgrade, is safe now.
+        """Checks whether a rolling restart of the servers, such as an upgrade, is safe now.
 
         Args:
             bookies: The number of bookies that remain, if the rollout removes some. Bookie ids are assumed to end in 0,
@@ -919,7 +945,11 @@ class Cluster(PolicyCalls):
             The blockers, each with its remedy. The result is empty if the restart is safe.
         """
         found = await self._ask("ListBookies", admin_pb2.ListBookiesRequest(), admin_pb2.ListBookiesResponse)
-        return rollout_blockers([bookie_description(one) for one in found.bookies], await self.repair(), bookies)
+        brokers = await self._ask("ListBrokers", admin_pb2.ListBrokersRequest(), admin_pb2.ListBrokersResponse)
+        return (
+            *broker_blockers([one.broker_id for one in brokers.brokers], [one.id for one in brokers.crashed]),
+            *rollout_blockers([bookie_description(one) for one in found.bookies], await self.repair(), bookies),
+        )
 
     async def traffic(self, *, count: int = 20, recent: bool = False) -> ClusterTraffic:
         """Returns the `count` busiest topics and the `count` subscriptions that retain the most data.

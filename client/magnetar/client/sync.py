@@ -295,6 +295,8 @@ class BrokerServers(_Facade[aio_admin.BrokerServers]):
     describe = _blocking(aio_admin.BrokerServers.describe)
     drain = _blocking(aio_admin.BrokerServers.drain)
     undrain = _blocking(aio_admin.BrokerServers.undrain)
+    crashed = _blocking(aio_admin.BrokerServers.crashed)
+    forget = _blocking(aio_admin.BrokerServers.forget)
 
 
 class BookieServers(_Facade[aio_admin.BookieServers]):
@@ -315,6 +317,7 @@ class Cluster(_Facade[aio_admin.Cluster]):
     traffic = _blocking(aio_admin.Cluster.traffic)
     usage = _blocking(aio_admin.Cluster.usage)
     repair = _blocking(aio_admin.Cluster.repair)
+    check_ports = _blocking(aio_admin.Cluster.check_ports)
     check_rollout = _blocking(aio_admin.Cluster.check_rollout)
     level = _blocking(aio_admin.Cluster.level)
     raise_level = _blocking(aio_admin.Cluster.raise_level)

@@ -11,6 +11,7 @@ from prometheus_client import CollectorRegistry
 from magnetar.broker.broker import Broker
 from magnetar.http_api.schemas import SchemaRest
 from magnetar.ledger.transport.probe import keep_confirming
+from magnetar.metadata.cluster.last_seen import LastSeenRecords
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
@@ -20,6 +21,7 @@ from magnetar.node.settings import BrokerSettings
 from magnetar.node.telemetry import new_registry
 from magnetar.roles.connections import bookie_directory
 from magnetar.roles.identity_provider import identity_provider
+from magnetar.roles.last_seen import keep_last_seen
 from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import Ready, join, run_role, start_http, with_cluster_defaults
@@ -84,6 +86,7 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
     broker.tasks.adopt(*parts.supervisors)
     parts.push("broker", broker.stop)
     parts.stop_s = broker.stop_s
+    await keep_last_seen(broker, LastSeenRecords(store, keyspace), parts)
     started.append(broker)
     return Ready(
         "broker",

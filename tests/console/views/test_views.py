@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import pytest
 
-from magnetar.client import ClusterHealth, ClusterTraffic, HealthFinding, SubscriptionBehind, TopicTraffic
+from magnetar.client import (
+    BookieDescription,
+    ClusterHealth,
+    ClusterTraffic,
+    DownServer,
+    HealthFinding,
+    SubscriptionBehind,
+    TopicTraffic,
+)
 from magnetar.console.data.query_cache import Seen
 from magnetar.console.views.cluster import REMARKS_MAX, cluster_page
+from magnetar.console.views.servers import bookies_section
 from magnetar.console.views.topic_list import ROWS_MAX, select
-from magnetar.console.widgets.page import pieces
+from magnetar.console.widgets.page import Bar, pieces
 
 NOT_YET: Seen[list] = Seen(None)
 
@@ -105,3 +116,19 @@ def test_an_outage_is_named_once_by_its_most_informative_error() -> None:
 def test_data_whose_refresh_is_late_shows_its_age() -> None:
     [late] = cluster_page(Seen(None), Seen([], age_s=90.0, is_overdue=True), NOT_YET, NOT_YET).remarks
     assert "from 1 min 30 s ago" in late.pieces[0].text
+
+
+def test_a_crashed_broker_is_shown_first_although_the_cluster_is_healthy() -> None:
+    down = (DownServer("broker", "b1", "host1:7650", datetime.now(UTC)),)
+    page = cluster_page(Seen(ClusterHealth(True, 1, 3, 0, 0, (), down=down)), Seen([]), NOT_YET, NOT_YET)
+    assert page.summary.startswith("1 server is down. ")
+    assert [[cell.text for cell in row] for row in page.urgent[0].rows] == [["b1", "down", "-", "host1:7650", "-"]]
+
+
+def test_the_bar_of_a_bookie_shows_how_full_its_disk_is() -> None:
+    names = {"id": "b", "address": "", "http_address": "", "version": "", "rack": "", "state": "WRITABLE"}
+    bookie = BookieDescription(
+        **names, draining=False, copies=0, ledgers=1, bytes=25, disk_free_bytes=75, disk_total_bytes=100
+    )
+    [row] = bookies_section(Seen([bookie])).rows
+    assert [cell.bar for cell in row if cell.bar] == [Bar(25.0, None)]

@@ -37,6 +37,12 @@ The setting must exceed the interval between backups, which is rarely shorter th
 """
 GENERATION_MAX = 2_000_000
 """Keeps the restored ids below 2**53, so that JSON readers do not round them."""
+GenerationOption = Annotated[
+    int,
+    typer.Option(
+        "--generation", min=0, max=GENERATION_MAX, help="The number that a bookie asks for after a second restore."
+    ),
+]
 DEFAULT_METADATA = "etcd://127.0.0.1:2379"
 
 
@@ -94,12 +100,7 @@ def restore(
     accept_loss: Annotated[
         bool, typer.Option("--accept-loss", help="Confirm that compacted topics can lose keys of any age.")
     ] = False,
-    generation: Annotated[
-        int,
-        typer.Option(
-            "--generation", min=0, max=GENERATION_MAX, help="The number that a bookie asks for after a second restore."
-        ),
-    ] = 0,
+    generation: GenerationOption = 0,
     user: UserOption = "",
     password_file: PasswordFileOption = None,
 ) -> None:

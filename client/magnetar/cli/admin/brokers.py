@@ -1,8 +1,9 @@
-"""`magnetar brokers`: lists and drains the brokers."""
+"""`magnetar brokers`: lists, drains and forgets brokers."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -17,29 +18,69 @@ from magnetar.cli.framework.command import (
     OutputOption,
     ServerOption,
     TimeoutOption,
-    add_list,
     retry_while_unavailable,
     run_with_client,
+    show_list,
 )
 from magnetar.cli.framework.output import emit_json, emit_table, note, number_of, plain
 from magnetar.cli.framework.progress import steps_bar
 from magnetar.cli.framework.quantities import human_rate
 
 if TYPE_CHECKING:
-    from magnetar.client import BrokerDetails, BrokerDrain, Client
+    from magnetar.client import BrokerDescription, BrokerDetails, BrokerDrain, Client, DownServer
 
 POLL_S = 0.5
 BrokerArgument = Annotated[str, typer.Argument(help="Id of the broker, as `brokers list` shows it.")]
 
 app = typer.Typer(no_args_is_help=True)
 
-add_list(
-    app,
-    "Lists the running brokers with their states, shard counts and addresses.",
-    lambda client: client.admin.brokers.list(),
-    ["broker", "state", "shards", "address", "http", "version"],
-    lambda one: (one.id, one.state, one.shards, one.address, one.http_address, one.version),
-)
+
+@app.command("list")
+def list_(
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Lists the running brokers with their states, shard counts and addresses."""
+    crashed: list[DownServer] = []
+
+    async def body(client: Client) -> list[BrokerDescription]:
+        if output is Output.table:
+            crashed[:] = await client.admin.brokers.crashed()
+        return await client.admin.brokers.list()
+
+    def row(one: BrokerDescription) -> tuple[object, ...]:
+        return one.id, one.state, one.shards, one.address, one.http_address, one.version
+
+    show_list(body, ["broker", "state", "shards", "address", "http", "version"], row, output, server, timeout)
+    note_crashed(crashed)
+
+
+def note_crashed(crashed: Iterable[DownServer]) -> None:
+    for one in crashed:
+        note(f"broker {one.id} at {one.address} has been down since {one.since:%Y-%m-%d %H:%M} UTC")
+
+
+@app.command()
+def forget(
+    brokers: Annotated[list[str], typer.Argument(metavar="BROKER...", help="Ids of brokers that have crashed.")],
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Stops reporting crashed brokers that will not return."""
+
+    async def body(client: Client) -> list[str]:
+        return [broker for broker in brokers if await client.admin.brokers.forget(broker, dry_run=dry_run)]
+
+    forgotten = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({"forgotten": forgotten, "dry_run": dry_run})
+        return
+    done = "would be forgotten" if dry_run else "is forgotten"
+    for broker in brokers:
+        note(f"{broker} {done if broker in forgotten else 'is not reported as crashed'}")
 
 
 @app.command()

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from magnetar.cli.admin import backup, policies
+from magnetar.cli.admin.brokers import note_crashed
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -24,7 +25,7 @@ from magnetar.cli.framework.command import (
     fail,
     run_with_client,
 )
-from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
+from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, human_seconds, note, number_of, plain
 from magnetar.cli.framework.quantities import human_rate, parse_period, parse_rate
 from magnetar.cli.servers.role_process import needs_server
 
@@ -33,9 +34,11 @@ if TYPE_CHECKING:
         Client,
         ClusterHealth,
         ClusterLevel,
+        ClusterOverview,
         ClusterTraffic,
         ClusterUsage,
         HealthIncident,
+        PortCheck,
         RepairStatus,
     )
 
@@ -64,21 +67,77 @@ def health(
         if output is Output.json:
             emit_json(plain(found))
         else:
-            for incident in found.incidents:
-                _show_incident(incident, show_all=show_all)
-            ages = [] if found.cache_age_s is None else [human_seconds(found.cache_age_s)]
-            emit_facts(
-                [
-                    ("healthy", found.healthy),
-                    ("brokers", found.brokers),
-                    ("bookies", found.bookies),
-                    ("under-replicated ledgers", found.under_replicated_ledgers),
-                    ("unavailable shards", found.unavailable_shards),
-                    *(("cached records", f"at most {age} old (see --fresh)") for age in ages),
-                    *(("problem", problem) for problem in (found.problems if show_all else found.other_problems)),
-                    *(("notice", notice) for notice in found.notices),
-                ]
-            )
+            _show_health(found, show_all=show_all)
+
+
+def _show_health(found: ClusterHealth, *, show_all: bool) -> None:
+    def servers(role: str, running: int) -> str:
+        down = sum(one.role == role for one in found.down)
+        return f"{running:,}" + (f" running, {down:,} down" if down else "")
+
+    for incident in found.incidents:
+        _show_incident(incident, show_all=show_all)
+    ages = [] if found.cache_age_s is None else [human_seconds(found.cache_age_s)]
+    emit_facts(
+        [
+            ("healthy", found.healthy),
+            ("brokers", servers("broker", found.brokers)),
+            ("bookies", servers("bookie", found.bookies)),
+            ("under-replicated ledgers", found.under_replicated_ledgers),
+            ("unavailable shards", found.unavailable_shards),
+            *([] if found.overview is None else _overview_facts(found.overview)),
+            *(("cached records", f"at most {age} old (see --fresh)") for age in ages),
+            *(("problem", problem) for problem in (found.problems if show_all else found.other_problems)),
+            *(("notice", notice) for notice in found.notices),
+        ]
+    )
+
+
+def _overview_facts(found: ClusterOverview) -> list[tuple[str, str]]:
+    total, used = Size(found.disk_total_bytes), Size(found.disk_total_bytes - found.disk_free_bytes)
+    disks = f"{used} of {total} used, the fullest disk at {100 * found.fullest_disk:.0f} %"
+    messages = f"{'at least ' if found.traffic_incomplete else ''}{found.messages_per_s:,.0f} messages/s"
+    moves = [
+        f"rebalance {one.id} of {'bookies' if one.of_bookies else 'brokers'}: {one.moves_done:,} of "
+        f"{number_of(one.moves, 'move')} done{', paused' if one.paused else ''}"
+        for one in found.rebalances
+    ]
+    if found.pending_copies:
+        moves.append(f"{number_of(found.pending_copies, 'ledger replica')} to copy")
+    return [
+        ("capacity", disks if found.disk_total_bytes else "unknown"),
+        ("traffic", f"{messages}, {human_rate(found.bytes_per_s)} in, {human_rate(found.delivered_bytes_per_s)} out"),
+        *(("moves", move) for move in moves or ["none"]),
+    ]
+
+
+@app.command()
+def check(
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Checks every server's ports, addresses and certificates, and the health. Exits with 10 if there is a problem."""
+
+    async def body(client: Client) -> tuple[PortCheck, ClusterHealth | None]:
+        ports = await client.admin.cluster.check_ports()
+        # The health of servers that cannot reach each other would only repeat that in other words.
+        return ports, None if ports.problems else await client.admin.cluster.health()
+
+    ports, found = run_with_client(server, timeout, body)
+    with ending_with(0 if found is not None and found.healthy else EXIT_UNHEALTHY):
+        if output is Output.json:
+            emit_json({**plain(ports), "health": plain(found)})
+            return
+        emit_table(
+            ["server", "address", "reached from"],
+            [(one.server, one.address, ", ".join(one.reached_from)) for one in ports.ports],
+        )
+        print()
+        if found is None:
+            emit_facts(("problem", problem) for problem in ports.problems)
+        else:
+            _show_health(found, show_all=False)
 
 
 def _show_incident(incident: HealthIncident, *, show_all: bool) -> None:
@@ -146,6 +205,7 @@ def repair(
         return
     if dry_run:
         note("after this change:")
+    unknown = "not counted yet" if found.unknown_uncounted else found.unknown_copies
     emit_facts(
         [
             ("repair", "on" if found.enabled else "off"),
@@ -155,7 +215,7 @@ def repair(
             *((f"lost {one.id}", "given up" if one.given_up else "waited for") for one in found.lost),
             *((f"copies, {reason}", copies) for reason, copies in found.copies.items()),
             ("copies, stalled", found.stalled),
-            *([("copies, unknown", found.unknown_copies)] if found.unknown_copies else []),
+            *([("copies, unknown", unknown)] if unknown else []),
             *(("archived shards to delete", topic) for topic in found.unknown_archives),
             *(("problem", problem) for problem in found.problems),
         ]
@@ -185,6 +245,8 @@ def check_rollout(
 
     async def body(client: Client) -> list[str]:
         found = await client.admin.cluster.check_rollout(bookies=bookies)
+        if output is Output.table and not found:
+            note_crashed(await client.admin.brokers.crashed())
         return [*found, *level_blocker(await _feature_level(client))]
 
     try:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import fields, is_dataclass
@@ -17,6 +19,9 @@ from magnetar.text.format import number_of as number_of
 from magnetar.text.format import printable as printable
 
 WIDTH_WITHOUT_TERMINAL = 160
+WRAPPED_WIDTH_MIN = 30
+_WORD = re.compile(r"(?:`magnetar [^`]*`|\S)+")
+"""A word, or a whole command, which must stay on one line so that it can be copied."""
 
 
 def emit_json(value: Any) -> None:
@@ -46,10 +51,24 @@ def emit_table(columns: Sequence[str], rows: Sequence[Sequence[object]], *, titl
 
 
 def emit_facts(facts: Iterable[tuple[str, object]]) -> None:
-    """Prints one name and value per line."""
+    """Prints one name and value per line. On a terminal, a long value is wrapped between words."""
     facts = list(facts)
     width = max(len(name) for name, _ in facts)
-    sys.stdout.write("".join(f"{name:<{width}}  {_cell(value)}\n" for name, value in facts))
+    room = shutil.get_terminal_size().columns - width - 2 if sys.stdout.isatty() else 0
+    indent = "\n" + " " * (width + 2)
+    sys.stdout.write("".join(f"{name:<{width}}  {indent.join(_wrapped(_cell(one), room))}\n" for name, one in facts))
+
+
+def _wrapped(text: str, width: int) -> list[str]:
+    if len(text) <= width or width < WRAPPED_WIDTH_MIN:
+        return [text]
+    lines, start, end = [], 0, 0
+    for word in _WORD.finditer(text):
+        if word.end() - start > width and end > start:
+            lines.append(text[start:end])
+            start = word.start()
+        end = word.end()
+    return [*lines, text[start:]]
 
 
 def emit_text(text: str) -> None:

@@ -45,3 +45,23 @@ def health_incident(found: admin_pb2.HealthIncident) -> HealthIncident:
         datetime.fromtimestamp(found.since_us / 1e6, UTC) if found.since_us else None,
         tuple(found.problems),
     )
+
+
+@dataclass(frozen=True, slots=True)
+class DownServer:
+    """A server that is not running, although no operator has removed it.
+
+    Attributes:
+        role: "broker" or "bookie".
+        address: Its last address, or None if that is not known.
+        since: When it went down, to about a minute.
+    """
+
+    role: str
+    id: str
+    address: str | None
+    since: datetime
+
+
+def down_server(found: admin_pb2.DownServer) -> DownServer:
+    return DownServer(found.role, found.id, found.address or None, datetime.fromtimestamp(found.since_us / 1e6, UTC))

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal
 
-from magnetar.client._admin.incidents import HealthIncident
+from magnetar.client._admin.incidents import DownServer, HealthIncident
+from magnetar.client._admin.traffic import ClusterOverview
 from magnetar.client.message import from_microseconds
 from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
 
@@ -315,6 +316,9 @@ class ClusterHealth:
         findings: The problems and notices in machine-readable form. Empty if the broker runs an older version.
         incidents: The failed servers that explain some of the problems.
         cache_age_s: If the broker used cached topic, shard and ledger records, their maximum age. Otherwise None.
+        down: The brokers that crashed, and the bookies that are not running. A server whose work others have taken over
+            is listed for one day.
+        overview: The capacity, traffic and running moves. None if the broker runs an older version.
     """
 
     healthy: bool
@@ -327,6 +331,8 @@ class ClusterHealth:
     findings: tuple[HealthFinding, ...] = ()
     incidents: tuple[HealthIncident, ...] = ()
     cache_age_s: float | None = None
+    down: tuple[DownServer, ...] = ()
+    overview: ClusterOverview | None = None
 
     @property
     def other_problems(self) -> tuple[str, ...]:
@@ -485,6 +491,7 @@ class RepairStatus:
         stalled_copies: The `stalled` count, broken down by reason.
         unknown_archives: With `forget_unknown`, the topics whose archived shards are missing from the metadata. The
             objects of these shards will be deleted.
+        unknown_uncounted: Whether `unknown_copies` and `unknown_bytes` are too low, because bookies are still counting.
         keep_deleted: Seconds for which all bookies keep deleted data, unless their own setting is longer.
     """
 
@@ -501,6 +508,7 @@ class RepairStatus:
     stalled_copies: Mapping[str, int] = field(default_factory=dict)
     unknown_archives: tuple[str, ...] = ()
     keep_deleted: int = 0
+    unknown_uncounted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -719,6 +727,7 @@ def repair_status(response: repair_pb2.ConfigureRepairResponse) -> RepairStatus:
         stalled_bookies=dict(response.stalled_bookies),
         unknown_copies=response.unknown_copies,
         unknown_bytes=response.unknown_bytes,
+        unknown_uncounted=response.unknown_uncounted,
         unknown_archives=tuple(response.unknown_archives),
         stalled_copies={_copy_reason(one.reason): one.stalled for one in response.copies if one.stalled},
     )

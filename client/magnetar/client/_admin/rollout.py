@@ -1,4 +1,4 @@
-"""Checks whether bookies can be restarted one by one, as in an upgrade, and whether some can be removed.
+"""Checks whether servers can be restarted one by one, as in an upgrade, and whether some bookies can be removed.
 
 Pure: this module does no I/O.
 """
@@ -20,6 +20,18 @@ def number_in(bookie: str) -> int | None:
     """Returns the number at the end of an id such as `magnetar-bookie-3`, or None if there is none."""
     found = re.search(r"\d+$", bookie)
     return int(found[0]) if found else None
+
+
+def broker_blockers(running: Sequence[str], crashed: Sequence[str]) -> tuple[str, ...]:
+    """Returns a blocker if crashes have left only one broker. A cluster that is meant to have one may restart it."""
+    if len(running) != 1 or not crashed:
+        return ()
+    names, more = crashed[:NAMED_MAX], len(crashed) - NAMED_MAX
+    down = ", ".join(names) + (f" and {more} more" if more > 0 else "")
+    return (
+        f"restarting broker {running[0]} would stop the cluster, because {down} crashed: start another broker first, "
+        f"or accept that with `magnetar brokers forget {' '.join(crashed)}`",
+    )
 
 
 def rollout_blockers(bookies: Sequence[BookieDescription], repair: RepairStatus, keep: int | None) -> tuple[str, ...]:

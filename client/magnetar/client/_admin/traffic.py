@@ -1,4 +1,4 @@
-"""The traffic of a cluster, as `client.admin.cluster.traffic` returns it."""
+"""The traffic of a cluster, as `client.admin.cluster.traffic` returns it, and the overview in a health check."""
 
 from __future__ import annotations
 
@@ -61,4 +61,54 @@ def cluster_traffic(found: admin_pb2.DescribeTrafficResponse) -> ClusterTraffic:
             for one in found.behind
         ),
         tuple(found.silent_brokers),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class RunningRebalance:
+    """A rebalance that has not ended. `moves_done` includes the skipped moves."""
+
+    id: str
+    of_bookies: bool
+    paused: bool
+    moves: int
+    moves_done: int
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterOverview:
+    """The capacity, the traffic of the last 10 seconds, and the running moves of a cluster.
+
+    Attributes:
+        disk_total_bytes: The size of the running bookies' disks. A disk that bookies share is counted once.
+        fullest_disk: The fraction of the fullest disk that is in use.
+        traffic_incomplete: Whether a broker did not report its traffic.
+        pending_copies: The copies of ledgers that repair, drains and rebalances have scheduled.
+    """
+
+    disk_total_bytes: int
+    disk_free_bytes: int
+    fullest_disk: float
+    messages_per_s: float
+    bytes_per_s: float
+    delivered_bytes_per_s: float
+    traffic_incomplete: bool
+    pending_copies: int
+    rebalances: tuple[RunningRebalance, ...]
+
+
+def cluster_overview(found: admin_pb2.ClusterOverview) -> ClusterOverview:
+    return ClusterOverview(
+        found.disk_total_bytes,
+        found.disk_free_bytes,
+        found.fullest_disk,
+        found.messages_per_s,
+        found.bytes_per_s,
+        found.delivered_bytes_per_s,
+        found.traffic_incomplete,
+        found.pending_copies,
+        tuple(
+            RunningRebalance(one.operation_id, one.of_bookies, one.paused, one.moves, one.moves_done)
+            for one in found.rebalances
+        ),
     )

@@ -16,11 +16,11 @@ ResponseT = TypeVar("ResponseT", bound=ProtobufMessage)
 SCANS = frozenset(
     {
         "ClusterHealth", "DescribeBroker", "DescribeUsage", "ListBookies", "ListBrokers", "ListLedgers",
-        "PlanRebalance", "SearchSubscriptions",
+        "CheckPorts", "PlanRebalance", "SearchSubscriptions",
     }
 )  # fmt: skip
-"""The methods that read the records of all topics. In a large cluster they take seconds, and sending them to a further
-broker after each second would make all brokers do the same work.
+"""The methods that read the records of all topics, or that wait for other servers. They can take seconds, and sending
+them to a further broker after each second would make all brokers do the same work.
 """
 
 

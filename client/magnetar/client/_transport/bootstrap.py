@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TypeVar
 
 from magnetar.client._transport.broker_error import BrokerError, unavailable
-from magnetar.client._transport.rpc import BrokerRpc, RpcStream
+from magnetar.client._transport.rpc import BrokerRpc, GrpcRpc, RpcStream
 from magnetar.client.errors import InvalidArgument
+from magnetar.rpc.channel import ChannelTls
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.waits import Wait, reporting
 
@@ -52,6 +53,11 @@ class Brokers:
     def preferred(self) -> str:
         """The broker that responded last."""
         return self._preferred
+
+    @property
+    def tls(self) -> ChannelTls | None:
+        """The TLS credentials of the connections to brokers, or None if they are not encrypted."""
+        return self._rpc.tls if isinstance(self._rpc, GrpcRpc) else None
 
     def learn(self, addresses: Iterable[str]) -> None:
         """Adds these addresses to the known brokers."""

@@ -24,7 +24,7 @@ from magnetar.client._transport.broker_error import (
 from magnetar.client._transport.credentials import Credentials, TokenSource
 from magnetar.client._transport.tls import diagnose_tls
 from magnetar.rpc.address import BROKER_PORT
-from magnetar.rpc.channel import Channel, error_of, open_channel, other_protocol
+from magnetar.rpc.channel import Channel, ChannelTls, error_of, open_channel, other_protocol
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.tasks import is_cancelled
 from magnetar.v1 import common_pb2
@@ -94,6 +94,10 @@ class GrpcRpc:
         self._channels: dict[str, Channel] = {}
         self._replaced: deque[Channel] = deque(maxlen=REPLACED_CHANNELS_MAX)
         self._is_closed = False
+
+    @property
+    def tls(self) -> ChannelTls | None:
+        return self._credentials.tls
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
         time = asyncio.get_running_loop().time

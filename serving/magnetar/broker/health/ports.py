@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from magnetar.broker.stats.reports import BrokerReports
@@ -29,6 +30,8 @@ from magnetar.rpc.ports import CONNECT_S, why_unreachable
 from magnetar.v1 import admin_pb2 as pb
 
 REPORT_S = CONNECT_S + 2.0
+RECONNECT_S = 1.5
+"""How long a channel may take to notice that a restarted broker is back."""
 
 
 class PortChecks:
@@ -51,10 +54,13 @@ class PortChecks:
         async def nothing() -> pb.ReportPortsResponse:
             return pb.ReportPortsResponse()
 
-        # `collect` would ask the other brokers only after this broker's own attempts have timed out.
-        own, reports = await asyncio.gather(
-            self._report(), self._reports.collect("ReportPorts", pb.ReportPortsRequest(), nothing, REPORT_S)
-        )
+        # With `self._report`, the other brokers would be asked only after this broker's attempts have timed out.
+        collect = partial(self._reports.collect, "ReportPorts", pb.ReportPortsRequest(), nothing, REPORT_S)
+        own, reports = await asyncio.gather(self._report(), collect())
+        reached = (one.port.id for one in own.attempts if one.port.role == "broker" and not one.failure)
+        if any(isinstance(reports.get(broker), RpcError) for broker in reached):
+            await asyncio.sleep(RECONNECT_S)
+            reports = await collect()
         response = pb.CheckPortsResponse()
         for broker, report in sorted({**reports, self._settings.id: own}.items()):
             if isinstance(report, RpcError):

@@ -250,8 +250,10 @@ class LivePages:
         return storage_page(*responses, balancing, may_change=self._may_change_servers)
 
     async def brokers(self, _request: Request) -> Page:
-        brokers = await self._scans.brokers()
-        return brokers_page(brokers, may_change=self._may_change_servers)
+        brokers, crashed = await asyncio.gather(
+            self._scans.brokers(), self._scans.scan("crashed brokers", lambda admin: admin.brokers.crashed(), HEALTH_S)
+        )
+        return brokers_page(brokers, crashed.value or (), may_change=self._may_change_servers)
 
 
 def _resolution(request: Request) -> Resolution:

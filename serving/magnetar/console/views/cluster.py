@@ -48,8 +48,9 @@ def cluster_page(
     if health.is_outage:
         banners.insert(0, outage_banner(responses))
         responses = [one for one in responses if one.problem and not one.is_outage]
-    failed = {one.kind.partition("_")[0] for one in incidents}
-    servers = {"brokers": brokers_section(brokers), "bookies": bookies_section(bookies)}
+    down = health.value.down if health.value else ()
+    failed = {one.kind.partition("_")[0] for one in incidents} | {f"{one.role}s" for one in down}
+    servers = {"brokers": brokers_section(brokers, down=down), "bookies": bookies_section(bookies)}
     return Page(
         "Cluster",
         summary="" if banners else _summary(health, bookies.value or ()),
@@ -77,7 +78,9 @@ def _summary(health: Seen[ClusterHealth], bookies: Sequence[BookieDescription]) 
         return "The cluster is not responding. This is its last known state"
     if found.problems:
         return number_of(len(found.problems), "problem")
-    return ". ".join(filter(None, ["All data is fully replicated, and all shards are available", disks_last(bookies)]))
+    down = f"{number_of(len(found.down), 'server')} {'is' if len(found.down) == 1 else 'are'} down"
+    available = "All data is fully replicated, and all shards are available"
+    return ". ".join(filter(None, [down if found.down else "", available, disks_last(bookies)]))
 
 
 def _cache_age(health: Seen[ClusterHealth]) -> list[Figure]:

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         BrokerDetails,
         ClusterTraffic,
         ClusterUsage,
+        DownServer,
         RebalanceOperation,
         RepairStatus,
         TierStatus,
@@ -59,7 +60,9 @@ FULL_PERCENT = 90
 """The usage at which a disk is highlighted. A bookie stops writing at a slightly higher usage."""
 
 
-def brokers_page(brokers: Seen[list[BrokerDescription]], *, may_change: bool = False) -> Page:
+def brokers_page(
+    brokers: Seen[list[BrokerDescription]], down: Sequence[DownServer] = (), *, may_change: bool = False
+) -> Page:
     found = brokers.value or ()
     shards = sum(broker.shards for broker in found)
     return Page(
@@ -67,18 +70,25 @@ def brokers_page(brokers: Seen[list[BrokerDescription]], *, may_change: bool = F
         summary=f"{number_of(len(found), 'broker')} with {number_of(shards, 'shard')}" if found else "",
         remarks=missing([brokers]),
         actions=[("Rebalance", "/cluster/change/rebalance?goal=brokers")] if may_change else [],
-        sections=[brokers_section(brokers, "", may_change=may_change)],
+        sections=[brokers_section(brokers, "", down=down, may_change=may_change)],
         command=command("brokers", "list"),
     )
 
 
 def brokers_section(
-    brokers: Seen[list[BrokerDescription]], title: str = "Brokers", *, may_change: bool = False
+    brokers: Seen[list[BrokerDescription]],
+    title: str = "Brokers",
+    *,
+    down: Sequence[DownServer] = (),
+    may_change: bool = False,
 ) -> Section:
+    running = {one.id for one in brokers.value or ()}
+    crashed = [_crashed(one, may_change) for one in down if one.role == "broker" and one.id not in running]
     return Section(
         title,
         ("broker", "state", "shards", "address", "version", *["action"] * may_change),
-        [
+        crashed
+        + [
             (
                 Cell(one.id, href=broker_path(one.id)),
                 Cell(one.state.lower(), is_state=True, tone="" if one.state == "SERVING" else "warn"),
@@ -91,6 +101,11 @@ def brokers_section(
         ],
         empty(brokers, "No broker is running. Start one with: magnetar broker"),
     )
+
+
+def _crashed(broker: DownServer, may_change: bool) -> tuple[Cell, ...]:
+    state, shards = Cell("down", is_state=True, tone="bad"), Cell("-", is_number=True)
+    return Cell(broker.id), state, shards, Cell(broker.address or "-"), *[Cell("-")] * (1 + may_change)
 
 
 def _drain(path: str, server: str, *, is_draining: bool) -> Cell:
@@ -135,7 +150,6 @@ def bookies_section(
     bookies: Seen[list[BookieDescription]], title: str = "Storage", *, may_change: bool = False
 ) -> Section:
     is_complete = _are_sizes_complete(bookies.value or ())
-    largest = max((one.bytes for one in bookies.value or ()), default=0)
     return Section(
         title,
         (
@@ -157,7 +171,7 @@ def bookies_section(
                 _used(one),
                 measured(human_bytes(one.disk_total_bytes)) if one.disk_total_bytes else Cell("-", is_number=True),
                 _full_in(one),
-                bar(measured(at_least(human_bytes(one.bytes), is_complete=is_complete)), one.bytes, largest),
+                measured(at_least(human_bytes(one.bytes), is_complete=is_complete)),
                 number(one.ledgers),
                 number(one.copies, tone="warn" if one.copies else ""),
                 Cell(one.rack or "-"),
@@ -181,7 +195,7 @@ def _used(bookie: BookieDescription) -> Cell:
     percent = used_percent(bookie)
     if percent is None:
         return Cell("-", is_number=True)
-    return Cell(str(percent), "%", tone="bad" if percent >= FULL_PERCENT else "", is_number=True)
+    return bar(Cell(str(percent), "%", tone="bad" if percent >= FULL_PERCENT else ""), percent, 100)
 
 
 def _full_in(bookie: BookieDescription) -> Cell:
