@@ -18,6 +18,7 @@ RELEASE = "93672703"
 WORKERS = "client/consumer/test_running_workers.py"
 KEEPS = f"{WORKERS}::test_a_plain_function_runs_in_a_thread"
 BREAKS = f"{WORKERS}::test_no_more_handlers_run_than_asked_for"
+WITHOUT_HEADER = "test_rows_of_a_table_without_a_header_are_sent_also_if_they_are_like_the_first"
 
 
 def run(*arguments, first_on_path=""):
@@ -41,10 +42,12 @@ def test_a_planted_break_fails_the_run(tmp_path):
     assert "1 failed, 1 passed" in ran.stdout
 
 
-def test_an_expected_failure_that_passes_fails_the_run(tmp_path):
-    selection = tmp_path / "selection.toml"
-    selection.write_text(f'{SELECTION.read_text()}\n[[corrected]]\nwrong_result = "None."\ntests = ["{BREAKS}"]\n')
-    ran = run(f"--only={BREAKS}", f"--selection={selection}")
+def test_an_expected_failure_that_passes_or_fails_in_another_way_fails_the_run(tmp_path):
+    selection, other = tmp_path / "selection.toml", "cli/input/test_saved_files.py"
+    entry = f'[[corrected]]\nwrong_result = "None."\nfails_with = "none"\ntests = ["{BREAKS}"]\n'
+    selection.write_text(SELECTION.read_text().replace("[b'logout,ok']", "another error") + entry)
+    ran = run(f"--only={BREAKS}", f"--only={other}::{WITHOUT_HEADER}", f"--selection={selection}")
+    assert "2 failed" in ran.stdout
     assert ran.returncode == 1
     assert "[XPASS(strict)] None." in ran.stdout
 

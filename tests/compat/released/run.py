@@ -32,7 +32,8 @@ def prepare(folder: Path, release: str, selection: Selection) -> None:
         (folder / source).symlink_to(REPOSITORY / source)
     ignored = shutil.ignore_patterns("__pycache__", *selection.released_helpers)
     shutil.copytree(REPOSITORY / "tests/testing", folder / "tests/testing", ignore=ignored, dirs_exist_ok=True)
-    shutil.copy(REPOSITORY / "tests/conftest.py", folder / "tests")
+    for file in selection.current_fixtures:
+        shutil.copy(REPOSITORY / "tests" / file, folder / "tests" / file)
     shutil.copy(Path(__file__).with_name("selection.py"), folder / "tests/released_selection.py")
 
 

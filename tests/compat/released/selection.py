@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from pathlib import Path
 from typing import NamedTuple
@@ -15,15 +16,16 @@ class Selection(NamedTuple):
     """What runs for one release. Tests are named relative to `tests/`, with or without their parameters.
 
     Attributes:
-        expected: The reason for each test that has to fail.
+        expected: For each test that has to fail, the reason and a part of its error message.
         internal: The reason for each test that does not run, because it is no test of a public interface.
     """
 
     tests: list[str]
     quick: list[str]
     released_helpers: list[str]
-    expected: dict[str, str]
-    internal: dict[str, str]
+    current_fixtures: list[str]
+    expected: dict[str, tuple[str, str]]
+    internal: dict[str, tuple[str, str]]
 
     @staticmethod
     def releases(file: Path) -> list[str]:
@@ -33,13 +35,13 @@ class Selection(NamedTuple):
     def load(cls, file: Path, release: str) -> Selection:
         found = tomllib.loads(file.read_text())
 
-        def reasons(table: str, field: str) -> dict[str, str]:
+        def reasons(table: str, field: str) -> dict[str, tuple[str, str]]:
             entries = [one for one in found.get(table, ()) if release in one.get("releases", [release])]
-            return {test: one[field] for one in entries for test in one["tests"]}
+            return {test: (one[field], one.get("fails_with", "")) for one in entries for test in one["tests"]}
 
-        expected = reasons("corrected", "wrong_result") | reasons("optional", "option")
-        quick = found["quick"].get(release, [])
-        return cls(found["tests"], quick, found["released_helpers"], expected, reasons("internal", "uses"))
+        expected = reasons("corrected", "wrong_result") | reasons("optional", "option") | reasons("extended", "added")
+        helpers = found["released_helpers"], found["current_fixtures"]
+        return cls(found["tests"], found["quick"].get(release, []), *helpers, expected, reasons("internal", "uses"))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -53,10 +55,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.hook.pytest_deselected(items=[item for item in items if _reason(selection.internal, item)])
     items[:] = [item for item in items if not _reason(selection.internal, item)]
     for item in items:
-        if reason := _reason(selection.expected, item):
-            item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
+        if expected := _reason(selection.expected, item):
+            reason, fails_with = expected
+            raises = pytest.RaisesExc(match=re.escape(fails_with))
+            item.add_marker(pytest.mark.xfail(reason=reason, raises=raises, strict=True))
 
 
-def _reason(reasons: dict[str, str], item: pytest.Item) -> str | None:
+def _reason(reasons: dict[str, tuple[str, str]], item: pytest.Item) -> tuple[str, str] | None:
     name = item.nodeid.removeprefix("tests/")
     return reasons.get(name) or reasons.get(name.partition("[")[0])
