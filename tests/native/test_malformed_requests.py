@@ -24,7 +24,7 @@ UNARY = [
 WITHOUT_FIELDS = (
     "ListTopics", "ListLedgers", "ListBrokers", "ListBookies", "ListRebalances", "ConfigureRepair",
     "ReportLoads", "ReportUnattended", "ReportOpenLedgers", "ReportStorage", "ClusterLevel", "ConfigurePolicy",
-    "DescribeUsage", "SearchSubscriptions", "ReportSettings",
+    "DescribeUsage", "SearchSubscriptions", "ReportSettings", "CheckPorts", "ReportPorts",
     "DescribeTraffic", "ListLimits", "ReportDemand", "ConfigureTier", "ReportTier", "ConfigureBalancing",
 )  # fmt: skip
 """Requests that may be empty."""

@@ -1,12 +1,19 @@
 """Servers that are down stay visible after others have taken over their work."""
 
+from types import SimpleNamespace
+
+import pytest
+
 from magnetar.broker.health.checks import Findings, commands_in
 from magnetar.broker.health.down_servers import down_servers
 from magnetar.metadata.cluster.last_seen import REMEMBERED_S, LastSeenRecords
 from magnetar.metadata.model.codec import encode_loss
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import LAST_SEEN
 from magnetar.metadata.model.records import Loss, Owner
 from magnetar.metadata.store import Put
+from magnetar.node.lifecycle import Stack
+from magnetar.roles.last_seen import keep_last_seen
 from testing.memory_store import MemoryStore
 
 KEYS = Keyspace("test")
@@ -54,3 +61,13 @@ async def test_a_repaired_bookie_is_a_notice_for_a_day_and_a_drained_one_is_not(
         assert notice.text.startswith("bookie repaired has been down since 1970-01-01 00:00 UTC, and other bookies")
         down, notices = await down_servers(store, KEYS, findings, DAY_US + 5)
         assert ([one.id for one in down], notices) == (["holding"], [])
+
+
+@pytest.mark.parametrize("features", [(), (LAST_SEEN,)])
+async def test_a_broker_keeps_its_record_while_it_runs_if_the_feature_level_allows_that(features):
+    async with MemoryStore() as store:
+        broker, parts = SimpleNamespace(settings=SimpleNamespace(id="b"), address="b:1", features=features), Stack()
+        await keep_last_seen(broker, LastSeenRecords(store, KEYS), parts)
+        assert len((await store.range(KEYS.root)).items) == len(features)
+        await parts.close()
+        assert not (await store.range(KEYS.root)).items

@@ -191,6 +191,14 @@ async def test_a_backup_that_is_restored_again_repeats_no_number_of_the_first_ti
 
 
 @pytest.mark.slow
+async def test_the_brokers_of_a_backup_are_not_reported_as_crashed(stores: list[EtcdMetadata], tmp_path: Path) -> None:
+    old, new = stores
+    await fill(old)
+    await old.txn([], [Put(KEYS.last_seen("b0"), b"5 host:1")])
+    await restore(new, await copied(old, tmp_path / "backup"), now_us=6)
+    assert await new.get(KEYS.last_seen("b0")) is None
+
+
 async def test_a_backup_is_that_of_one_revision(stores: list[EtcdMetadata], tmp_path: Path) -> None:
     """Each transaction puts the same number into the first and the last record."""
     store = stores[0]

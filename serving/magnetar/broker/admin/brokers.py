@@ -22,7 +22,7 @@ from magnetar.metadata.model.records import BrokerRegistration, Owner, ShardReco
 from magnetar.metadata.store import Delete, KeyValue, MetadataStore, Put, absent, exists
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
-from magnetar.node.rpc import Context, unavailable
+from magnetar.node.rpc import Context, invalid_argument, unavailable
 from magnetar.placement.cluster_view import preferred_broker
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.v1 import admin_pb2 as pb
@@ -55,6 +55,8 @@ class BrokerAdmin:
 
     @rpc("ForgetBroker", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def forget(self, request: pb.ForgetBrokerRequest, _context: Context) -> pb.ForgetBrokerResponse:
+        if not request.broker_id:
+            raise invalid_argument("the request names no broker: see `magnetar brokers list`")
         if request.broker_id in await self._brokers():
             raise operation_refused(f"the broker is running: stop it to remove it (broker=`{request.broker_id}`)")
         for record in await self._last_seen.crashed(self._now_us()):
