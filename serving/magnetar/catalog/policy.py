@@ -48,6 +48,7 @@ DEFAULT = Policy(
         compaction_max_lag_us=0,
         compaction_ratio=CompactionRules().ratio,
         tombstone_retention_us=CompactionRules().tombstone_retention_us,
+        compare_keys=None,  # This means on. An older peer reports the same, so the clusters' policies stay equal.
     ),
     placement=PlacementPolicy(racks=RackMode.PREFER),
     tiering=TieringPolicy(NEVER_OFFLOAD, LOCAL_RETENTION_US, local_bytes=0),

@@ -1,8 +1,8 @@
 """Delays a deletion in a partition until the other partitions have recorded the values that its messages supersede.
 
 `broker/compaction/other_partitions.py` makes that comparison. It must never fill the disks, so the messages are deleted
-without it if it takes too long or if bookies are short of space. The shard then first records their time, from which
-the reader of a table knows which values may be outdated.
+without it if it takes too long or if bookies are short of space. A policy can also turn it off. The shard then first
+records their time, from which the reader of a table knows which values may be outdated.
 
 A request to delete messages cannot wait that long. It records their time and hides them. They stay stored while the
 comparison continues, and the time is withdrawn if that succeeds.

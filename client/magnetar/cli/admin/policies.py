@@ -50,7 +50,7 @@ class Auto(StrEnum):
     by_use = "by-use"
 
 
-class Geo(StrEnum):
+class OnOff(StrEnum):
     on = "on"
     off = "off"
 
@@ -143,7 +143,8 @@ VALUES = {
         float, {"min": 0, "max": 1, "help": "Compact a shard when this share of it is uncompacted."}, "{:g}".format
     ),
     "tombstone_retention": _period("How long a tombstone is kept after it was first compacted.", "none"),
-    "geo": Value(Geo, {"help": "off: do not copy a topic to the peer of its geo-replicated namespace."}),
+    "compare_keys": Value(OnOff, {"help": "off: delete messages without searching other partitions for their keys."}),
+    "geo": Value(OnOff, {"help": "off: do not copy a topic to the peer of its geo-replicated namespace."}),
     "geo_subscriptions": Value(
         str,
         {

@@ -67,6 +67,7 @@ class PolicyValues(TypedDict, total=False):
     tombstone_retention: float | timedelta | str | None
     geo: str | None
     geo_subscriptions: str | Sequence[str] | None
+    compare_keys: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,6 +204,8 @@ class PolicyDescription:
         geo_subscriptions: The comma-separated names of the subscriptions and Kafka groups that fail over. A name may
             end in `*`, and a leading `!` leaves it out. None means all of them in one-way mode, and none in
             active-active mode.
+        compare_keys: Whether a partition looks for older values of its keys in the other partitions before it deletes
+            messages: `on` or `off`. Only tables need this. A compacted topic ignores the setting, and always looks.
     """
 
     auto: str = field(metadata=_choice("scaling", "auto", AUTO_SCALING))
@@ -228,6 +231,7 @@ class PolicyDescription:
     tombstone_retention: timedelta = field(default=timedelta(1), metadata=_time("keeping", "tombstone_retention_us"))
     geo: str = field(default="on", metadata=_choice("geo", "replicated", {"on": True, "off": False}))
     geo_subscriptions: str | None = field(default=None, metadata=_names("geo", "subscriptions"))
+    compare_keys: str = field(default="on", metadata=_choice("keeping", "compare_keys", {"on": True, "off": False}))
 
 
 _SENT: Mapping[str, _Sent] = {one.name: one.metadata["sent"] for one in fields(PolicyDescription) if one.metadata}
@@ -264,6 +268,10 @@ class PolicyCalls(AdminCalls):
             if any(values.get(name) is not None for name in _OF_COMPACTION):
                 raise OrderRefused("the broker runs an older version, which cannot compact topics: upgrade it")
             response.keeping.cleanup = metadata_pb2.CLEANUP_DELETE
+        if not response.keeping.HasField("compare_keys"):
+            if request.keeping.HasField("compare_keys"):
+                raise OrderRefused("the broker runs an older version, which always compares keys: upgrade it")
+            response.keeping.compare_keys = True
         if request.HasField("placement") and not response.HasField("placement"):
             raise OrderRefused("the broker runs an older version, which cannot set replicas or racks: upgrade it")
         if request.HasField("geo") and not response.HasField("geo"):

@@ -697,6 +697,7 @@ def retention_policy_to_message(policy: RetentionPolicy) -> pb.KeepingPolicy:
         compaction_max_lag_us=policy.compaction_max_lag_us,
         compaction_ratio=policy.compaction_ratio,
         tombstone_retention_us=policy.tombstone_retention_us,
+        compare_keys=policy.compare_keys,
     )
 
 
@@ -716,6 +717,7 @@ def retention_policy_from_message(message: pb.KeepingPolicy) -> RetentionPolicy:
         compaction_max_lag_us=given("compaction_max_lag_us"),
         compaction_ratio=given("compaction_ratio"),
         tombstone_retention_us=given("tombstone_retention_us"),
+        compare_keys=message.compare_keys if message.HasField("compare_keys") else None,
     )
 
 

@@ -103,6 +103,9 @@ PROBES = "probes"
 LAST_SEEN = "last-seen"
 """Brokers store when they last ran, so that a crashed broker can be reported."""
 
+COMPARE_KEYS = "compare-keys"
+"""A policy can stop partitions from comparing their keys before they delete messages."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -133,6 +136,7 @@ FEATURE_LEVELS = {
     MAINTENANCE: 9,
     PROBES: 9,
     LAST_SEEN: 9,
+    COMPARE_KEYS: 9,
 }
 """The minimum feature level of each feature."""
 

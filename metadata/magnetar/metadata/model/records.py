@@ -536,6 +536,7 @@ class RetentionPolicy:
         compaction_max_lag_us: Messages of this age are compacted regardless of the ratio. 0 means a week after the lag.
         compaction_ratio: The share of a shard's bytes that must be uncompacted before the shard is compacted.
         tombstone_retention_us: How long a tombstone is retained after it was first compacted.
+        compare_keys: False stops the partitions of an uncompacted topic from comparing keys before they delete.
     """
 
     retention_us: int | None = None
@@ -549,6 +550,7 @@ class RetentionPolicy:
     compaction_max_lag_us: int | None = None
     compaction_ratio: float | None = None
     tombstone_retention_us: int | None = None
+    compare_keys: bool | None = None
 
     @property
     def compacts(self) -> bool:

@@ -31,7 +31,7 @@ from magnetar.metadata.model.codec import (
     tiering_policy_to_message,
 )
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import COMPACTION, DELIVERY, GEO, PLACEMENT
+from magnetar.metadata.model.levels import COMPACTION, COMPARE_KEYS, DELIVERY, GEO, PLACEMENT
 from magnetar.metadata.model.records import (
     NEVER_OFFLOAD,
     AutoScaling,
@@ -158,6 +158,8 @@ class PolicyAdmin:
         if before.keeping != after.keeping:
             await self._check_level()
             await self._check_compaction(record, after, values.keeping, applied.keeping)
+        if before.keeping.compare_keys != after.keeping.compare_keys:
+            await self._check_compare_keys()
         if before.tiering != after.tiering:
             await self._check_tiering(
                 values.tiering, None if record is None else replace(record, policy=after), dry_run
@@ -181,6 +183,10 @@ class PolicyAdmin:
                 f"the primary decides which subscriptions are replicated: change the policy at {record.peer} "
                 f"(namespace=`{namespace}`)"
             )
+
+    async def _check_compare_keys(self) -> None:
+        if blocker := await feature_blocker(self._store, self._keyspace, COMPARE_KEYS):
+            raise operation_refused(f"compare_keys cannot be set yet: {blocker}")
 
     async def _check_geo(self) -> None:
         if blocker := await feature_blocker(self._store, self._keyspace, GEO):

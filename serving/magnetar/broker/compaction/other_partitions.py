@@ -8,7 +8,7 @@ separately, so no value is removed because of another partition. Instead:
   therefore records the offsets of the older values first (`segments/superseded.py`), and tables leave them out.
 
 Brokers do not decode Kafka batches when they store them, and could not do so at that rate. Topics that are not
-compacted are therefore compared only within a budget.
+compacted are therefore compared only within a budget, and not at all if their policy has `compare_keys` off.
 
 In most topics, all keys follow one partitioner. Retention checks that first, which takes a fraction of the time.
 """
@@ -29,6 +29,7 @@ from magnetar.broker.compaction import partitioners
 from magnetar.broker.compaction.key_listing import KeyListing, changes_in, cost_bytes, first_published_us
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import operation_refused, topic_name
+from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.compaction_round import BYTES_PER_S
 from magnetar.managed_log.errors import CompactionBlocked, OffsetTrimmed, ReadFailed
@@ -178,8 +179,10 @@ class OtherPartitions:
         budget = None if size_bytes is None else self._budget
         for attempt in range(ATTEMPTS_MAX):
             try:
-                if not _has_several((await self._topics.read(record.topic)).record):
+                if not _has_several(topic := (await self._topics.read(record.topic)).record):
                     return True
+                if budget is not None and policy_of(topic, self._topics.policies.known).keeping.compare_keys is False:
+                    break
                 if size_bytes is not None:
                     self._budget.check(size_bytes)
                 async with self._turns[budget]:

@@ -65,9 +65,16 @@ _POLICY = (
     FormField("compaction_max_lag", "maximum compaction lag", hint="older messages are always compacted, such as 7d"),
     FormField("compaction_ratio", "compaction ratio", hint="uncompacted share that starts a round, such as 0.5"),
     FormField("tombstone_retention", "tombstone retention", hint="time for readers to see a deletion, such as 24h"),
+    FormField(
+        "compare_keys",
+        "compare keys",
+        kind="select",
+        choices=("", "on", "off"),
+        hint="off: retention does not search other partitions for older values",
+    ),
 )
 _PARSERS: Mapping[str, Callable[[str], object]] = {
-    **dict.fromkeys(("auto", "quota_action", "replicas", "racks", "cleanup"), str.strip),
+    **dict.fromkeys(("auto", "quota_action", "replicas", "racks", "cleanup", "compare_keys"), str.strip),
     **dict.fromkeys(("compaction_lag", "compaction_max_lag", "tombstone_retention"), parse_period),
     "compaction_ratio": lambda text: _ratio(text.strip()),
     "offload_after": lambda text: "never" if text.strip() == "never" else parse_period(text),

@@ -32,6 +32,7 @@ CHOICES = {
     "compaction_max_lag": [0, "1d"],
     "compaction_ratio": [0.1, 1.0],
     "tombstone_retention": [0, "2h"],
+    "compare_keys": ["on", "off"],
     "geo": ["on", "off"],
     "geo_subscriptions": ["", "billing,audit-*"],
 }

@@ -135,6 +135,7 @@ POLICY_KEYS: Mapping[str, Key] = {
     "compaction_max_lag": Key(PERIOD),
     "compaction_ratio": Key(PLAIN),
     "tombstone_retention": Key(PERIOD, _uncompacted_for("tombstone_retention")),
+    "compare_keys": Key(PLAIN),
     "geo": Key(PLAIN),
     "geo_subscriptions": Key(PLAIN),
 }
