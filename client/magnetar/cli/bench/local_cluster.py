@@ -16,7 +16,8 @@ from magnetar.cli.framework.command import EXIT_USAGE, CommandFailed
 from magnetar.roles.child import MAGNETAR, child_environment
 
 START_S = 60.0
-STOP_S = 30.0
+STOP_S = 3.0
+"""After this long, a process is killed. Its data is deleted anyway, so a broker need not close thousands of shards."""
 BOOKIES_MAX = 9
 BROKERS_MAX = 9
 COPIES_MAX = 3

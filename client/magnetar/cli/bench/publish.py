@@ -80,12 +80,12 @@ class Publish(Load):
         batching = Batching(max_messages=self.batch) if self.batch and self.mode is not Mode.many else Batching()
         payloads = self._payloads(group)
         async with (
-            new_topics(client, self.topics) as topics,
+            new_topics(client, self.topics, deletes=not target.members) as topics,
             new_producers(client, topics, compression=self.compression.value, batching=batching) as producers,
         ):
             # Send each topic's first message in advance, because it creates a ledger. With thousands of topics,
             # creating the ledgers would dominate the measurement.
-            await in_groups(producers, lambda producer: producer.send(b""))
+            await in_groups(producers, lambda producer: producer.send(b""), "sending the first messages")
             if self.backlog:
                 await self._fill(producers)
             yield ReadyLoad(topics[0], partial(self._run, producers, payloads, group))
