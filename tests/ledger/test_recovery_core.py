@@ -115,7 +115,8 @@ def ask_lac(sequence: int, bookie: str) -> AskLac:
 
 
 def ask(sequence: int, bookie: str, first: int, last: int, *, fence: bool = True) -> AskEntries:
-    return AskEntries(sequence, bookie, ReadGroup(LEDGER, 5, TOKEN, first, last, fence=fence))
+    max_bytes = min(1 << 20, (last - first + 1) * (32 << 10))
+    return AskEntries(sequence, bookie, ReadGroup(LEDGER, 5, TOKEN, first, last, fence=fence, max_bytes=max_bytes))
 
 
 def send(sequence: int, bookie: str, *ids: int) -> Send:

@@ -17,6 +17,8 @@ from magnetar.metadata.model.records import LedgerRecord, LedgerState
 from magnetar.wire import envelope
 
 READ_BYTES_MAX = 1 << 20
+SIZE_LIMIT_BYTES_MIN = 16 << 10
+SIZE_LIMIT_MARGIN = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +88,7 @@ class ReaderTask:
             )
         if self._rack:
             self._order.near = {one.bookie_id for one in self._bookies.registered() if one.rack == self._rack}
+        max_bytes = self._size_limit(first, last, max_bytes)
         core = ReaderCore(self._record, first, last, max_bytes, self._order, self._limits)
         outcome = await self._run(core)
         if isinstance(outcome, Found):
@@ -95,6 +98,17 @@ class ReaderTask:
         self._metrics.failed_reads.inc()
         kind = EntryMissing if outcome.proven else EntryUnavailable
         raise kind(self._record.ledger_id, first, outcome.responses)
+
+    def _size_limit(self, first: int, last: int, max_bytes: int) -> int:
+        """Lowers the size limit for entries of a closed ledger that are probably much smaller.
+
+        A bookie reserves memory for the limit of each read, so it serves only a few reads with a high limit at a time.
+        """
+        record = self._record
+        if record.state is not LedgerState.CLOSED:
+            return max_bytes
+        mean_bytes = envelope.HEADER_SIZE + record.length // (record.last_entry + 1)
+        return min(max_bytes, max(SIZE_LIMIT_BYTES_MIN, SIZE_LIMIT_MARGIN * mean_bytes * (last - first + 1)))
 
     async def _run(self, core: ReaderCore) -> Found | NotFound:
         """Runs the read to completion. This terminates because every call completes within its connection's timeout."""

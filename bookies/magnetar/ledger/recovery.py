@@ -70,6 +70,8 @@ class RecoveryLimits:
         read_entries_max: The maximum number of entries per request, and how far reads may run ahead of the first
             undecided entry.
         read_bytes_max: The size limit of one read response, in bytes. It does not limit how far reads run ahead.
+        read_bytes_per_entry: A request for few entries has a lower size limit. A bookie reserves memory for each limit,
+            and would otherwise serve only a few recoveries at a time. A larger entry is returned on its own.
         write_back_bytes_max: Reads pause while this many bytes are being written back.
         fragments_added_max: How many fragments write-back may add beyond the limit that applies to a writer.
     """
@@ -79,6 +81,7 @@ class RecoveryLimits:
     give_up_s: float = 10.0
     read_entries_max: int = 64
     read_bytes_max: int = 1 << 20
+    read_bytes_per_entry: int = 32 << 10
     write_back_bytes_max: int = 16 << 20
     fragments_added_max: int = 4
 
@@ -357,9 +360,8 @@ class RecoveryCore:
 
     def _ask_range(self, witness: _Witness, first: int, last: int, *, fence: bool) -> None:
         record = self.record
-        group = ReadGroup(
-            record.ledger_id, record.epoch, record.token, first, last, fence=fence, max_bytes=self.limits.read_bytes_max
-        )
+        max_bytes = min(self.limits.read_bytes_max, (last - first + 1) * self.limits.read_bytes_per_entry)
+        group = ReadGroup(record.ledger_id, record.epoch, record.token, first, last, fence=fence, max_bytes=max_bytes)
         self._out.append(AskEntries(self._ask(witness, first), witness.bookie, group))
 
     # Reading the last entry and closing the ledger.

@@ -63,6 +63,8 @@ SMALL_FRAMES_MAX = 2
 """The maximum number of small frames of adds in flight: one that the bookie is storing, and the next. Adds that arrive
 in the meantime are batched into one frame.
 """
+READ_FRAMES_MAX = 3
+"""The same limit for reads. Without it, the reads of many recoveries would each take a frame of their own."""
 SMALL_FRAME_BYTES = FRAME_BYTES_MAX // 2
 LIGHT_LOAD_BYTES = 128 << 10
 """While the queued and in-flight adds are smaller than this in total, only one frame is in flight.
@@ -175,6 +177,7 @@ _READS: _Kind[ReadGroup, ReadResult] = _Kind(
     results=read_results_from_frame,
     lost=_no_read,
     refused=_no_read,
+    small_frames_max=READ_FRAMES_MAX,
 )
 _LACS: _Kind[LacQuery, LacResult] = _Kind(
     method="ReadLac",
