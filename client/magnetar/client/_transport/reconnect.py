@@ -12,6 +12,7 @@ the link retries indefinitely. Timeouts do not end the link either: if work is p
 
 When a broker fails, thousands of links lose their handles at once. While layouts are pushed, these links wait for the
 new owner to be announced, and look it up only now and then. Their timeouts restart while the others are recovering.
+Producers that have nothing to send reconnect at random times over a longer period, or with their next message.
 
 A new layout (the list of a topic's shards and their owners) may name a different owner. A link that is not open, or
 whose owner is unresponsive, moves to the new owner immediately. Any other link first waits HINT_GRACE_S for another
@@ -73,6 +74,11 @@ LOOKUP_EVERY = 3
 TIMEOUTS_MAX = 5
 """While other links keep recovering, a link that has not recovered yet waits up to this multiple of its timeout."""
 
+SPREAD_LINKS_MIN = 100
+SPREAD_S_PER_LINK = 0.02
+SPREAD_S_MAX = 60.0
+"""In a client with many links, the idle ones spread their reconnections over a time that grows with the number."""
+
 LIMIT_REFUSALS_MAX = 3
 """A new producer or consumer fails after a broker has rejected it this many times because of a connection limit. The
 retries give the broker time to notice that another connection has just closed. The limit no longer applies once any
@@ -94,6 +100,8 @@ class Recoveries:
     """`last_at` is when a link last made progress after it had waited at least SILENCE_S for a new handle."""
 
     last_at: float = -math.inf
+    links: int = 0
+    """The number of running links."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +150,8 @@ class ShardLink(ABC, Generic[StreamT]):
         self._known_owner = owner
         self._owner_changed = asyncio.Event()
         self._hint: asyncio.Task[None] | None = None
+        self._needed: asyncio.Event | None = None
+        """Exists while an idle link delays its reconnection, and ends that delay."""
 
     # --- hooks for subclasses ---
 
@@ -165,6 +175,10 @@ class ShardLink(ABC, Generic[StreamT]):
     def _timed_out(self, refused: BrokerError) -> None:
         """Called when there was no progress for the whole timeout. `refused` is the last error."""
 
+    def _is_idle(self) -> bool:
+        """Returns whether the link needs no handle until it calls `_expect_progress`."""
+        return False
+
     # --- lifecycle ---
 
     @property
@@ -174,6 +188,7 @@ class ShardLink(ABC, Generic[StreamT]):
     def start(self) -> None:
         if self._task is None and not self._stopped:
             self._unlisten = self._cluster.layouts.listen(self.topic, self._layout_changed)
+            self._cluster.recoveries.links += 1
             if (pushed := self._cluster.layouts.pushed(self.topic)) is not None:
                 # A producer starts its link with the first message, and the owner may have changed since.
                 self._layout_changed(pushed.layout)
@@ -204,6 +219,7 @@ class ShardLink(ABC, Generic[StreamT]):
         if self._unlisten is not None:
             self._unlisten()
             self._unlisten = None
+            self._cluster.recoveries.links -= 1
         self._forget_hint()
         if self._task is not None:
             self._task.cancel()
@@ -219,7 +235,10 @@ class ShardLink(ABC, Generic[StreamT]):
                 if self._limit_refusals >= LIMIT_REFUSALS_MAX and not self._cluster.admitted.is_set():
                     break
                 wait_s = self._delays.next_s(at_least_s=refused.retry_after_s, at_once=self._knows_where(refused))
-                if wait_s:
+                is_one_of_many = self._cluster.recoveries.links >= SPREAD_LINKS_MIN
+                if is_one_of_many and refused.reason in (UNAVAILABLE, NOT_OWNER) and self._is_idle():
+                    await self._pause_while_idle(wait_s)
+                elif wait_s:
                     await self._pause(wait_s)
         except Exception as error:
             log.exception("a shard connection failed (topic=`%s` shard=`%d`)", self.topic, self.shard_id)
@@ -281,6 +300,17 @@ class ShardLink(ABC, Generic[StreamT]):
             async with asyncio.timeout(wait_s):
                 await self._owner_changed.wait()
                 self._owner = self._known_owner
+
+    async def _pause_while_idle(self, at_least_s: float) -> None:
+        """Waits for a random time or until there is work, so that brokers first open the shards that have messages."""
+        spread_s = min(SPREAD_S_PER_LINK * self._cluster.recoveries.links, SPREAD_S_MAX)
+        known_owner, self._needed = self._known_owner, asyncio.Event()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(at_least_s + random.random() * spread_s):
+                await self._needed.wait()
+        self._needed = None
+        if self._known_owner != known_owner:
+            self._owner = self._known_owner
 
     def _layout_changed(self, layout: Layout) -> None:
         """Reacts to a layout that names a different owner than the previous layout did."""
@@ -378,6 +408,8 @@ class ShardLink(ABC, Generic[StreamT]):
 
     def _expect_progress(self) -> None:
         """Starts monitoring progress, because work is now pending."""
+        if self._needed is not None:
+            self._needed.set()
         if self._timer is None and not self._stopped:
             self._progress_at = self._loop.time()
             self._check_in(self._cluster.timeout_s)
