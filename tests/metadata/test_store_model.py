@@ -200,9 +200,9 @@ class StoreMachine(RuleBasedStateMachine):
             return [result.revision for result in results]
 
         revisions = self.run(send())
-        assert sorted(revisions) == [self.model.revision + 1 + i for i in range(len(keys))]
-        for _, key in sorted(zip(revisions, keys, strict=True)):
-            self.model.apply([Put(key, b"c")])
+        for revision in sorted(set(revisions)):  # The transactions of a batch share a revision.
+            self.model.apply([Put(key, b"c") for key, at in zip(keys, revisions, strict=True) if at == revision])
+            assert self.model.revision == revision
 
     @rule(prefix=PREFIXES, after=st.one_of(st.just(""), KEYS), limit=st.integers(0, 4))
     def range(self, prefix: str, after: str, limit: int) -> None:

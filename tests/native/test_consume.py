@@ -454,7 +454,7 @@ async def test_a_consumer_that_is_closed_before_it_is_open_creates_no_subscripti
 ) -> None:
     served, is_taken_over, was_asked = await broker.shard(TOPIC, shard), asyncio.Event(), asyncio.Event()
 
-    async def take_over(_topic: str, _shard: int) -> ServedShard:
+    async def take_over(_topic: str, _shard: int, **_options: bool) -> ServedShard:
         was_asked.set()
         await is_taken_over.wait()
         return served

@@ -81,8 +81,12 @@ class Boundaries:
 
     def called(self, address: str, method: str, data: bytes) -> None:
         """A broker, or an operator, calls a broker."""
+        requests: Sequence[admin_pb2.ReceiveShardRequest] = ()
         if method.endswith("/ReceiveShard"):
-            request = admin_pb2.ReceiveShardRequest.FromString(data)
+            requests = [admin_pb2.ReceiveShardRequest.FromString(data)]
+        elif method.endswith("/HandOffShards"):
+            requests = admin_pb2.HandOffShardsRequest.FromString(data).receive
+        for request in requests:
             source = Owner(request.source.broker_id, request.source.session)
             self._expected.add((request.shard_id, source, address.partition(":")[0]))
 

@@ -3,7 +3,7 @@
 The store is a `MemoryStore` in a simulated process of its own. A call that gets no response raises MetadataUnavailable,
 and may still be applied, immediately or much later. Reads may be stale. Watch events arrive late but in order, and
 watches sometimes get a Reset. Leases are renewed by calls, and a holder considers its lease lost before the store
-expires it.
+expires it. Concurrent requests are batched as they are for etcd, and a batch is lost or delayed as a whole.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from simulation.loop import Process
 from simulation.moments import Moments
 from simulation.network import Network, Pipe
 
+from magnetar.metadata.backends.batching import IndependentTxns, Txn
 from magnetar.metadata.store import (
     Changes,
     Compare,
@@ -27,11 +28,14 @@ from magnetar.metadata.store import (
     MetadataError,
     MetadataUnavailable,
     Operation,
+    Put,
     RangeResult,
     Reset,
     TxnResult,
     WatchEvent,
+    check_txn,
 )
+from magnetar.runtime.batcher import AnyRequests, Batcher
 from testing.memory_store import MemoryStore
 
 CALL_S = 3.0
@@ -106,21 +110,52 @@ class SimulatedMetadata:
         self._network = server.network
         self._process = process
         self._closed = False
+        self._reads = Batcher(self._read_one, self._read_all, AnyRequests)
+        self._txns = Batcher(self._txn_one, self._send_batch, IndependentTxns)
 
     async def get(self, key: str) -> KeyValue | None:
-        return await self._ask("get", key, lambda: self._readable(key).get(key))
+        return (await self._reads.ask(("get", key, lambda: self._readable(key).get(key))))[0]
 
     async def range(self, prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
-        return await self._ask("range", prefix, lambda: self._readable(prefix).range(prefix, after=after, limit=limit))
+        read = "range", prefix, lambda: self._readable(prefix).range(prefix, after=after, limit=limit)
+        return (await self._reads.ask(read))[0]
+
+    async def _read_one(self, read: Any) -> tuple[Any]:
+        return (await self._ask(*read),)
+
+    async def _read_all(self, reads: Sequence[Any]) -> list[tuple[Any]]:
+        async def work() -> list[tuple[Any]]:
+            return [(await read(),) for _, _, read in reads]
+
+        return await self._ask("reads", len(reads), work)
 
     def _readable(self, key: str) -> MemoryStore:
         return self._server.read_by(self._process.name, key)
 
     async def txn(self, compares: Sequence[Compare], operations: Sequence[Operation]) -> TxnResult:
-        what = compares[0].key if compares else ""
+        check_txn(compares, operations)
+        is_alone = not operations or any(isinstance(one, Put) and one.lease_id for one in operations)
+        return await (self._txn_one if is_alone else self._txns.ask)(Txn(compares, operations))
+
+    async def _txn_one(self, txn: Txn) -> TxnResult:
+        self._sending(txn)
+        return await self._ask("txn", txn.compares[0].key if txn.compares else "", lambda: self._txn(*txn))
+
+    async def _send_batch(self, txns: Sequence[Txn]) -> list[TxnResult]:
+        return await self._txn_all(txns)  # Looked up now, because a race may have replaced it.
+
+    async def _txn_all(self, txns: Sequence[Txn]) -> list[TxnResult]:
+        async def work() -> list[TxnResult]:
+            # Last to first: the order within a batch must not matter.
+            return [await self._txn(*txn) for txn in reversed(txns)][::-1]
+
+        for txn in txns:
+            self._sending(txn)
+        return await self._ask("txns", len(txns), work)
+
+    def _sending(self, txn: Txn) -> None:
         if self._server.moments is not None:
-            self._server.moments.reached(self._process.name, operations, applied=False)
-        return await self._ask("txn", what, lambda: self._txn(compares, operations))
+            self._server.moments.reached(self._process.name, txn.operations, applied=False)
 
     async def _txn(self, compares: Sequence[Compare], operations: Sequence[Operation]) -> TxnResult:
         result = await self._server.store.txn(compares, operations)

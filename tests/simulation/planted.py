@@ -43,6 +43,7 @@ from magnetar.ledger.recovery_task import RecoveryTask
 from magnetar.managed_log.appender import Appender
 from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.errors import Released
+from magnetar.metadata.backends.batching import Txn
 from magnetar.metadata.cluster import shards
 from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.records import CopyClaim, OperationState
@@ -56,6 +57,7 @@ from magnetar.repair.rebalance.operation_txns import StoredOperation
 from magnetar.repair.rebalance.operations import RunningOperation
 from magnetar.repair.rebalance.operations_task import OperationsTask
 from magnetar.repair.replicator import Replicator
+from magnetar.runtime.batcher import Batcher
 from magnetar.shard.producers.dedup import ProducerTable
 from magnetar.shard.shard import ServedShard
 
@@ -174,6 +176,19 @@ def claim_that_compares_only_the_shard_record() -> None:
         return txn
 
     shards.claim_txn = planted
+
+
+def batch_with_one_result() -> None:
+    init = Batcher.__init__
+
+    def planted(self: Any, send_one: Any, send_all: Any, new_admission: Any) -> None:
+        async def first_for_all(requests: Any) -> Any:
+            results = await send_all(requests)
+            return [results[0]] * len(results) if isinstance(requests[0], Txn) else results
+
+        init(self, send_one, first_for_all, new_admission)
+
+    Batcher.__init__ = planted  # type: ignore[method-assign]
 
 
 def collector_that_does_not_refuse_adds() -> None:
@@ -300,6 +315,7 @@ PLANTS: dict[str, Callable[[], None]] = {
     "cursor deltas answered before the linking txn": cursor_deltas_answered_before_the_linking_txn,
     "next ledger written before the last add is acked": next_ledger_written_before_the_last_ack,
     "claim that compares only the shard record": claim_that_compares_only_the_shard_record,
+    "batch with one result": batch_with_one_result,
     "collector that does not refuse adds": collector_that_does_not_refuse_adds,
     "name opened at a replaced owner": name_opened_at_a_replaced_owner,
     "copy without a claim": copy_without_a_claim,

@@ -3,7 +3,8 @@
 The interface covers what etcd v3 and an MVCC table in SQLite have in common. Every implementation follows these rules:
 
 1. The revision increases by one with each transaction that changes something. Every key records the revision that
-   created it (`create_revision`) and the last revision that changed it (`mod_revision`).
+   created it (`create_revision`) and the last revision that changed it (`mod_revision`). Concurrent transactions of one
+   process may share a revision, unless they depend on each other or use a lease (`backends/batching.py`).
 2. A transaction has *compares*, which are conditions on the revisions of keys. It applies all of its operations if
    every compare holds, and otherwise none. It is durable when the call returns.
 3. A watch delivers every change after its start revision, in order and grouped by revision, or an explicit `Reset`.

@@ -1105,6 +1105,36 @@ class TakeShardResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class HandOffShardsRequest(_message.Message):
+    __slots__ = ("receive", "take")
+    RECEIVE_FIELD_NUMBER: _ClassVar[int]
+    TAKE_FIELD_NUMBER: _ClassVar[int]
+    receive: _containers.RepeatedCompositeFieldContainer[ReceiveShardRequest]
+    take: _containers.RepeatedCompositeFieldContainer[TakeShardRequest]
+    def __init__(self, receive: _Optional[_Iterable[_Union[ReceiveShardRequest, _Mapping]]] = ..., take: _Optional[_Iterable[_Union[TakeShardRequest, _Mapping]]] = ...) -> None: ...
+
+class HandOffShardsResponse(_message.Message):
+    __slots__ = ("ready", "taken")
+    class ReadyEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: ReceiveShardResponse
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[ReceiveShardResponse, _Mapping]] = ...) -> None: ...
+    class TakenEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: TakeShardResponse
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[TakeShardResponse, _Mapping]] = ...) -> None: ...
+    READY_FIELD_NUMBER: _ClassVar[int]
+    TAKEN_FIELD_NUMBER: _ClassVar[int]
+    ready: _containers.MessageMap[int, ReceiveShardResponse]
+    taken: _containers.MessageMap[int, TakeShardResponse]
+    def __init__(self, ready: _Optional[_Mapping[int, ReceiveShardResponse]] = ..., taken: _Optional[_Mapping[int, TakeShardResponse]] = ...) -> None: ...
+
 class AskHandOffRequest(_message.Message):
     __slots__ = ("shard_id", "to_broker_id")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]

@@ -24,7 +24,7 @@ from magnetar.metadata.model.records import Owner, SubscriptionRecord, TopicReco
 from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
-from magnetar.placement.served_shards import ServedShards
+from magnetar.placement.served_shards import SHARDS_AT_ONCE, ServedShards
 from magnetar.placement.shard_table import ServingState
 from magnetar.placement.transfer.drainer import Drainer
 from magnetar.placement.transfer.failover import Takeovers
@@ -214,16 +214,23 @@ class ChangeFanOut:
             await self._read_topics()
             self._sweep_wanted.set()
         revision = await self._topics.subscriptions.revision()
-        for shard in self._served:
-            if await self._topics.marked(shard.topic) is not None:
-                self._deletions.remember(shard.topic)
-                self._sweep_wanted.set()
-            else:
-                with suppress(LogReleased):
-                    await shard.adopt(revision)
-                layout = self._topics.known_layout(shard.topic)
-                if layout is not None and layout.layout_epoch > 1:
-                    shard.layout_changed(layout)
+        shards = list(self._served)
+        for start in range(0, len(shards), SHARDS_AT_ONCE):
+            some = (self._catch_up_shard(shard, revision) for shard in shards[start : start + SHARDS_AT_ONCE])
+            for error in await asyncio.gather(*some, return_exceptions=True):
+                if error is not None:
+                    raise error
+
+    async def _catch_up_shard(self, shard: ServedShard, revision: int) -> None:
+        if await self._topics.marked(shard.topic) is not None:
+            self._deletions.remember(shard.topic)
+            self._sweep_wanted.set()
+            return
+        with suppress(LogReleased):
+            await shard.adopt(revision)
+        layout = self._topics.known_layout(shard.topic)
+        if layout is not None and layout.layout_epoch > 1:
+            shard.layout_changed(layout)
 
     async def sweep_regularly(self) -> None:
         """Sweeps periodically until cancelled. A damaged record or a failed sweep does not prevent the next sweep."""

@@ -101,7 +101,7 @@ class Consuming:
         kind = _checked_type(request)
         if request.takes_leases and LEASES not in self._features:
             raise unavailable("this broker has not seen a feature level that allows leases: try again")
-        shard = await self._lookup.shard(topic, request.shard_id)
+        shard = await self._lookup.shard(topic, request.shard_id, may_wait=not request.held)
         if shard.consumer_refusal(name) is not None:
             await shard.gate.confirm_standby()
         if not port.is_opening:
@@ -179,7 +179,7 @@ class Consuming:
         """Starts delivering a shard's messages without a subscription. Raises RpcError."""
         topic = topic_name(request.topic)
         client.check(Rule.CONSUME, Resource(topic))
-        shard = await self._lookup.shard(topic, request.shard_id)
+        shard = await self._lookup.shard(topic, request.shard_id, may_wait=True)
         start = start_position_from_message(request.start)
         reader = await ShardReader.open(shard, port, start)
         if not port.is_opening:

@@ -51,10 +51,11 @@ class Lookup:
         self._topics, self._shards, self._view, self._ownership, self._peers = topics, shards, view, ownership, peers
         self.served, self.brokers, self.own_address, self.is_cut_off = shards.get, view.brokers, own_address, is_cut_off
 
-    async def shard(self, topic: str, shard_id: int) -> ServedShard:
+    async def shard(self, topic: str, shard_id: int, *, may_wait: bool = False) -> ServedShard:
         """Returns a shard of the topic, opening it on this broker if necessary.
 
-        Raises RpcError with NOT_OWNER (and the owner's address), UNAVAILABLE or TOPIC_NOT_FOUND.
+        With `may_wait`, the broker first opens the shards that other callers need. Raises RpcError with NOT_OWNER (and
+        the owner's address), UNAVAILABLE or TOPIC_NOT_FOUND.
         """
         shard = self._shards.get(shard_id)
         if shard is not None and shard.topic == topic:
@@ -62,7 +63,7 @@ class Lookup:
         if shard_of(await self._topics.layout_with(topic, shard_id), shard_id) is None:
             raise not_owner(shard_id, why="the topic has no such shard")
         try:
-            return await self._shards.open(shard_id)
+            return await self._shards.open(shard_id, may_wait=may_wait)
         except ShardNotFound:
             raise not_owner(shard_id, why="the shard was deleted") from None
 

@@ -25,7 +25,6 @@ from dataclasses import replace
 import structlog
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner
-from magnetar.metadata.cluster.batching import BatchingStore
 from magnetar.metadata.cluster.shards import ClaimLost, ShardMetadata, ShardSnapshot, read_shards
 from magnetar.metadata.model.codec import DamagedRecord, decode_broker, encode_broker
 from magnetar.metadata.model.keyspace import Keyspace
@@ -66,7 +65,6 @@ class Ownership:
         """`on_lost` is called when a session is lost, and `on_session` with each session that replaces a lost one."""
         self.broker_id = broker_id
         self._store = store
-        self._batching = BatchingStore(store, keyspace)
         self._keyspace = keyspace
         self._view = view
         self._lease_s = lease_s
@@ -188,7 +186,7 @@ class Ownership:
         """
         for attempt in range(CLAIM_ATTEMPTS):
             session = self.require_session()
-            metadata = await ShardMetadata.load(self._batching, self._keyspace, shard_id, rng=self._rng)
+            metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
             # If the watches show that the owner is gone, the first attempt trusts them. The claim transaction verifies
             # that the owner's session has expired.
             await self._check_claimable(metadata.record, preferred_or_not, ask_store=attempt > 0)
@@ -209,13 +207,13 @@ class Ownership:
         Raises ClaimLost if there was no such hand-off, ShardNotFound, RpcError(UNAVAILABLE) or MetadataUnavailable.
         """
         session = self.require_session()
-        return await ShardMetadata.accept(self._batching, self._keyspace, shard_id, session, epoch, rng=self._rng)
+        return await ShardMetadata.accept(self._store, self._keyspace, shard_id, session, epoch, rng=self._rng)
 
     def created(self, creation: ShardTxn, revision: int) -> ShardMetadata | None:
         """Returns the metadata of a shard that this broker created at `revision`, or None if that session has ended."""
         if self._session is None or self._session != creation.record.owner:
             return None
-        return ShardMetadata.created(self._batching, self._keyspace, creation, revision, rng=self._rng)
+        return ShardMetadata.created(self._store, self._keyspace, creation, revision, rng=self._rng)
 
     async def claim_from(self, shard_id: int, source: Owner) -> ShardMetadata:
         """Claims a shard from an owner that should hand it off but is unresponsive.
@@ -224,7 +222,7 @@ class Ownership:
         ordinary claim. Raises the same errors as `claim`.
         """
         session = self.require_session()
-        metadata = await ShardMetadata.load(self._batching, self._keyspace, shard_id, rng=self._rng)
+        metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
         if metadata.record.owner != source:
             return await self.claim(shard_id)
         try:
@@ -245,7 +243,7 @@ class Ownership:
         Raises RpcError(UNAVAILABLE), ShardNotFound or MetadataUnavailable.
         """
         session = self.require_session()
-        metadata = await ShardMetadata.load(self._batching, self._keyspace, shard_id, rng=self._rng)
+        metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
         try:
             await metadata.claim(session, from_owner_alive=True)
         except ClaimLost as lost:
@@ -262,7 +260,7 @@ class Ownership:
         ShardNotFound or MetadataUnavailable. The owner is then unchanged.
         """
         session = self.require_session(also_leaving=True)
-        metadata = await ShardMetadata.load(self._batching, self._keyspace, shard_id, rng=self._rng)
+        metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
         if metadata.record.owner != session:
             raise not_owner(shard_id, self._view.address(shard_id))
         await metadata.claim(new_owner, from_owner_alive=True)
@@ -297,7 +295,7 @@ class Ownership:
         MetadataUnavailable.
         """
         session = self.require_session()
-        claimed = await ShardMetadata.claim_together(self._batching, self._keyspace, shards, session, rng=self._rng)
+        claimed = await ShardMetadata.claim_together(self._store, self._keyspace, shards, session, rng=self._rng)
         log.info("claimed together", shards=len(claimed), first=shards[0].record.shard_id)
         return claimed
 

@@ -69,7 +69,7 @@ class Placement:
         self._ownership, self._served, self._tasks = ownership, served, tasks.group()
         broker_id, records = settings.id, ClusterRecords(store, keyspace)
         self.takeovers = Takeovers(ownership, served, idle_shards, metrics, rng, tasks)
-        take_over = self.takeovers.begin
+        take_over, served.take_claim = self.takeovers.begin, self.takeovers.take_claim
         self.expected_shards = ExpectedShards(broker_id, ownership, view, served, topics, peers, metrics)
         self.hand_off_task = hand_offs = HandOffTask(
             broker_id, ownership, view, served, self.expected_shards, peers, records, metrics, take_over

@@ -41,6 +41,7 @@ from magnetar.metadata.model.keyspace import COUNTER_LEDGER
 from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Owner, PlacementPolicy, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError, unavailable
+from magnetar.placement.opening_queue import OpeningQueue, Turn
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.shard_table import ServingState, ShardTable
 from magnetar.placement.trim_schedule import TrimSchedule
@@ -53,8 +54,8 @@ from magnetar.shard.shard import ServedShard, ShardFeature, rebuild_producers
 from magnetar.shard.subscriptions.shard_subscriptions import Consumers
 from magnetar.v1 import common_pb2
 
-OPENINGS_MAX = 64
-"""Maximum number of shards opened concurrently."""
+OPENINGS_MAX = 128
+"""Maximum number of shards opened concurrently. See `opening_queue.py`."""
 
 OPENINGS_AGAIN_MAX = 16
 """A separate concurrency limit for shards whose last attempt to open failed.
@@ -74,6 +75,12 @@ stored, so it would wait for most of the round.
 
 TRIM_SPREAD_S_MAX = 2.0
 """The longest time over which a round is spread. With many shards, the steps are shorter."""
+
+MANY_OPENINGS = 8
+"""While this many shards are being opened or wait for their turn, work that no client needs gives way."""
+
+TRIM_DELAY_S_MAX = 60.0
+"""How long the first trim of a shard gives way. A takeover closes segments, so most shards have something to delete."""
 
 CLOSE_S = 20.0
 """How long a closing shard may take to store the messages it accepted. After that, its next owner recovers it."""
@@ -141,6 +148,7 @@ class ServedShards(ShardTable):
 
     Attributes:
         features: The components that are told when a shard is served, and when it is closed as idle.
+        take_claim: Returns the claim that a takeover has made on a shard with open ledgers, and ends that takeover.
     """
 
     def __init__(
@@ -164,19 +172,21 @@ class ServedShards(ShardTable):
         self._address_of = address_of
         self._on_received = on_received
         self.features: Sequence[ShardFeature] = ()
-        self._opening_slots = asyncio.Semaphore(OPENINGS_MAX)
-        self._opening_again_slots = asyncio.Semaphore(OPENINGS_AGAIN_MAX)
+        self.take_claim: Callable[[int], ShardMetadata | None] = lambda shard_id: None
+        self._openings = OpeningQueue(OPENINGS_MAX)
+        self._openings_again = OpeningQueue(OPENINGS_AGAIN_MAX)
         self._failed: set[int] = set()
         self._applying: dict[ServedShard, asyncio.Task[None]] = {}
         self._trim_schedule = TrimSchedule(topics.known_layout)
         self._reads_topics_at = asyncio.get_running_loop().time() + READ_TOPICS_S
         self.is_stopping = False
 
-    async def open(self, shard_id: int, *, preferred_or_not: bool = False) -> ServedShard:
+    async def open(self, shard_id: int, *, preferred_or_not: bool = False, may_wait: bool = False) -> ServedShard:
         """Returns the shard, claiming and opening it if necessary.
 
-        With `preferred_or_not`, does so even if another broker is preferred for the shard. Raises RpcError(NOT_OWNER)
-        naming the right broker, RpcError(UNAVAILABLE), ShardNotFound or MetadataUnavailable.
+        With `preferred_or_not`, does so even if another broker is preferred for the shard. With `may_wait`, the shards
+        that other callers need are opened first. Raises RpcError(NOT_OWNER) naming the right broker,
+        RpcError(UNAVAILABLE), ShardNotFound or MetadataUnavailable.
         """
         while (shard := self.get(shard_id)) is None:
             if self.is_stopping:
@@ -186,9 +196,10 @@ class ServedShards(ShardTable):
                 raise unavailable(
                     f"the shard is being deleted with its topic (shard=`{shard_id}`)", retry_after_ms=RETRY_AFTER_MS
                 )
+            if not may_wait:
+                self._hurry(shard_id)
             if task is None:
-                unused_epoch = self.unused_epoch(shard_id)
-                task = self._begin_opening(shard_id, self._claim_and_open(shard_id, unused_epoch, preferred_or_not))
+                task = self._queue_opening(shard_id, preferred_or_not=preferred_or_not, may_wait=may_wait)
             elif state is ServingState.CLOSING or preferred_or_not:
                 await asyncio.wait({task})
                 continue
@@ -205,6 +216,24 @@ class ServedShards(ShardTable):
         """
         self._begin_opening(shard_id, self._receive(arrival))
 
+    def _queue_opening(self, shard_id: int, *, preferred_or_not: bool, may_wait: bool) -> asyncio.Task[None]:
+        queue = self._openings_again if shard_id in self._failed else self._openings
+        turn = queue.join(shard_id, may_wait=may_wait)
+        work = self._claim_and_open(
+            shard_id, turn, self.take_claim(shard_id), self.unused_epoch(shard_id), preferred_or_not
+        )
+        task = self._begin_opening(shard_id, work)
+        task.add_done_callback(lambda _: queue.leave(shard_id, turn))
+        return task
+
+    def _hurry(self, shard_id: int) -> None:
+        self._openings.hurry(shard_id)
+        self._openings_again.hurry(shard_id)
+
+    async def wait_while_busy(self, shard_id: int) -> None:
+        self._hurry(shard_id)
+        await super().wait_while_busy(shard_id)
+
     def _begin_opening(self, shard_id: int, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = self.begin(shard_id, ServingState.OPENING, work)
         task.add_done_callback(lambda done: self._opening_ended(shard_id, done))
@@ -219,10 +248,14 @@ class ServedShards(ShardTable):
             self._metrics.shard_load_failures.inc()
             log.warning("shard could not be opened", shard=shard_id, problem=str(error))
 
-    async def _claim_and_open(self, shard_id: int, unused_epoch: int, preferred_or_not: bool) -> None:
-        async with self._opening_again_slots if shard_id in self._failed else self._opening_slots:
+    async def _claim_and_open(
+        self, shard_id: int, turn: Turn, metadata: ShardMetadata | None, unused_epoch: int, preferred_or_not: bool
+    ) -> None:
+        await turn
+        # An earlier claim does not prove ownership. The transaction that closes its ledgers does, before any serving.
+        if metadata is None or metadata.session != self._ownership.require_session():
             metadata = await self._ownership.claim(shard_id, preferred_or_not=preferred_or_not)
-            await self._open_claimed(metadata, is_unused=unused_epoch != 0 and unused_epoch == metadata.epoch - 1)
+        await self._open_claimed(metadata, is_unused=unused_epoch != 0 and unused_epoch == metadata.epoch - 1)
 
     async def transfer_closed(self, shard_id: int, new_owner: Owner) -> None:
         """Transfers a closed shard to another broker without opening it. Raises the errors of `Ownership.transfer`."""
@@ -378,6 +411,8 @@ class ServedShards(ShardTable):
         due = self._trim_schedule.next_round(self, conditions) if skip_quiet else None
 
         async def one(shard: ServedShard) -> None:
+            if due is not None and not leaving and self._trims_later(shard):
+                return
             try:
                 if leaving:
                     shard.log.leave_bookies(leaving)
@@ -398,6 +433,10 @@ class ServedShards(ShardTable):
         if due is not None and len(due) > SHARDS_AT_ONCE and not leaving:
             step_s = min(TRIM_STEP_S, TRIM_SPREAD_S_MAX / len(due))
         await self.for_each(partial(self._supervised, TRIM, one), None if leaving else due, step_s=step_s)
+
+    def _trims_later(self, shard: ServedShard) -> bool:
+        is_new = asyncio.get_running_loop().time() - shard.taken_at < TRIM_DELAY_S_MAX
+        return is_new and self.opening_count >= MANY_OPENINGS
 
     async def _supervised(self, name: str, act: Callable[[ServedShard], Awaitable[None]], shard: ServedShard) -> None:
         """Does one round of a shard's periodic work. Only bugs count as failures, since outages affect every shard."""
@@ -569,6 +608,7 @@ class ServedShards(ShardTable):
         topic is marked for deletion.
         """
         while (task := self.task(shard_id)) is not None and self.state(shard_id) is not ServingState.DELETING:
+            self._hurry(shard_id)
             await asyncio.wait({task})
         if task is None:
             task = self.begin(shard_id, ServingState.DELETING, self._delete(shard_id, self.get(shard_id)))

@@ -73,7 +73,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         """,
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
     frozenset({BROKER}): """
-        DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
+        DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff HandOffShards ReportLoads ReportUnattended
         InspectShard ReportPorts ReportGeo MoveGroupCursor DrainGroups
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
         TrimAncestor ListKeys SupersedeValues

@@ -19,6 +19,7 @@ from magnetar.metadata.model.records import Anchor, LedgerState, ShardRecord, Su
 from magnetar.metadata.store import Put
 from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import preferred_broker
+from magnetar.placement.opening_queue import OpeningQueue
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2, broker_pb2, common_pb2
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch, eventually, refusal
@@ -94,7 +95,7 @@ async def test_shards_that_fail_to_open_do_not_keep_others_from_being_opened(
     """Clients ask for them again and again, and each opening takes as long as their bookies do not answer."""
     broker = await cluster.start_broker("a")
     [stuck, healthy] = [shard.shard_id for shard in (await connect(broker).create_topic(shards=2)).shards]
-    broker.served._opening_slots = asyncio.Semaphore(1)
+    broker.served._openings = OpeningQueue(1)
     open_log, openings, away = ManagedLog.open, 0, asyncio.Event()
 
     async def open_unless_stuck(metadata: ShardMetadata, *arguments: Any) -> ManagedLog:
@@ -711,7 +712,7 @@ async def test_sweeps_go_on_after_a_damaged_topic_and_a_failed_sweep(
         await swept.wait()
 
 
-async def test_requested_shards_are_taken_over_in_batches_and_before_the_others(
+async def test_requested_shards_are_taken_over_before_the_others(
     cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("magnetar.placement.transfer.failover.YIELD_S_MAX", 3600)
@@ -732,8 +733,6 @@ async def test_requested_shards_are_taken_over_in_batches_and_before_the_others(
     await eventually(lambda: len(b.ownership.mine()) >= 24)
     await asyncio.sleep(0.1)  # A takeover that did not give way would claim the other shards meanwhile.
     assert sorted(b.ownership.mine()) == shards[:24]
-    claims = {(await cluster.store.get(KEYSPACE.shard(shard))).mod_revision for shard in shards[:24]}
-    assert len(claims) < 16
     opening.let_through.set()
     await requested
     await eventually(lambda: sorted(b.served.idle) == shards[24:])

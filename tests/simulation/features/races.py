@@ -5,13 +5,13 @@ from __future__ import annotations
 from functools import partial
 
 from simulation.feature import Feature
-from simulation.races import compaction, consumers, copies, geo, logs, resharding, transactions
+from simulation.races import compaction, consumers, copies, geo, logs, resharding, takeovers, transactions
 from simulation.races.race import Race
 from simulation.world import Shape
 
 PARTS = {
     steps.__name__.replace("_", "-"): (steps, module.SHAPE)
-    for module in (logs, compaction, copies, consumers, resharding, transactions, geo)
+    for module in (logs, compaction, copies, consumers, resharding, transactions, geo, takeovers)
     for steps in module.RACES
 }
 

@@ -6,6 +6,9 @@ recent write of another client. `cluster/linearizable.py` offers a check that is
 
 A read is retried until its deadline, at other endpoints if necessary. A transaction is sent only once: if its response
 is lost, only the store knows whether it was applied.
+
+Concurrent reads and transactions are sent in batches (`batching.py`), and a limited number of calls is in flight. The
+requests on which a session depends wait for neither: those that grant, renew or use a lease.
 """
 
 from __future__ import annotations
@@ -18,9 +21,10 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from magnetar.etcd import etcd_pb2 as pb
+from magnetar.metadata.backends.batching import IndependentTxns, Txn
 from magnetar.metadata.backends.etcd_channel import (
     LEASE_GRANT,
     MEMBER_LIST,
@@ -29,19 +33,26 @@ from magnetar.metadata.backends.etcd_channel import (
     Compacted,
     EtcdChannel,
     Exhausted,
+    Method,
     NoMetadataStore,
     NotPermitted,
+    ResponseT,
     Times,
 )
 from magnetar.metadata.backends.etcd_codec import (
+    PAGE_KEYS_FIRST,
     BadResponse,
     Paging,
+    batch_of_ranges,
+    batch_of_txns,
     get_request,
     get_result,
     range_request,
+    range_responses,
     range_result,
     txn_request,
     txn_result,
+    txn_results,
 )
 from magnetar.metadata.backends.etcd_endpoints import is_encrypted, parse_endpoints
 from magnetar.metadata.backends.etcd_lease import EtcdLease
@@ -55,15 +66,23 @@ from magnetar.metadata.store import (
     MetadataError,
     MetadataUnavailable,
     Operation,
+    Put,
     RangeResult,
     TxnResult,
     check_txn,
 )
 from magnetar.rpc.channel import ChannelTls
+from magnetar.runtime.batcher import AnyRequests, Batcher, BatchRejected
 
 OPEN_S = 10.0
 OPEN_POLL_S = 0.05
 RANGE_RESTARTS_MAX = 5
+
+CALLS_MAX = 64
+"""The maximum number of reads and transactions in flight, counting a batch once.
+
+A server refuses streams beyond its limit for one connection, and the watches and leases need streams too.
+"""
 
 UNFINISHED_MAX = 64
 """The number of ranges for which the store remembers how to continue."""
@@ -83,6 +102,9 @@ class EtcdMetadata:
         """How to continue each range that has reached its limit, by its prefix and its last key."""
         self._watches: set[EtcdWatch] = set()
         self._leases: set[EtcdLease] = set()
+        self._slots = asyncio.Semaphore(CALLS_MAX)
+        self._reads = Batcher[pb.RangeRequest, pb.RangeResponse](self._read_one, self._read_all, AnyRequests)
+        self._txns = Batcher[Txn, TxnResult](self._txn_one, self._txn_all, IndependentTxns)
 
     @classmethod
     async def open(
@@ -136,7 +158,7 @@ class EtcdMetadata:
         self._channel.check_open()
         if not key:
             return None
-        response = await self._channel.ask(RANGE, get_request(key), repeatable=True)
+        response = await self._reads.ask(get_request(key))
         with _checked():
             return get_result(response, key)
 
@@ -176,10 +198,9 @@ class EtcdMetadata:
         paging, revision, count = self._unfinished.pop((prefix, after), None) or Paging(prefix), 0, 0
         while True:
             asked = min(paging.page_keys, limit - count) if limit else paging.page_keys
+            read = self._reads.ask if asked <= PAGE_KEYS_FIRST and not revision else self._read_one
             try:
-                response = await self._channel.ask(
-                    RANGE, range_request(paging.within, after, asked, revision), repeatable=True
-                )
+                response = await read(range_request(paging.within, after, asked, revision))
             except Exhausted:
                 if asked == 1:
                     raise
@@ -205,10 +226,55 @@ class EtcdMetadata:
     async def txn(self, compares: Sequence[Compare], operations: Sequence[Operation]) -> TxnResult:
         check_txn(compares, operations)
         self._channel.check_open()
-        request = txn_request(compares, operations)
-        response = await self._channel.ask(TXN, request, repeatable=not operations)
+        # Copied, because the caller may change its lists while the request waits.
+        txn = Txn(tuple(compares), tuple(operations))
+        return await (self._txns.ask if operations and not _uses_lease(txn) else self._txn_one)(txn)
+
+    async def _txn_one(self, txn: Txn) -> TxnResult:
+        request = txn_request(*txn)
+        ask = self._channel.ask if _uses_lease(txn) else self._ask
+        response = await ask(TXN, request, repeatable=not txn.operations)
         with _checked():
             return txn_result(response, request)
+
+    async def _txn_all(self, txns: Sequence[Txn]) -> list[TxnResult]:
+        batch = batch_of_txns([txn_request(*txn) for txn in txns])
+        try:
+            response = await self._ask(TXN, batch, repeatable=False)
+        except MetadataError as error:
+            if _was_rejected(error):
+                raise BatchRejected from error
+            raise
+        with _checked():
+            return txn_results(response, batch)
+
+    async def _read_one(self, request: pb.RangeRequest) -> pb.RangeResponse:
+        return await self._ask(RANGE, request, repeatable=True)
+
+    async def _read_all(self, requests: Sequence[pb.RangeRequest]) -> list[pb.RangeResponse]:
+        batch = batch_of_ranges(requests)
+        try:
+            response = await self._ask(TXN, batch, repeatable=True)
+        except MetadataError as error:
+            if _was_rejected(error) or isinstance(error, Exhausted):
+                raise BatchRejected from error
+            raise
+        with _checked():
+            return range_responses(response, batch)
+
+    async def _ask(self, method: Method[ResponseT], request: Any, *, repeatable: bool) -> ResponseT:
+        """Like `EtcdChannel.ask`, but first waits until fewer than CALLS_MAX calls are in flight."""
+        try:
+            async with asyncio.timeout(self._channel.times.call_s if self._slots.locked() else None):
+                await self._slots.acquire()
+        except TimeoutError:
+            raise MetadataUnavailable(
+                f"the metadata store does not keep up with this server's requests: check its load: calls=`{CALLS_MAX}`"
+            ) from None
+        try:
+            return await self._channel.ask(method, request, repeatable=repeatable)
+        finally:
+            self._slots.release()
 
     def watch(self, prefix: str, *, from_revision: int) -> EtcdWatch:
         watch = EtcdWatch(self._channel, prefix, from_revision, self._watches.discard)
@@ -269,6 +335,15 @@ class EtcdMetadata:
         finally:
             waiting.cancel()
             await asyncio.gather(waiting, return_exceptions=True)
+
+
+def _uses_lease(txn: Txn) -> bool:
+    return any(isinstance(operation, Put) and operation.lease_id for operation in txn.operations)
+
+
+def _was_rejected(error: MetadataError) -> bool:
+    """Returns whether the error proves that the request was not applied."""
+    return isinstance(error, NotPermitted) or not isinstance(error, MetadataUnavailable)
 
 
 @contextmanager

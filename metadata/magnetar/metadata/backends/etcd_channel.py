@@ -82,6 +82,9 @@ AUTHENTICATE = Method("/etcdserverpb.Auth/Authenticate", pb.AuthenticateResponse
 LINEARIZABLE: frozenset[str] = frozenset({RANGE.path, TXN.path})
 LEASE_NOT_FOUND = "lease not found"
 NO_AUTHENTICATION = "authentication is not enabled"
+STREAM_REFUSED = "RST_STREAM with error code 7"
+"""Part of gRPC's error text for a call that exceeded the server's limit on concurrent streams."""
+REFUSED_PAUSE_S = 0.02
 REJECTION_CODES = (
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.UNAUTHENTICATED,
@@ -442,6 +445,12 @@ class EtcdChannel:
                 raise _unavailable(connection, error) from error
             except NoResponse as error:
                 if PERMISSIONS_CHANGED in str(error) and self.clock() < deadline:
+                    continue
+                if STREAM_REFUSED in str(error):
+                    # The server is busy but alive. Disconnecting would end the streams that renew the leases.
+                    if not repeatable or self.clock() >= deadline:
+                        raise _unavailable(connection, error) from error
+                    await asyncio.sleep(REFUSED_PAUSE_S * (1 + self.rng.random()))
                     continue
                 if error.is_timeout and timeout_s < self.attempt_s:
                     # The request had too little time left to prove anything. If it disconnected, the requests that

@@ -212,6 +212,47 @@ def txn_result(result: pb.TxnResponse, request: pb.TxnRequest) -> TxnResult:
     return TxnResult(result.succeeded, result.header.revision)
 
 
+def batch_of_txns(requests: Sequence[pb.TxnRequest]) -> pb.TxnRequest:
+    """Nests the transactions in one request, in which each of them succeeds or fails on its own."""
+    batch = pb.TxnRequest()
+    for request in requests:
+        batch.success.add(txn=request)
+    # etcd ignores nested puts when it checks its space quota. The failure branch is counted, although it never runs.
+    puts = (operation.put for request in requests for operation in request.success if operation.HasField("put"))
+    if (put := next(puts, None)) is not None:
+        batch.failure.add(put=pb.PutRequest(key=put.key))
+    return batch
+
+
+def txn_results(response: pb.TxnResponse, batch: pb.TxnRequest) -> list[TxnResult]:
+    """Returns the result of each transaction of `batch_of_txns`. All have the revision of the batch."""
+    _check_batch(response, batch)
+    pairs = zip(response.responses, batch.success, strict=True)
+    return [TxnResult(txn_result(one.txn, asked.txn).succeeded, response.header.revision) for one, asked in pairs]
+
+
+def batch_of_ranges(requests: Sequence[pb.RangeRequest]) -> pb.TxnRequest:
+    """Returns a read-only transaction, which etcd serves like a single linearizable read."""
+    batch = pb.TxnRequest()
+    for request in requests:
+        batch.success.add(range=request)
+    return batch
+
+
+def range_responses(response: pb.TxnResponse, batch: pb.TxnRequest) -> list[pb.RangeResponse]:
+    """Returns the response to each read of `batch_of_ranges`. All have the revision of the batch."""
+    _check_batch(response, batch)
+    ranges = [one.range for one in response.responses]
+    for one in ranges:
+        one.header.revision = response.header.revision
+    return ranges
+
+
+def _check_batch(response: pb.TxnResponse, batch: pb.TxnRequest) -> None:
+    if not txn_result(response, batch).succeeded:
+        raise BadResponse("the server reports that a transaction without compares has failed")
+
+
 def _compare(compare: Compare) -> pb.Compare:
     equal = pb.Compare.COMPARE_RESULT_EQUAL if compare.equal else pb.Compare.COMPARE_RESULT_NOT_EQUAL
     key = compare.key.encode()

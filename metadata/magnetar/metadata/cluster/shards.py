@@ -81,7 +81,7 @@ CLAIM_ATTEMPTS_MAX = 10
 VERIFY_ATTEMPTS_MAX = 10
 """The maximum number of reads in an ownership check, if each read turns out to be outdated."""
 
-READS_AT_ONCE = 16
+READS_AT_ONCE = 64
 MARK_BYTES = 16
 
 T = TypeVar("T")

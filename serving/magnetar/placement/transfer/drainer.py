@@ -23,8 +23,11 @@ from magnetar.placement.served_shards import ServedShards
 from magnetar.placement.transfer.hand_off_task import HandOffTask
 from magnetar.runtime.backoff import ExponentialBackoff
 
-DRAINED_AT_ONCE = 8
+DRAINED_AT_ONCE = 16
 """Maximum number of concurrent hand-offs. Each pauses a shard's producers, and pauses are shorter when few overlap."""
+
+IDLE_AT_ONCE = 16
+"""Maximum number of idle shards that a stopping broker hands off concurrently. Their requests share batches."""
 
 IDLE_KEPT_S = 1.0
 """A stopping broker hands off its idle shards only after this delay.
@@ -77,13 +80,18 @@ class Drainer:
                     await asyncio.sleep(backoff.next_s())
 
     async def hand_off_idle(self) -> None:
-        """Hands off the idle shards of a stopping broker. It moves one at a time, so as not to slow down active shards.
+        """Hands off the idle shards of a stopping broker. It moves few at a time, so as not to slow down active shards.
 
         Shards that remain when this is cancelled are claimed as they would be after a crash.
         """
         await asyncio.sleep(IDLE_KEPT_S)
-        for shard_id in self._served.idle:
-            await self._hand_off(shard_id, STOPPING)
+        remaining = iter(self._served.idle)
+
+        async def work() -> None:
+            for shard_id in remaining:
+                await self._hand_off(shard_id, STOPPING)
+
+        await asyncio.gather(*(work() for _ in range(IDLE_AT_ONCE)))
 
     def shards(self) -> set[int]:
         """Returns this broker's shards, open or not, for which there is a broker to hand off to."""

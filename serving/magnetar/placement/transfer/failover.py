@@ -10,12 +10,13 @@ handed off to this broker, and shards that this broker claimed but did not finis
 3. Recover and close the shards with open ledgers in the same order, a limited number at a time. Shards without open
    ledgers become idle immediately.
 
-Client requests do not wait for any of this: a requested shard is claimed and opened at once, and is skipped here. If a
-request and a takeover claim the same shard concurrently, only one of the two claims succeeds. A failed takeover is
-retried a few times, and then left to the next periodic sweep (`broker/changes.py`) or request.
+Client requests do not wait for any of this: a requested shard is opened at once, and is skipped here. Its opening uses
+the claim of step 2 if there is one. If a request and a takeover claim the same shard concurrently, only one of the two
+claims succeeds. A failed takeover is retried a few times, and then left to the next periodic sweep
+(`broker/changes.py`) or request.
 
 Requested shards go first: steps 2 and 3 pause while many shards are being opened. The metadata requests of those shards
-are batched too (`metadata/cluster/batching.py`).
+are batched too (`metadata/backends/batching.py`).
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from magnetar.catalog.errors import rpc_error_of
 from magnetar.metadata.cluster.shards import ShardMetadata, ShardSnapshot
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.placement.ownership import Ownership
-from magnetar.placement.served_shards import ServedShards
+from magnetar.placement.served_shards import MANY_OPENINGS, ServedShards
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.shielding import shield
 from magnetar.runtime.supervisor import Supervisor
@@ -49,7 +50,6 @@ TOGETHER_MAX = 32
 RECOVERIES_MAX = 32
 """Maximum number of concurrent recoveries. Each makes a few sequential calls to bookies and the metadata store."""
 
-YIELD_OPENINGS_MIN = 8
 YIELD_S_MAX = 5.0
 """A round gives way to requested shards only for this long, because their openings may be stuck."""
 YIELD_POLL_S = 0.05
@@ -100,6 +100,13 @@ class Takeovers:
             if not in_flight and not self._stopped:
                 self._waiting[shard_id] = None
         self._advance()
+
+    def take_claim(self, shard_id: int) -> ShardMetadata | None:
+        """Returns the shard's claim if its recovery is still queued. The caller then has to recover the shard."""
+        claimed = self._claimed.pop(shard_id, None)
+        if claimed is not None:
+            self._advance()
+        return claimed
 
     async def idle(self) -> None:
         """Waits until every takeover has succeeded or been abandoned."""
@@ -175,16 +182,22 @@ class Takeovers:
 
     async def _yield_to_requests(self) -> None:
         until_s = self._yields_until_s
-        while self._served.opening_count >= YIELD_OPENINGS_MIN:
+        while self._served.opening_count >= MANY_OPENINGS:
             if asyncio.get_running_loop().time() >= until_s:
                 return
             await asyncio.sleep(YIELD_POLL_S)
 
     async def _claim_each(self, shards: Sequence[int]) -> None:
         """Rereads the shards and claims them individually, skipping any that another broker has claimed meanwhile."""
-        for snapshot in self._still_due(await self._ownership.read(shards)):
+
+        async def one(snapshot: ShardSnapshot) -> None:
             if self._served.is_closed(snapshot.record.shard_id):
                 self._keep(await self._ownership.claim_together([snapshot]))
+
+        due = self._still_due(await self._ownership.read(shards))
+        for error in await asyncio.gather(*map(one, due), return_exceptions=True):
+            if error is not None:
+                raise error
 
     def _still_due(self, found: Iterable[ShardSnapshot]) -> list[ShardSnapshot]:
         """Returns the shards that still need a claim.

@@ -15,6 +15,8 @@ The *source* is the shard's current owner, and the *target* is the broker that r
       | TakeShard(handed off, consumers, state) --> serves it; queues wait for the named consumers
     -
 
+The calls of concurrent hand-offs to one target share batches (`target_calls.py`).
+
 A closed shard needs none of these steps, because it has no unstored messages and no clients. The source runs the
 transaction that the target would run to claim it (`Ownership.transfer`), and the target opens the shard at the first
 request.

@@ -28,6 +28,7 @@ from magnetar.placement.served_shards import CLOSE_ERRORS, CLOSE_S, ServedShards
 from magnetar.placement.transfer.hand_off import SourceResponse
 from magnetar.placement.transfer.hand_off_messages import consumers_message, inheritance_message, ledger_of
 from magnetar.placement.transfer.incoming import ExpectedShards
+from magnetar.placement.transfer.target_calls import READY_S, TAKE_S, TargetCalls
 from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.shard import ServedShard
@@ -36,12 +37,6 @@ from magnetar.v1 import common_pb2, metadata_pb2
 
 HAND_OFFS_MAX = 64
 """Maximum number of concurrent hand-offs."""
-
-READY_S = 2.0
-"""Timeout for a target to get ready. The shard is still served during this time."""
-
-TAKE_S = 2 * CLOSE_S
-"""Timeout for a target to open the shard."""
 
 MOVE_ATTEMPTS = 3
 MOVE_AGAIN = (common_pb2.ERROR_REASON_NOT_OWNER, common_pb2.ERROR_REASON_UNAVAILABLE)
@@ -91,6 +86,7 @@ class HandOffTask:
         self._metrics = metrics
         self._open_again = open_again
         self._outgoing: dict[int, tuple[str, asyncio.Task[Moved]]] = {}
+        self._targets: dict[str, TargetCalls] = {}
 
     async def stop(self) -> None:
         """Waits for the hand-offs in progress."""
@@ -334,13 +330,16 @@ class HandOffTask:
         )
         if self._is_me(target):
             return await self._expected.expect(request)
-        return await self._peers.call(
-            target.address, ADMIN_SERVICE + "ReceiveShard", request, pb.ReceiveShardResponse, timeout_s=READY_S
-        )
+        return await self._calls_to(target).receive(request)
 
     async def _report(self, target: LiveBroker, report: pb.TakeShardRequest) -> None:
-        method = ADMIN_SERVICE + "TakeShard"
-        await self._peers.call(target.address, method, report, pb.TakeShardResponse, timeout_s=TAKE_S)
+        await self._calls_to(target).take(report)
+
+    def _calls_to(self, target: LiveBroker) -> TargetCalls:
+        if target.address not in self._targets:
+            self._targets = {address: calls for address, calls in self._targets.items() if self._view.at(address)}
+            self._targets[target.address] = TargetCalls(self._peers, target.address)
+        return self._targets[target.address]
 
     @rpc("AskHandOff", needs=Rule.BROKERS, changes=Changes.ROUTINE)
     async def ask_hand_off(self, request: pb.AskHandOffRequest, _context: Context) -> pb.AskHandOffResponse:

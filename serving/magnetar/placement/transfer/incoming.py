@@ -36,6 +36,9 @@ EXPECTED_MAX = 64
 EXPECT_S = 2 * CLOSE_S
 """How long the broker waits for a shard while its source reports that the hand-off is still in progress."""
 
+BATCH_S = 2.0
+"""How long a slow shard may delay the response for the other shards of a batch."""
+
 REPORT_S = 0.1
 """How long to wait for the source's report after a watch has shown this broker as the owner."""
 
@@ -158,6 +161,26 @@ class ExpectedShards:
                 if incoming is None:
                     shard.expect_consumers(consumers)
         return pb.TakeShardResponse()
+
+    @rpc("HandOffShards", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def hand_off_shards(self, request: pb.HandOffShardsRequest, context: Context) -> pb.HandOffShardsResponse:
+        """Handles several requests concurrently. The source repeats those that get no response, and sees the error."""
+        if not 0 < len(request.receive) + len(request.take) <= EXPECTED_MAX:
+            raise invalid_argument(f"the request must name 1 to {EXPECTED_MAX} shards: set receive or take")
+        response = pb.HandOffShardsResponse()
+
+        async def receive(one: pb.ReceiveShardRequest) -> None:
+            ready = await self.expect(one)
+            response.ready[one.shard_id].CopyFrom(ready)
+
+        async def take(one: pb.TakeShardRequest) -> None:
+            taken = await self.take_shard(one, context)
+            response.taken[one.shard_id].CopyFrom(taken)
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(BATCH_S):
+                await asyncio.gather(*map(receive, request.receive), *map(take, request.take), return_exceptions=True)
+        return response
 
     def owners_changed(self, shards: Iterable[int]) -> None:
         """Called when a watch shows that the owners of these shards may have changed."""
