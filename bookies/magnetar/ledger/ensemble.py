@@ -77,13 +77,15 @@ def could_gain_rack(record: LedgerRecord, registered: Collection[BookieRegistrat
 
     Fragments with a vacant slot or an unregistered member are ignored, because their racks are not known.
     """
+    known = {bookie.bookie_id: bookie for bookie in registered}
+    ensembles = [[known[name] for name in one.bookies] for one in record.fragments if known.keys() >= set(one.bookies)]
     writable = [bookie for bookie in registered if bookie.state is BookieState.WRITABLE]
     possible = _racks_possible(record, {bookie.rack for bookie in writable})
-    if members_possible(writable, record.rack_members_max) < record.ensemble_size:
-        return False
-    racks = racks_of(registered)
-    used = ({racks.get(name) for name in fragment.bookies} for fragment in record.fragments)
-    return any(None not in some and len(some) < possible for some in used) or hosts_of(registered).could_spread(record)
+    could_gain = any(len({bookie.rack for bookie in members}) < possible for members in ensembles)
+    # Brokers ask this for each open ledger again and again, so the hosts are examined only if members share one.
+    if not could_gain and any(len({bookie.host for bookie in members}) < len(members) for members in ensembles):
+        could_gain = hosts_of(registered).could_spread(record)
+    return could_gain and members_possible(writable, record.rack_members_max) >= record.ensemble_size
 
 
 def unreachable(bookies: Collection[BookieRegistration]) -> dict[str, list[str]]:
