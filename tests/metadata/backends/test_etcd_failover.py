@@ -14,6 +14,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from magnetar.broker.health.etcd_version import unsupported_members
 from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_channel import WATCH, Connection, NoResponse, Times
@@ -448,3 +449,19 @@ async def test_a_lookup_that_outlasts_an_attempt_is_not_started_again(fake_etcd:
     async with await EtcdMetadata.open(url, times=QUICK, open_s=WAIT_S) as store:
         assert await store.get("a") is None
         assert sorted(connection.disconnected.is_set() for connection in resolved) == [False, True]
+
+
+async def test_etcd_reports_its_release_and_the_metadata_server_has_none(etcd: Any, metadata_server: Any) -> None:
+    async with await EtcdMetadata.open(etcd.url) as store:
+        assert list(await store.etcd_versions()) == [etcd.address]
+        assert unsupported_members(await store.etcd_versions()) == []
+    async with await EtcdMetadata.open(metadata_server.url) as store:
+        assert await store.etcd_versions() == {}
+
+
+async def test_a_release_of_etcd_with_stale_reads_is_a_notice(fake_etcd: Any) -> None:
+    members = pb.MemberListResponse(header=fake_etcd.header(), members=[pb.Member(peer_urls=["http://a:2380"])])
+    fake_etcd.responses["Cluster/MemberList"] = lambda request: members.SerializeToString()
+    async with await EtcdMetadata.open(fake_etcd.url) as store:
+        [notice] = unsupported_members(await store.etcd_versions())
+    assert notice.endswith(f"(etcd=`3.5.0 at 127.0.0.1:{fake_etcd.port}`)")

@@ -18,7 +18,7 @@ import math
 import random
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from types import TracebackType
 from typing import Any, Self
@@ -77,6 +77,8 @@ from magnetar.runtime.batcher import AnyRequests, Batcher, BatchRejected
 OPEN_S = 10.0
 OPEN_POLL_S = 0.05
 RANGE_RESTARTS_MAX = 5
+OWN_SERVER_VERSION = "3.5.0"
+"""The version that Magnetar's metadata server reports. Unlike a member of etcd, it has no address for peers."""
 
 CALLS_MAX = 64
 """The maximum number of reads and transactions in flight, counting a batch once.
@@ -307,6 +309,20 @@ class EtcdMetadata:
     async def failing_endpoints(self) -> dict[str, str]:
         """Returns the configured endpoints that cannot be used now, each with the reason."""
         return await self._channel.failing_endpoints()
+
+    async def etcd_versions(self) -> dict[str, str]:
+        """Returns the release of etcd at each endpoint, as far as it is known. Call `failing_endpoints` first.
+
+        The result is empty for Magnetar's metadata server, which reports only the version of the API that it offers.
+        """
+        versions = dict(sorted(self._channel.versions.items()))
+        if set(versions.values()) != {OWN_SERVER_VERSION}:
+            return versions
+        with suppress(MetadataError):
+            response = await self._channel.ask(MEMBER_LIST, pb.MemberListRequest(), repeatable=True)
+            if any(member.peer_urls for member in response.members):
+                return versions
+        return {}
 
     async def close(self) -> None:
         """Ends watches, and stops renewing leases, which then expire at the server."""

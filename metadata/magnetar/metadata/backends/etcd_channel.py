@@ -378,6 +378,8 @@ class EtcdChannel:
         user: EtcdUser | None = None,
     ) -> None:
         self._login = Login(user, clock)
+        self.versions: dict[str, str] = {}
+        """The version that each endpoint reported when it was last checked."""
         self.times = times
         self.clock = clock
         self.rng = rng
@@ -648,6 +650,7 @@ class EtcdChannel:
         finally:
             if self.clock() - began_at > self.times.attempt_s / 2:
                 self._choice.was_slow(self.clock())
+        self.versions[connection.endpoint] = status.version
         if not status.leader:
             raise NoResponse(
                 "the etcd member has no leader: a majority of the etcd members must run and reach each other"

@@ -38,9 +38,6 @@ STALLED_MAX = 100
 class _ReplicatedStore(Protocol):
     async def failing_endpoints(self) -> dict[str, str]: ...
 
-
-@runtime_checkable
-class _VersionedStore(Protocol):
     async def etcd_versions(self) -> dict[str, str]: ...
 
 
@@ -121,8 +118,9 @@ class StorageReports:
                 findings.cut_off[bookie, broker] = reason
 
     async def _failing_members(self) -> list[str]:
-        failing = await self._store.failing_endpoints() if isinstance(self._store, _ReplicatedStore) else {}
-        versions = await self._store.etcd_versions() if isinstance(self._store, _VersionedStore) else {}
+        if not isinstance(self._store, _ReplicatedStore):
+            return []
+        failing, versions = await self._store.failing_endpoints(), await self._store.etcd_versions()
         return unsupported_members(versions) + [
             f"the metadata store's member at {endpoint} is unavailable: start or replace it before another member "
             f"fails (reason=`{reason}`)"
