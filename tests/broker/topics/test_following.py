@@ -7,12 +7,12 @@ from contextlib import AsyncExitStack
 import pytest
 
 from magnetar.broker.topics import following, lookup
-from magnetar.client import EARLIEST, TopicNotFound, connect
+from magnetar.client import EARLIEST, ClusterUnavailable, TopicNotFound, connect
 from magnetar.client._transport import bulk_lookups, layout_feed
 from magnetar.client._transport.rpc import GrpcRpc
 from magnetar.node.authorization import Authorizer
 from magnetar.v1 import admin_pb2, broker_pb2, common_pb2
-from testing.broker_world import PATIENCE_S, TOPIC, Calls, eventually
+from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, eventually
 
 
 @pytest.fixture
@@ -188,3 +188,29 @@ async def test_older_brokers_are_watched_topic_by_topic_until_they_are_upgraded(
         sent.unknown = set()
         await eventually(lambda: not broker._resolver._watches and broker._resolver._listeners == count)
     await eventually(lambda: not broker._resolver._followers)
+
+
+async def test_bulk_lookups_return_the_last_known_layouts_during_an_outage(cluster, broker, sent):
+    topics = [(await broker.topics.create(name, 1)).topic for name in names(2 * bulk_lookups.ALONE_MAX)]
+    await eventually(lambda: broker.topics.last_known.recall(KEYSPACE.topic(topics[-1])))
+    cluster.store.lost_keys.add(KEYSPACE.broker(broker.settings.id))
+    await cluster.end_session(broker)
+    await eventually(lambda: broker.is_cut_off)
+    async with connect(broker.address) as client:
+        layouts = client._parts.producing.layouts
+        lookups = [layouts.get(topic, create=False) for topic in topics]
+        *known, unknown = await asyncio.gather(
+            *lookups, layouts.get("public/default/new", create=False, timeout_s=0.3), return_exceptions=True
+        )
+    assert [(layout.topic, layout.is_stale) for layout in known] == [(topic, True) for topic in topics]
+    assert isinstance(unknown, ClusterUnavailable), "the topic may exist"
+    assert sent["ResolveTopics"]
+    cluster.store.lost_keys.clear()
+
+
+async def test_queued_lookups_time_out_if_no_broker_responds(broker, monkeypatch):
+    monkeypatch.setattr(broker._resolver, "_look_up", lambda *_: asyncio.Future())
+    async with connect(broker.address, timeout=0.1) as client:
+        opening = [client.producer(name).__aenter__() for name in names(2 * bulk_lookups.ALONE_MAX)]
+        errors = await asyncio.gather(*opening, return_exceptions=True)
+    assert {type(error) for error in errors} == {ClusterUnavailable}

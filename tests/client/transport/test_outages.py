@@ -10,6 +10,7 @@ import pytest
 
 from magnetar.client import EARLIEST, Client, ClusterUnavailable, SubscriptionNotFound, TopicNotFound
 from magnetar.client._transport import reconnect
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import common_pb2
 from testing.scripted_broker import ScriptedCluster, Shard, error
 from testing.timeouts import outages_reported_after
@@ -117,3 +118,20 @@ async def test_only_who_may_create_a_topic_does(cluster: ScriptedCluster, client
         with pytest.raises(TopicNotFound):
             await wrong.__aenter__()
     assert not cluster.topics
+
+
+@pytest.mark.slow
+async def test_a_send_outlasts_its_timeout_while_other_shards_keep_recovering(cluster, client, monkeypatch) -> None:
+    """A broker that takes over thousands of shards may need longer than the timeout for the last one."""
+    monkeypatch.setattr(reconnect, "SILENCE_S", 0.1)
+    monkeypatch.setattr(ExponentialBackoff, "next_s", lambda *_, **__: 0.02)
+    closed = [shard for number in range(7) for shard in cluster.create(f"t{number}").shards.values()]
+    cluster.on_open = lambda shard: error("UNAVAILABLE") if shard in closed else None
+    producers = [await client.producer(f"t{number}", timeout=1.0).__aenter__() for number in range(7)]
+    *recovering, broken = [producer.send_nowait(b"x") for producer in producers]
+    for receipt in recovering:
+        await asyncio.sleep(0.25)
+        del closed[0]
+        await receipt
+    with pytest.raises(ClusterUnavailable):
+        await broken

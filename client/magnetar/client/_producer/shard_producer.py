@@ -71,6 +71,8 @@ class ShardProducerOwner(Protocol):
 class ShardProducer(ShardLink[ProduceStream]):
     """Sends one producer's batches to the owner of one shard, and resends unconfirmed batches after a reconnect."""
 
+    publishes = True
+
     def __init__(
         self, cluster: LinkContext[ProduceStream], topic: str, location: ShardLocation, owner: ShardProducerOwner
     ) -> None:

@@ -117,7 +117,7 @@ class BrokerError(Exception):
 
     def copy(self) -> BrokerError:
         """Returns an equal error for another caller. A shared exception would collect the tracebacks of all."""
-        other = BrokerError(self.reason, self.message)
+        other = type(self).__new__(type(self), *self.args)
         vars(other).update(vars(self))
         return other
 

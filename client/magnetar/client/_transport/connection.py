@@ -36,7 +36,6 @@ from magnetar.client._transport.broker_error import (
 )
 from magnetar.client._transport.rpc import BROKER_SERVICE, BrokerRpc, RpcStream
 from magnetar.rpc.wakeup import Wakeup
-from magnetar.runtime.shielding import shield
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import bytes_fields, message_field
 
@@ -146,22 +145,36 @@ class BrokerStream(ABC, Generic[HandleT]):
         self._over: BrokerError | None = None
         self._loop = asyncio.get_running_loop()
         self._work = Wakeup()
-        self._ready: asyncio.Future[None] = self._loop.create_future()
+        self._has_handshake = False
+        self._waiters: dict[asyncio.Future[None], None] = {}
         self._task = asyncio.create_task(self._run(), name=f"{self.method} {address}")
 
     @property
     def is_ready(self) -> bool:
         """Whether the handshake is complete and the stream has not ended."""
-        return self._ready.done() and self._over is None
+        return self._has_handshake and self._over is None
 
     @property
     def failure(self) -> BrokerError | None:
         """The error with which the stream ended before its handshake was complete, if any."""
-        return self._over if not self._ready.done() or self._ready.exception() else None
+        return None if self._has_handshake else self._over
 
-    async def ready(self) -> None:
-        """Waits for the handshake to complete. Raises BrokerError if it fails."""
-        await shield(self._ready)
+    async def ready(self, waiter: asyncio.Future[None]) -> bool:
+        """Waits for the handshake. Returns False if the caller completes `waiter` first. May raise BrokerError."""
+        if not self._has_handshake and self._over is None:
+            self._waiters[waiter] = None
+            try:
+                await waiter
+            finally:
+                del self._waiters[waiter]
+        if (failure := self.failure) is not None:
+            raise failure.copy()
+        return self._has_handshake
+
+    def _wake_waiters(self) -> None:
+        for waiter in self._waiters:
+            if not waiter.done():
+                waiter.set_result(None)
 
     def add(self, handle: HandleT) -> int:
         """Register a handle and return its number. Raises BrokerError if the stream has ended."""
@@ -201,7 +214,8 @@ class BrokerStream(ABC, Generic[HandleT]):
         stream = self._rpc.stream(self.address, self.method)
         try:
             await self._handshake(stream)
-            self._ready.set_result(None)
+            self._has_handshake = True
+            self._wake_waiters()
             await self._talk(stream)
         except BrokerError as error:
             # A token may expire while its stream is open, so treat that error as retriable. The next layout request
@@ -274,10 +288,7 @@ class BrokerStream(ABC, Generic[HandleT]):
     def _end(self, refused: BrokerError) -> None:
         self._over = refused
         self._ended()
-        if not self._ready.done():
-            self._ready.set_exception(refused)
-            # Marks the error as seen, as no caller may be waiting.
-            self._ready.exception()
+        self._wake_waiters()
         handles, self._handles = self._handles, {}
         for handle in handles.values():
             handle.ended(refused, -1)
@@ -554,25 +565,24 @@ class Streams(Generic[StreamT]):
         self._unreachable: dict[str, BrokerError] = {}
         self._stopped = False
 
-    def check_reachable(self, address: str) -> None:
-        """Raises the error of a connection attempt that has just failed. A client may have thousands of handles."""
-        if (failure := self._unreachable.get(address)) is not None and not self._stopped:
-            raise failure.copy()
-
     def ready_at(self, address: str) -> StreamT | None:
         """Returns the stream to this broker if it is ready, and None otherwise."""
         stream = self._streams.get(address)
         return stream if stream is not None and stream.is_ready and not self._stopped else None
 
-    async def at(self, address: str) -> StreamT:
-        """Returns the stream to this broker once its handshake is complete. Raises BrokerError on failure."""
+    async def at(self, address: str, waiter: asyncio.Future[None]) -> StreamT | None:
+        """Returns the stream to this broker once its handshake is complete. Raises BrokerError on failure.
+
+        The caller can end the wait by completing `waiter`, and then gets None.
+        """
         if self._stopped:
             raise ClientEnded
+        if (failure := self._unreachable.get(address)) is not None:
+            raise failure.copy()
         stream = self._streams.get(address)
         if stream is None:
             stream = self._streams[address] = self._kind(self._rpc, address, lambda: self._forget(address))
-        await stream.ready()
-        return stream
+        return stream if await stream.ready(waiter) else None
 
     async def stop(self) -> None:
         self._stopped = True

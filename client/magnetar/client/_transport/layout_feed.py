@@ -142,6 +142,10 @@ class LayoutFeed:
         elif self._main is not None:
             self._main.follow(topic, False)
 
+    @property
+    def has_spare(self) -> bool:
+        return self._spare is not None and self._spare.last is not None
+
     def source(self, topic: str) -> str:
         """Returns the address of the broker that pushes the topic's layout, or "" if none does."""
         main = self._main

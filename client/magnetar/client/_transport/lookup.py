@@ -281,6 +281,10 @@ class Layouts:
         source = self._feed.source(topic)
         return PushedLayout(self._pushed[topic], source) if source else None
 
+    def survives_a_hang(self, topic: str) -> bool:
+        """Returns whether the topic's layout continues to be pushed if any one broker hangs."""
+        return self._feed.has_spare and bool(self._feed.source(topic))
+
     def _receive(self, reported: broker_pb2.Layout) -> None:
         layout = self._learn(reported)
         if layout.topic in self._listeners:

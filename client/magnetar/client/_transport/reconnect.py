@@ -65,11 +65,14 @@ SILENCE_S = 1.0
 that pushes it.
 """
 
-PUSH_WAIT_S = 0.5
-"""A link that cannot reach the owner waits between this time and twice as long for a pushed layout to name another."""
+PUSH_WAIT_S = 0.3
+"""A link that cannot reach the owner waits between this time and twice as long for a pushed layout to name another.
+
+If only the connection was broken, a consumer must be back within the second for which its messages stay reserved.
+"""
 
 LOOKUP_EVERY = 3
-"""While layouts are pushed, a link looks the owner up only before every third attempt, in case the pushes lag."""
+"""While layouts are pushed, a link looks the owner up only on every third occasion, in case the pushes lag."""
 
 TIMEOUTS_MAX = 5
 """While other links keep recovering, a link that has not recovered yet waits up to this multiple of its timeout."""
@@ -125,6 +128,8 @@ class LinkContext(Generic[StreamT]):
 class ShardLink(ABC, Generic[StreamT]):
     """Keeps one producer or consumer handle open on the current owner of one shard."""
 
+    publishes = False
+
     def __init__(self, cluster: LinkContext[StreamT], topic: str, shard_id: int, owner: str) -> None:
         self.topic = topic
         self.shard_id = shard_id
@@ -148,7 +153,9 @@ class ShardLink(ABC, Generic[StreamT]):
         self._resolves = 0
         self._unlisten: Callable[[], None] | None = None
         self._known_owner = owner
-        self._owner_changed = asyncio.Event()
+        self._is_owner_changed = False
+        self._waiter: asyncio.Future[None] | None = None
+        """What the link awaits while it connects or pauses. Tasks for that would double the cost of a failover."""
         self._hint: asyncio.Task[None] | None = None
         self._needed: asyncio.Event | None = None
         """Exists while an idle link delays its reconnection, and ends that delay."""
@@ -252,9 +259,7 @@ class ShardLink(ABC, Generic[StreamT]):
         try:
             address = self._connecting_to = self._owner or await self._resolve()
             self._owner = ""
-            self._owner_changed.clear()
-            # Use a ready stream directly, because `_connect` takes several event loop iterations, each of which takes
-            # milliseconds in a busy program.
+            self._is_owner_changed = False
             stream = self._cluster.streams.ready_at(address) or await self._connect(address)
             self._number = self._open(stream)
         except BrokerError as error:
@@ -280,26 +285,32 @@ class ShardLink(ABC, Generic[StreamT]):
 
     async def _connect(self, address: str) -> StreamT:
         """Connects to a broker. Raises BrokerError, with NOT_OWNER if a layout names another owner meanwhile."""
-        self._cluster.streams.check_reachable(address)
-        connecting = asyncio.ensure_future(self._cluster.streams.at(address))
-        changed = asyncio.ensure_future(self._owner_changed.wait())
+        self._waiter = self._loop.create_future()
         try:
-            await asyncio.wait({connecting, changed}, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for waiting in (connecting, changed):
-                waiting.cancel()
-            await asyncio.gather(connecting, changed, return_exceptions=True)
-        if not connecting.cancelled() and not self._owner_changed.is_set():
-            return connecting.result()
+            stream = await self._cluster.streams.at(address, self._waiter)
+            if stream is not None and not self._is_owner_changed:
+                return stream
+        except BrokerError:
+            if not self._is_owner_changed:
+                raise
         self._owner = self._known_owner
         raise BrokerError(NOT_OWNER, f"the shard has another owner (broker=`{address}`)", owner=self._known_owner)
 
     async def _pause(self, wait_s: float) -> None:
         """Wait for this time, or until a layout names another owner."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
-                await self._owner_changed.wait()
-                self._owner = self._known_owner
+        if not self._is_owner_changed:
+            self._waiter = self._loop.create_future()
+            timer = self._loop.call_later(wait_s, self._end_wait)
+            try:
+                await self._waiter
+            finally:
+                timer.cancel()
+        if self._is_owner_changed:
+            self._owner = self._known_owner
+
+    def _end_wait(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
     async def _pause_while_idle(self, at_least_s: float) -> None:
         """Waits for a random time or until there is work, so that brokers first open the shards that have messages."""
@@ -321,13 +332,13 @@ class ShardLink(ABC, Generic[StreamT]):
         self._forget_hint()
         stream = self._stream
         here = (self._connecting_to,) if stream is None else (stream.address, stream.registered)
-        if not location.owner and here == ("",) and self._waiting():
-            self._owner_changed.set()  # The shard is free, and a request makes a broker open it before idle shards.
+        if location.owner:
+            self._is_owner_changed = location.owner not in here
+        else:  # The shard is free, and a request makes a broker open it before the shards that nobody publishes to.
+            self._is_owner_changed = here == ("",) and self.publishes and self._waiting()
+        if not self._is_owner_changed:
             return
-        if not location.owner or location.owner in here:
-            self._owner_changed.clear()
-            return
-        self._owner_changed.set()
+        self._end_wait()
         if stream is not None:
             self._hint = asyncio.create_task(self._follow(location.owner), name=f"hint {self.topic} {self.shard_id}")
 
@@ -351,7 +362,7 @@ class ShardLink(ABC, Generic[StreamT]):
             await asyncio.sleep(CONFIRM_EVERY_S)
         # The layout was out of date. Forget its owner, so that the link reacts if a later layout names it again.
         self._known_owner = ""
-        self._owner_changed.clear()
+        self._is_owner_changed = False
 
     async def _is_owner(self, stream: StreamT) -> bool:
         """Whether the broker of this stream confirms that it owns the shard."""
@@ -465,7 +476,9 @@ class ShardLink(ABC, Generic[StreamT]):
             self._progress_at, remaining_s = now, self._cluster.timeout_s
         elif now - self._progress_at >= SILENCE_S:
             # A hung broker does not close its connections. So ask the other brokers whether the shard has a new owner.
-            self._cluster.layouts.suspect(self.topic)
+            is_turn = int((now - self._progress_at) / SILENCE_S) % LOOKUP_EVERY == 0
+            if is_turn or not self._cluster.layouts.survives_a_hang(self.topic):
+                self._cluster.layouts.suspect(self.topic)
             report(now - self._progress_at, self._describe_wait)
         if self._waiting() and not self._stopped:
             self._check_in(remaining_s)
