@@ -2,7 +2,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from collections.abc import Iterable as _Iterable
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
@@ -39,6 +39,8 @@ class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_REASON_GEO_CONFLICT: _ClassVar[ErrorReason]
     ERROR_REASON_CONNECTION_LIMIT: _ClassVar[ErrorReason]
     ERROR_REASON_LEASE_LIMIT: _ClassVar[ErrorReason]
+    ERROR_REASON_REPEATED: _ClassVar[ErrorReason]
+    ERROR_REASON_IDEMPOTENCY_UNSUPPORTED: _ClassVar[ErrorReason]
 ERROR_REASON_UNSPECIFIED: ErrorReason
 ERROR_REASON_MALFORMED: ErrorReason
 ERROR_REASON_INVALID_ARGUMENT: ErrorReason
@@ -69,6 +71,8 @@ ERROR_REASON_NOT_PRIMARY: ErrorReason
 ERROR_REASON_GEO_CONFLICT: ErrorReason
 ERROR_REASON_CONNECTION_LIMIT: ErrorReason
 ERROR_REASON_LEASE_LIMIT: ErrorReason
+ERROR_REASON_REPEATED: ErrorReason
+ERROR_REASON_IDEMPOTENCY_UNSUPPORTED: ErrorReason
 
 class Hello(_message.Message):
     __slots__ = ("protocol_min", "protocol_max", "features", "name", "credential")
@@ -103,18 +107,30 @@ class HelloReply(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., node_id: _Optional[str] = ..., cluster: _Optional[str] = ..., max_message_bytes: _Optional[int] = ..., max_frame_bytes: _Optional[int] = ..., address: _Optional[str] = ...) -> None: ...
 
 class Error(_message.Message):
-    __slots__ = ("reason", "message", "owner", "retry_after_ms", "primary")
+    __slots__ = ("reason", "message", "owner", "retry_after_ms", "primary", "repeats")
     REASON_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     PRIMARY_FIELD_NUMBER: _ClassVar[int]
+    REPEATS_FIELD_NUMBER: _ClassVar[int]
     reason: ErrorReason
     message: str
     owner: str
     retry_after_ms: int
     primary: str
-    def __init__(self, reason: _Optional[_Union[ErrorReason, str]] = ..., message: _Optional[str] = ..., owner: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., primary: _Optional[str] = ...) -> None: ...
+    repeats: _containers.RepeatedCompositeFieldContainer[RepeatedMessage]
+    def __init__(self, reason: _Optional[_Union[ErrorReason, str]] = ..., message: _Optional[str] = ..., owner: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., primary: _Optional[str] = ..., repeats: _Optional[_Iterable[_Union[RepeatedMessage, _Mapping]]] = ...) -> None: ...
+
+class RepeatedMessage(_message.Message):
+    __slots__ = ("index", "shard_id", "offset")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    shard_id: int
+    offset: int
+    def __init__(self, index: _Optional[int] = ..., shard_id: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class Range(_message.Message):
     __slots__ = ("start", "end")

@@ -185,12 +185,28 @@ class CursorState(_message.Message):
     def __init__(self, subscription: _Optional[str] = ..., subscription_id: _Optional[int] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., floor: _Optional[int] = ..., acked: _Optional[bytes] = ..., delivery_counts: _Optional[_Iterable[int]] = ..., seeks: _Optional[int] = ..., returned: _Optional[_Iterable[_Union[CursorReturned, _Mapping]]] = ..., outgoing: _Optional[_Union[OutgoingMessages, _Mapping]] = ..., positions: _Optional[int] = ..., holds: _Optional[_Iterable[_Union[CursorHold, _Mapping]]] = ...) -> None: ...
 
 class ProducerTableChunk(_message.Message):
-    __slots__ = ("producers", "frontiers")
+    __slots__ = ("producers", "frontiers", "idempotency_keys", "awaits_idempotency_keys")
     PRODUCERS_FIELD_NUMBER: _ClassVar[int]
     FRONTIERS_FIELD_NUMBER: _ClassVar[int]
+    IDEMPOTENCY_KEYS_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_IDEMPOTENCY_KEYS_FIELD_NUMBER: _ClassVar[int]
     producers: _containers.RepeatedCompositeFieldContainer[ProducerTableEntry]
     frontiers: _containers.RepeatedCompositeFieldContainer[FrontierStep]
-    def __init__(self, producers: _Optional[_Iterable[_Union[ProducerTableEntry, _Mapping]]] = ..., frontiers: _Optional[_Iterable[_Union[FrontierStep, _Mapping]]] = ...) -> None: ...
+    idempotency_keys: IdempotencyKeys
+    awaits_idempotency_keys: bool
+    def __init__(self, producers: _Optional[_Iterable[_Union[ProducerTableEntry, _Mapping]]] = ..., frontiers: _Optional[_Iterable[_Union[FrontierStep, _Mapping]]] = ..., idempotency_keys: _Optional[_Union[IdempotencyKeys, _Mapping]] = ..., awaits_idempotency_keys: bool = ...) -> None: ...
+
+class IdempotencyKeys(_message.Message):
+    __slots__ = ("shard_id", "fingerprints", "offsets", "times_us")
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINTS_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    TIMES_US_FIELD_NUMBER: _ClassVar[int]
+    shard_id: int
+    fingerprints: bytes
+    offsets: bytes
+    times_us: bytes
+    def __init__(self, shard_id: _Optional[int] = ..., fingerprints: _Optional[bytes] = ..., offsets: _Optional[bytes] = ..., times_us: _Optional[bytes] = ...) -> None: ...
 
 class FrontierStep(_message.Message):
     __slots__ = ("origin", "first_slot", "last_slot", "end_position")
@@ -205,7 +221,7 @@ class FrontierStep(_message.Message):
     def __init__(self, origin: _Optional[bytes] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., end_position: _Optional[int] = ...) -> None: ...
 
 class ProducerTableEntry(_message.Message):
-    __slots__ = ("producer_id", "epoch", "last_sequence", "named", "last_time_us", "batches", "stored_epoch", "inherited")
+    __slots__ = ("producer_id", "epoch", "last_sequence", "named", "last_time_us", "batches", "stored_epoch", "inherited", "inherited_last")
     PRODUCER_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     LAST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -214,6 +230,7 @@ class ProducerTableEntry(_message.Message):
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     STORED_EPOCH_FIELD_NUMBER: _ClassVar[int]
     INHERITED_FIELD_NUMBER: _ClassVar[int]
+    INHERITED_LAST_FIELD_NUMBER: _ClassVar[int]
     producer_id: bytes
     epoch: int
     last_sequence: int
@@ -222,7 +239,8 @@ class ProducerTableEntry(_message.Message):
     batches: _containers.RepeatedCompositeFieldContainer[StoredBatch]
     stored_epoch: int
     inherited: _containers.RepeatedCompositeFieldContainer[InheritedSequence]
-    def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., last_sequence: _Optional[int] = ..., named: bool = ..., last_time_us: _Optional[int] = ..., batches: _Optional[_Iterable[_Union[StoredBatch, _Mapping]]] = ..., stored_epoch: _Optional[int] = ..., inherited: _Optional[_Iterable[_Union[InheritedSequence, _Mapping]]] = ...) -> None: ...
+    inherited_last: int
+    def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., last_sequence: _Optional[int] = ..., named: bool = ..., last_time_us: _Optional[int] = ..., batches: _Optional[_Iterable[_Union[StoredBatch, _Mapping]]] = ..., stored_epoch: _Optional[int] = ..., inherited: _Optional[_Iterable[_Union[InheritedSequence, _Mapping]]] = ..., inherited_last: _Optional[int] = ...) -> None: ...
 
 class InheritedSequence(_message.Message):
     __slots__ = ("first_slot", "last_slot", "last_sequence", "stored_epoch")

@@ -106,6 +106,9 @@ LAST_SEEN = "last-seen"
 COMPARE_KEYS = "compare-keys"
 """A policy can stop partitions from comparing their keys before they delete messages."""
 
+IDEMPOTENCY = "idempotency"
+"""Batches can have idempotency keys, which shards store with their producer tables."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -137,6 +140,7 @@ FEATURE_LEVELS = {
     PROBES: 9,
     LAST_SEEN: 9,
     COMPARE_KEYS: 9,
+    IDEMPOTENCY: 9,
 }
 """The minimum feature level of each feature."""
 
