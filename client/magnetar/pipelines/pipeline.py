@@ -223,7 +223,7 @@ class Pipeline:
         """
         from magnetar.pipelines._model.plan import tables_in
 
-        query = self._without_dotted_names(query)
+        query = self._without_dotted_names(_without_tumble(query))
         read = {one.lower() for text in (query, *self._views.values()) for one in tables_in(text)}
         if _sql_name("", name or "-").lower() in {*read, *self._inputs, *self._views}:
             raise InvalidArgument(f"a view needs a name that no topic, view or earlier query uses (name=`{name}`)")
@@ -286,6 +286,8 @@ class Pipeline:
         unmatched: Unmatched | None = None,
         append_only: bool = False,
         strict: bool = False,
+        keep_key: bool = False,
+        keep_properties: bool = False,
     ) -> None:
         """Adds a step that publishes the results of a query.
 
@@ -320,21 +322,21 @@ class Pipeline:
             append_only: Whether a query that combines rows is meant to ignore the deletions in its streams, and to
                 count each update as a new row. Otherwise it reports that.
             strict: Whether a valid row of a topic with a schema stops the run if it does not fit its column.
+            keep_key: Whether a result has the key of its input message. Deletions are then passed on too.
+            keep_properties: Whether a result has the properties of its input message.
 
         Raises:
             InvalidArgument: The query or another argument is not valid, or the step conflicts with another step.
         """
+        query = _without_tumble(query, has_windows=bool(every or session))
         step = self._sql_step(query, to, name, within or {}, errors)
         step, size = self._with_inputs(step), window_size(every, over, timezone)
         if size is not None and step.tables and not step.streams and not step.histories:
             step, size = self._with_table_windows(step, size), None
         step = _with_windows(step, size, session, per)
         step = self._with_unmatched(self._with_key(self._with_views(step), key, ttl), unmatched)
-        if append_only and not ((step.is_running or step.every_us) and step.streams):
-            raise InvalidArgument("append_only= applies only to a query that combines the rows of streams")
-        if strict and errors != "stop":
-            raise InvalidArgument('strict=True stops at the rows that errors="dead-letter" skips: pass only one')
-        self._add(replace(step, is_append_only=append_only, is_strict=strict))
+        step = _with_flags(step, append_only=append_only, strict=strict)
+        self._add(self._keeping(step, key=keep_key, properties=keep_properties))
         self._inputs |= {one.name.lower(): one for one in step.inputs}
 
     def _sql_step(
@@ -351,6 +353,17 @@ class Pipeline:
         return SqlStep(
             checked_name("step", name), query, target, None, (), (), within_us=around, errors=_errors(errors)
         )
+
+    def _keeping(self, step: SqlStep, *, key: bool, properties: bool) -> SqlStep:
+        """Completes a step with the parts of its input messages that results keep. Raises InvalidArgument."""
+        if (key or properties) and (step.is_running or step.every_us or step.target in self.sinks):
+            raise InvalidArgument(
+                "keep_key= and keep_properties= apply only to a query that handles each row of a stream by itself and "
+                "writes to a topic: pass message_columns= to stream() or table(), and select _key or _properties"
+            )
+        if key and step.key is not None:
+            raise InvalidArgument("keep_key= and key= both set the key of a result: pass only one")
+        return replace(step, keeps_key=key, keeps_properties=properties)
 
     def _without_dotted_names(self, query: str) -> str:
         from magnetar.pipelines._model.sql.dotted_names import without_dotted_names
@@ -414,10 +427,14 @@ class Pipeline:
         return None
 
     def _with_views(self, step: SqlStep) -> SqlStep:
+        from magnetar.pipelines._model.sql.hidden_columns import hiding
         from magnetar.pipelines._model.sql.views import with_views
 
+        hidden = {one.name.lower(): one.message_columns for one in step.inputs}
+        hidden |= {one.history.lower(): one.message_columns for one in step.histories}
         added = {one.name.lower(): list(step.window_columns(one.name)) for one in step.streams}
-        return replace(step, query=with_views(step.query, self._views, lambda name: added.get(name.lower(), [])))
+        query = with_views(step.query, self._views, lambda name: added.get(name.lower(), []))
+        return replace(step, query=hiding(query, hidden))
 
     def _with_key(self, step: SqlStep, key: str | Sequence[str] | None, ttl: str | timedelta | None) -> SqlStep:
         """Completes a step with the arguments that depend on whether its query is running. Raises InvalidArgument."""
@@ -518,6 +535,7 @@ class Pipeline:
         name: str | None = None,
         errors: Errors = "stop",
         typed: bool = False,
+        keep_properties: bool = False,
     ) -> Callable[[FunctionT], FunctionT]:
         """Returns a decorator that adds a step, which calls the decorated function for each row of a topic.
 
@@ -539,6 +557,7 @@ class Pipeline:
                 "dead-letter" sends the row to the topic `<stream>.<pipeline>.dead` and leaves the state unchanged.
             typed: Whether the dates, times, UUIDs and bytes of a row with a schema are Python objects instead of text.
                 Decimals are exact numbers in either case.
+            keep_properties: Whether a result that goes to a topic has the properties of its input message.
 
         Returns:
             A decorator that registers the function and returns it unchanged.
@@ -548,10 +567,14 @@ class Pipeline:
         """
         topic, target, errors = full_topic(stream), self._target(to), _errors(errors)
         self._check_key(target, _column(key))
+        if keep_properties and target in self.sinks:
+            raise InvalidArgument("keep_properties= applies only to a function that writes to a topic")
 
         def declare(function: FunctionT) -> FunctionT:
             step = _step_name(name, function)
-            self._add(EachStep(step, topic, target, key, errors, function, _takes_state(function), typed))
+            self._add(
+                EachStep(step, topic, target, key, errors, function, _takes_state(function), typed, keep_properties)
+            )
             return function
 
         return declare
@@ -586,6 +609,22 @@ def _place(sink: str) -> str:
     """Returns a sink's canonical location, which is the same for all paths to one file or folder."""
     kind, _, path = sink.partition(":")
     return sink.rstrip("/") if "://" in path else f"{kind}:{os.path.realpath(path)}"
+
+
+def _with_flags(step: SqlStep, *, append_only: bool, strict: bool) -> SqlStep:
+    if append_only and not ((step.is_running or step.every_us) and step.streams):
+        raise InvalidArgument("append_only= applies only to a query that combines the rows of streams")
+    if strict and step.errors != "stop":
+        raise InvalidArgument('strict=True stops at the rows that errors="dead-letter" skips: pass only one')
+    return replace(step, is_append_only=append_only, is_strict=strict)
+
+
+def _without_tumble(query: str, *, has_windows: bool = False) -> str:
+    from magnetar.pipelines._model.sql.tumble import without_tumble
+
+    if (rewritten := without_tumble(query)) != query and has_windows:
+        raise InvalidArgument("TUMBLE already divides the rows into windows: leave out either TUMBLE or the option")
+    return rewritten
 
 
 def _with_windows(

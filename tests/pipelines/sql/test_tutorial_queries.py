@@ -62,6 +62,7 @@ def test_a_null_group_in_a_table_is_told_to_use_coalesce(tmp_path):
         ("SELECT lot, last(price) FROM bids GROUP BY lot", r"arg_max\(.*?\)", "SELECT lot, {} FROM bids GROUP BY lot"),
         ("SELECT lot, first(price) FROM bids GROUP BY lot", r"arg_min\(.*?\)", "SELECT lot, {} FROM bids GROUP BY lot"),
         ("SELECT lot, array_agg(price) FROM bids GROUP BY lot", "SELECT lot.* <= 3", "{}"),
+        ("SELECT count(*) FROM bids GROUP BY TUMBLE(placed_at, INTERVAL 1 HOUR)", "SELECT win.* BY window_start", "{}"),
         (
             "SELECT count(*) FROM bids WHERE placed_at::TIMESTAMP > now() - INTERVAL 1 HOUR",
             "date_trunc.* AS hour", "SELECT {}, count(*) FROM bids GROUP BY hour",
@@ -80,3 +81,30 @@ def test_a_refusal_shows_a_form_that_works(query, shown, working):
         if topic in run.topics:
             run.handle(topic, [(None, row)])
     assert len(run.take()) == 1
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "TUMBLE(bids, placed_at, INTERVAL '10 minutes')",
+        "TABLE(TUMBLE(TABLE bids, DESCRIPTOR(placed_at), INTERVAL '10' MINUTES)) AS b",
+    ],
+)
+def test_tumble_groups_rows_by_window_and_a_late_row_corrects_its_window(source):
+    run = run_of(f"SELECT window_start, window_end, sum(price) AS total FROM {source} GROUP BY 1, 2")
+    for time in ("14:07:00+02:00", "12:10:00Z", "12:00:00"):
+        run.handle("bids", [(None, BID | {"placed_at": f"2025-05-01T{time}"})])
+    found = [(row["window_start"][11:16], row["window_end"][11:16], row["total"]) for _, row in run.take()]
+    assert found == [("12:00", "12:10", 5), ("12:10", "12:20", 5), ("12:00", "12:10", 10)]
+
+
+@pytest.mark.parametrize(
+    ("query", "options", "words"),
+    [
+        ("FROM HOP(bids, placed_at, INTERVAL 1 MINUTE, INTERVAL 5 MINUTES)", {}, 'over="5 minutes"'),
+        ("FROM TUMBLE(bids, placed_at, INTERVAL 1 MINUTE)", {"every": "1 hour"}, "leave out either"),
+    ],
+)
+def test_other_window_functions_point_to_the_options(query, options, words):
+    with pytest.raises(InvalidArgument, match=words):
+        run_of(query, **options)

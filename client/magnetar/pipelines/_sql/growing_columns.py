@@ -25,10 +25,10 @@ from magnetar.pipelines._model.evolution.versions import document_fields, recast
 from magnetar.pipelines._model.functions import InputRow, StepFailed
 from magnetar.pipelines._model.inference import Inference
 from magnetar.pipelines._model.json_values import object_of
-from magnetar.pipelines._model.message_columns import with_message_columns
 from magnetar.pipelines._model.result_origins import reads_rows_as_values, reads_whole_rows
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.sql.column_uses import needs_values, spells
+from magnetar.pipelines._model.sql.message_columns import with_message_columns
 from magnetar.pipelines._model.steps import SqlStep, StreamInput, TableInput
 from magnetar.pipelines._model.topic_schema import TopicSchema
 from magnetar.pipelines._model.value_types import COLUMNS_MAX, OPEN_DECIMAL, ValueType, arrow_type, type_name

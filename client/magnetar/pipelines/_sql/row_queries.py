@@ -19,12 +19,13 @@ import pyarrow.compute as pc
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, OWN, TIME
 from magnetar.pipelines._model.deletions import renamed_key
-from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
+from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult, step_result, with_properties
 from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.plan import row_by_row
 from magnetar.pipelines._model.result_origins import renamed_columns
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.sql.python_functions import function_failure
+from magnetar.pipelines._model.sql.tumble import EXAMPLE
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._model.value_types import JSON
 from magnetar.pipelines._sql.number_types import RowNumbers
@@ -166,7 +167,13 @@ class RowQuery:
         if len(found) > 1:  # The results must be checked in input order, because they decide the columns of a sink.
             ordered = list(merge(*(zip(*one, strict=True) for one in found), key=itemgetter(0)))
             indexes, values, times = ([one[at] for one in ordered] for at in range(3))
-        return _Output(indexes, values, results_of(self.step, values, times, self._results))
+        results = results_of(self.step, values, times, self._results)
+        if self.step.keeps_key:
+            pairs = zip(results, indexes, strict=True)
+            results = [step_result(one.payload, rows.key(index), one.event_time_us) for one, index in pairs]
+        if self.step.keeps_properties:
+            results = [with_properties(one, rows[index]) for one, index in zip(results, indexes, strict=True)]
+        return _Output(indexes, values, results)
 
     def _evaluated(self, name: str, table: pa.Table, rows: RowGroup) -> tuple[list[Any], list[Any], list[Any]]:
         """Returns the input row's index, the values and the event time of each result, in input order."""
@@ -229,6 +236,8 @@ def explained(error: Exception, step: SqlStep, columns: Mapping[str, str]) -> st
         text = 'window_date needs windows in a time zone: pass timezone="UTC", or use window_start::DATE'
     elif missing and missing[1].lower() in ("window_start", "window_end", "window_date") and not step.every_us:
         text = f'{missing[1]} needs windows: pass every="1 hour", or group by an expression such as date_trunc()'
+    elif re.search(r"Function with name (tumble|hop)\w* does not exist", text, re.IGNORECASE):
+        text = f"TUMBLE is supported only after FROM, as in {EXAMPLE}"
     elif missing and missing[1].lower() in _MESSAGE_COLUMNS:
         text = (
             f"the message column {missing[1]} exists only in `magnetar sql` and read_sql(), whereas a pipeline sees "
