@@ -65,6 +65,11 @@ async def test_a_table_that_the_role_may_not_publish_is_named_with_a_remedy_that
     assert (list(await mirror.check()), await mirror.run(wait=False)) == ([f"{shop.name}.t"], 2)
     shop.sql(reported(shop, ".u is not mirrored")[0].partition("superuser: ")[2])
     assert (await mirror.run(wait=False), await shop.is_equal("u")) == (1, True)
+    shop.sql("CREATE TABLE hidden (id int PRIMARY KEY); ALTER TABLE hidden ENABLE ROW LEVEL SECURITY")
+    await mirror.run(wait=False)
+    assert reported(shop, ".hidden is not mirrored, because row-level security")
+    with pytest.raises(MagnetarError, match="row-level security"):
+        await shop.mirror("hidden", f"{shop.name}.*", dsn=f"user={shop.name}").run(wait=False)
 
 
 async def written(shop):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
-from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
@@ -41,8 +41,8 @@ _CLIENT = {"connect_timeout": 10, "keepalives_idle": 30, "keepalives_interval": 
 class TableRefused(MirrorFailed):
     """A table cannot be mirrored. `problem` has the cause and the remedy."""
 
-    def __init__(self, problem: str, table: str = "") -> None:
-        super().__init__(f"{problem} (table=`{table}`)" if table else problem)
+    def __init__(self, problem: str, table: str) -> None:
+        super().__init__(f"{problem} (table=`{table}`)")
         self.problem = problem
 
 
@@ -63,7 +63,8 @@ class FoundTable(NamedTuple):
 
     def check_snapshot(self) -> None:
         """Raises MirrorFailed if a snapshot of the table would fail."""
-        _refuse(self.facts.snapshot_problems(), self.table.name)
+        for problem in self.facts.snapshot_problems():
+            raise MirrorFailed(f"{problem} (table=`{self.table.name}`)")
 
 
 class Slot(NamedTuple):
@@ -165,7 +166,8 @@ class Database:
             raise NoSuchTable("""the table does not exist: write its name as in SQL, such as 'sales."Orders"'""", name)
         oid, schema, plain, is_partitioned, file, lineage, *rest = found[0]
         facts = TableFacts(*rest)
-        _refuse(facts.problems(await self._parts(oid)), facts.name)
+        for problem in facts.problems(await self._parts(oid)):
+            raise TableRefused(problem, facts.name)
         columns = tuple(Column(*row) for row in await self._rows(catalog.COLUMNS, oid=oid))
         table = Table(oid, facts.name, is_partitioned, tuple(facts.key), columns, file, lineage)
         [[*history, partitions]] = await self._rows(catalog.HISTORY, oid=oid, publication=self.name)
@@ -331,11 +333,6 @@ class Database:
         await self._rows("ROLLBACK TO unlocked; RELEASE unlocked")
         if not is_current:
             raise TableChanged
-
-
-def _refuse(problems: Iterable[str], table: str) -> None:
-    for problem in problems:
-        raise TableRefused(problem, table)
 
 
 def _source(table: Table) -> str:

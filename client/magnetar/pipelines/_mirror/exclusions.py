@@ -74,4 +74,4 @@ def excluded_numbers(exclusions: Collection[Exclusion], table: Table) -> frozens
 
 
 def _with(known: tuple[_T, ...], new: Iterable[_T]) -> tuple[_T, ...]:
-    return tuple(sorted({*known, *new}))
+    return tuple(sorted(set(known).union(new)))

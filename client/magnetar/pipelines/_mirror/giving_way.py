@@ -60,7 +60,7 @@ async def transaction_that_gives_way(
         watching: An idle connection of the same role.
         settings: The statements that must precede the first query.
     """
-    watch: asyncio.Task[bool] | None = None
+    watch: asyncio.Task[Exception | None] | None = None
     try:
         async with connection.transaction(force_rollback=force_rollback):
             for statement in settings:
@@ -70,8 +70,8 @@ async def transaction_that_gives_way(
             watch = asyncio.create_task(_watch(watching, loop, connection))
             yield
     except psycopg.Error:
-        if watch is not None and (await asyncio.wait([watch], timeout=END_S))[0] and watch.result():
-            raise GaveWay("a migration needs a table that the mirror had locked: try again") from None
+        if watch is not None and (await asyncio.wait([watch], timeout=END_S))[0] and (cause := watch.result()):
+            raise cause from None
         raise
     finally:
         if watch is not None:
@@ -81,15 +81,18 @@ async def transaction_that_gives_way(
                 watch.cancel()
 
 
-async def _watch(watching: psycopg.AsyncConnection[Any], loop: str, watched: psycopg.AsyncConnection[Any]) -> bool:
-    """Returns whether the transaction had to give way. If the watch fails, the transaction must not go on."""
+async def _watch(
+    watching: psycopg.AsyncConnection[Any], loop: str, watched: psycopg.AsyncConnection[Any]
+) -> Exception | None:
+    """Returns why the watch has ended the transaction, if it has. A watch that fails ends it too."""
     try:
         await watching.execute(loop)
     except psycopg.errors.LockNotAvailable:
-        return True
-    except psycopg.OperationalError:
+        return GaveWay("a migration needs a table that the mirror had locked: try again")
+    except psycopg.Error as error:
         disconnect(watched.pgconn)
-    return False
+        return error
+    return None
 
 
 def disconnect(libpq: psycopg.pq.abc.PGconn) -> None:

@@ -71,11 +71,12 @@ class Selection(NamedTuple):
             return f"a mirror has at most {TABLES_MAX} tables: name it in another mirror"
         try:
             one = await database.table(name)
-            one.check_snapshot()
         except NoSuchTable:
             return ""
         except TableRefused as refusal:
             return refusal.problem
+        for problem in one.facts.snapshot_problems():
+            return problem
         if not may_publish:
             return (
                 "the role may not change the publication: run as a superuser: "

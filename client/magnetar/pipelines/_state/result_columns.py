@@ -48,7 +48,7 @@ from magnetar.pipelines._state.store import RESULT_COLUMNS, RESULT_KEYS, RESULTS
 from magnetar.pipelines.sinks import DOCUMENT, JSON_TYPE, MISSING, MIXED, Sink, can_delete, key_columns
 from magnetar.pipelines.sinks.column_types import Column, stored_type
 from magnetar.pipelines.sinks.fitting import GENERATED, misfit
-from magnetar.pipelines.sinks.lake_widening import with_full_precision
+from magnetar.pipelines.sinks.lake_widening import WIDENING, with_full_precision
 
 TABLE_COLUMNS = "table-columns"
 """The state space that lists, for each sink, the columns whose types come from the table instead of from results."""
@@ -265,6 +265,8 @@ class ResultColumns:
                         if target not in self.dropped:
                             raise
                         remedy = "change the column's type in the table and restart the pipeline, or use another table"
+                        if getattr(sink, "widens_own_tables", False) and not self._widens(target):
+                            remedy += f"; the table property {WIDENING}=true lets the pipeline widen numeric columns"
                         raise ValueError(f"{error}; {remedy}") from None
         if len(types) > len(known):
             _check_names(types)

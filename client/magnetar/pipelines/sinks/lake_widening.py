@@ -16,13 +16,13 @@ import pyarrow as pa
 
 from magnetar.pipelines.sinks.column_types import DECIMAL_DIGITS_MAX, Column, matching_names
 
-_PROPERTY = "magnetar.widen-columns"
-OWN_TABLE = {_PROPERTY: "true"}
+WIDENING = "magnetar.widen-columns"
+OWN_TABLE = {WIDENING: "true"}
 
 
 def with_widening(columns: Sequence[Column], properties: Mapping[str, str]) -> list[Column]:
     """Marks the columns of a table that has these properties."""
-    return [one._replace(widens=properties.get(_PROPERTY) == "true") for one in columns]
+    return [one._replace(widens=properties.get(WIDENING) == "true") for one in columns]
 
 
 def with_full_precision(type: pa.DataType) -> pa.DataType:
