@@ -521,6 +521,7 @@ class ProduceSession:
     # --- responses ---
 
     def report_opened(self, producer: OpenProducer, stored: LastStored) -> None:
+        assert producer.shard is not None
         self._opened.append(
             broker_pb2.ProducerOpened(
                 handle=producer.handle,
@@ -544,6 +545,7 @@ class ProduceSession:
                     for part in stored.inherited
                 ],
                 stored_epoch=stored.epoch,
+                gaps_above=producer.shard.producers.gaps_above(producer.producer_id) if producer.epoch else None,
             )
         )
         self._wake.notify()

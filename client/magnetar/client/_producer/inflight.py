@@ -45,6 +45,7 @@ class Known(Enum):
     NEW = "new"
     SENT = "its sequence was sent before"
     IN_PARENT = "its sequence is stored in a parent shard"
+    LEFT_OUT = "its sequence was never sent, but a higher one was"
 
 
 class ProducerChain:
@@ -57,6 +58,8 @@ class ProducerChain:
         sent_last: The last sequence number that was sent or stored, which is the next batch's `previous`.
         stored: The last sequence number that is stored.
         parents: What the shard's parents have stored.
+        gaps_above: A sequence number above this one that lies between two batches was never stored. None if the
+            broker cannot tell.
         window: The limit on `unanswered`.
         unanswered: The number of bytes in flight.
     """
@@ -66,6 +69,7 @@ class ProducerChain:
         "_in_flight",
         "_recent",
         "_resend",
+        "gaps_above",
         "open",
         "parents",
         "sent_last",
@@ -81,6 +85,7 @@ class ProducerChain:
         self.window = 0
         self.unanswered = 0
         self.parents: Sequence[ParentRange] = ()
+        self.gaps_above: int | None = None
         self._in_flight: deque[Batch] = deque()
         self._resend: deque[Batch] = deque()
         self._duplicates: list[Batch] = []
@@ -159,25 +164,43 @@ class ProducerChain:
         self.unanswered += len(batch.data)
         self._in_flight.append(batch)
 
-    def runs(self, batch: Batch) -> list[tuple[Known, list[int]]]:
-        """Groups consecutive messages of a batch by whether they are new, already sent, or stored in a parent shard.
+    def runs(
+        self, batch: Batch, is_elsewhere: Callable[[int], bool] = lambda _sequence: False
+    ) -> list[tuple[Known, list[int]]]:
+        """Groups consecutive messages of a batch by what is known about them.
 
         Messages can be anything other than new only if the application supplied their sequence numbers.
+
+        Args:
+            is_elsewhere: Returns whether another shard has a sequence number, as it does if a resend has another key.
         """
         if not batch.numbered or (batch.first > self.sent_last and not self.parents):
             return [(Known.NEW, [])]
         found: list[tuple[Known, list[int]]] = []
+        gaps = [gap for gap in self._gaps() if gap.start < batch.first + batch.count and batch.first < gap.stop]
         for index, slot in enumerate(batch.message_slots()):
             sequence = batch.first + index
             known = Known.NEW
             if sequence <= self.sent_last:
-                known = Known.SENT
+                is_left_out = any(sequence in gap for gap in gaps) and not is_elsewhere(sequence)
+                known = Known.LEFT_OUT if is_left_out else Known.SENT
             elif any(p.first_slot <= slot <= p.last_slot and sequence <= p.last for p in self.parents):
                 known = Known.IN_PARENT
             if not found or found[-1][0] is not known:
                 found.append((known, []))
             found[-1][1].append(index)
         return found
+
+    def _gaps(self) -> list[range]:
+        """Returns the sequence numbers that are known to have been skipped in this shard."""
+        if self.gaps_above is None:
+            return []
+        sent: list[StoredSequences | Batch] = [*self._recent, *self._in_flight]
+        return [gap for a, b in pairwise(sent) if (gap := range(max(a.last, self.gaps_above) + 1, b.first))]
+
+    def remembers(self, sequence: int) -> bool:
+        """Returns whether one of the most recently stored batches has this sequence number."""
+        return any(stored.first <= sequence <= stored.last for stored in self._recent)
 
     def respond_later(self, batch: Batch) -> list[Batch]:
         """Adds a batch that duplicates messages already sent. It completes when the originals are stored."""
@@ -194,8 +217,7 @@ class ProducerChain:
             batch = self._in_flight.popleft()
             self.unanswered -= len(batch.data)
             known = offset >= 0 and batch.first >= response.first
-            if known:
-                self._recent.append(StoredSequences(batch.first, batch.last, offset))
+            self._recent.append(StoredSequences(batch.first, batch.last, offset if known else -1))
             batch.stored(offset if known else None)
             if known:
                 offset += batch.count

@@ -496,6 +496,9 @@ class Router:
     def replaced(self, batch: Batch, parts: Sequence[Batch]) -> None:
         self.pending += sum(part.size for part in parts) - batch.size
 
+    def remembers(self, sequence: int) -> bool:
+        return any(shard_producer.chain.remembers(sequence) for shard_producer in self._row)
+
     def shard_lost(self) -> None:
         """Makes the next keyless message start a new batch, for a shard that is connected.
 

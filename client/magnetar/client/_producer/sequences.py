@@ -2,7 +2,8 @@
 
 A shard remembers only a producer's last sequence number, and treats every lower number as stored. Suppose that message
 5 is skipped, for example because `send_nowait` raised QueueFull, and message 6 is stored. If message 5 were sent now,
-the shard would discard it as a duplicate, and it would be lost. This module rejects such a message.
+the shard would discard it as a duplicate, and it would be lost. This module rejects such a message if the same
+producer skipped it. `ProducerChain.runs` finds the numbers that an earlier producer with the same name skipped.
 
 Pure: this module does no I/O.
 """
@@ -78,10 +79,13 @@ class Numbering:
         """Raises InvalidArgument unless the numbers all lie within one remembered range, or below all ranges."""
         ranges = self._ranges
         at = max(0, bisect_right(ranges, (first, ranges[-1][1])) - 1)
-        left_out = max(first, ranges[at][1] + 1)
-        if left_out <= last:
-            raise InvalidArgument(
-                "a sequence that was left out cannot be sent after a higher sequence, because the broker would "
-                "discard it as a duplicate: give the message a sequence above last_sequence "
-                f"(sequence=`{left_out}` last_sequence=`{ranges[-1][1]}`)"
-            )
+        if (missing := max(first, ranges[at][1] + 1)) <= last:
+            raise left_out(missing, ranges[-1][1])
+
+
+def left_out(sequence: int, last_sequence: int) -> InvalidArgument:
+    return InvalidArgument(
+        "a sequence that was left out cannot be sent after a higher sequence, because the broker would "
+        "discard it as a duplicate: give the message a sequence above last_sequence "
+        f"(sequence=`{sequence}` last_sequence=`{last_sequence}`)"
+    )

@@ -14,6 +14,7 @@ from typing import Protocol
 from magnetar.client._core.stored_sequences import StoredSequences
 from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import Known, ParentRange, ProducerChain, covered_by_parents
+from magnetar.client._producer.sequences import left_out
 from magnetar.client._producer.topic_rules import without_mixed_keys
 from magnetar.client._transport.broker_error import OF_ONE_BATCH, QUOTA_EXCEEDED, BrokerError, unavailable
 from magnetar.client._transport.connection import ProduceStream
@@ -57,6 +58,9 @@ class ShardProducerOwner(Protocol):
 
     def replaced(self, batch: Batch, parts: Sequence[Batch]) -> None:
         """Reports that a batch was divided into these parts."""
+
+    def remembers(self, sequence: int) -> bool:
+        """Returns whether some shard has recently stored a message with this sequence number."""
 
     def shard_lost(self) -> None:
         """Reports that a shard producer lost its handle."""
@@ -177,7 +181,7 @@ class ShardProducer(ShardLink[ProduceStream]):
 
         Otherwise divides it and returns None: the new parts go back to the outbox, and the other parts are not sent.
         """
-        runs = self.chain.runs(batch)
+        runs = self.chain.runs(batch, self._producer.remembers)
         if len(runs) == 1 and runs[0][0] is Known.NEW:
             return batch
         parts = batch.divide([(self.shard_id, indices) for _, indices in runs])
@@ -188,6 +192,10 @@ class ShardProducer(ShardLink[ProduceStream]):
                     self._producer.batches_ended(self.chain.respond_later(part))
                 case Known.IN_PARENT:
                     part.stored(None)
+                    self._producer.batches_ended([part])
+                case Known.LEFT_OUT:
+                    part.failed(left_out(part.first, self.chain.sent_last))
+                    part.numbered = False  # No later message can make this failure worse, so the producer continues.
                     self._producer.batches_ended([part])
         new = [part for (known, _), part in zip(runs, parts, strict=True) if known is Known.NEW]
         self.outbox.put_first(new)
@@ -207,6 +215,7 @@ class ShardProducer(ShardLink[ProduceStream]):
             # first sequence number from a former owner of the shard, which did not know of those messages. Both
             # producers would then use the same numbers, so renumber this producer's batches.
             producer.next_sequence = self.chain.renumber(opened.last_sequence, producer.next_sequence)
+        self.chain.gaps_above = opened.gaps_above if opened.HasField("gaps_above") else None
         ended = self.chain.opened(opened.last_sequence, recent, opened.window_bytes, parents)
         ended += self._end_covered(opened, parents)
         if ended:

@@ -22,6 +22,8 @@ Rules:
 6. A shard created by a split or merge starts with the sequences that its ancestors stored for each producer (see
    `inherited.py`). A client receives these sequences when it opens the producer, and does not resend the messages that
    they cover. Sequences that the child shard stores itself supersede the inherited ones.
+7. A sequence between two remembered batches was never stored, unless an ancestor or another cluster may have stored it.
+   The client refuses such a message, which would otherwise be taken for a duplicate.
 
 Pure: this module does no I/O.
 """
@@ -143,6 +145,8 @@ class ProducerState:
     """The epoch under which `last_sequence` was stored. `epoch` may belong to a later opening."""
     inherited: tuple[InheritedSequence, ...] = ()
     """The inherited sequences beyond `last_sequence`, in ascending slot order."""
+    inherited_last: int = 0
+    """The highest inherited sequence, if it may lie between two batches of `recent`. Otherwise 0."""
 
     @property
     def named(self) -> bool:
@@ -184,6 +188,7 @@ class _Producer:
         recent: The most recently persisted batches as a flat array of triples, oldest first.
         inherited: The sequences inherited when the shard was created. `still_inherited` drops the entries that
             `persisted` has reached.
+        inherited_last: The highest sequence that `inherited` ever had, or 0.
     """
 
     __slots__ = (
@@ -191,6 +196,7 @@ class _Producer:
         "epoch",
         "in_flight",
         "inherited",
+        "inherited_last",
         "last_time_us",
         "opening",
         "persisted",
@@ -211,6 +217,7 @@ class _Producer:
         self.in_flight = 0
         self.recent = array("q")
         self.inherited: tuple[InheritedSequence, ...] = ()
+        self.inherited_last = 0
         self.last_time_us = now_us
 
     @property
@@ -228,6 +235,9 @@ class _Producer:
         if self.inherited:
             self.inherited = tuple(part for part in self.inherited if part.last_sequence > self.persisted)
         return self.inherited
+
+    def inherited_in_gaps(self) -> int:
+        return self.inherited_last if self.recent and self.inherited_last > self.recent[1] else 0
 
     def batches(self) -> Iterator[StoredBatch]:
         return _batches(self.recent)
@@ -301,6 +311,11 @@ class ProducerTable:
             return LastStored(NO_SEQUENCE, [], 0)
         inherited = producer.still_inherited()
         return LastStored(producer.persisted, list(producer.batches()), producer.stored_epoch, inherited)
+
+    def gaps_above(self, producer_id: bytes) -> int | None:
+        """Returns the sequence above which rule 7 applies, or None if the shard has messages from another cluster."""
+        producer = self._producers.get(producer_id)
+        return None if producer is None or self.frontiers.steps() else producer.inherited_last
 
     def close(self, producer_id: bytes, opening: int) -> None:
         """Records that the handle of this opening is closed. A later opening is not affected."""
@@ -391,6 +406,7 @@ class ProducerTable:
             producer.persisted = producer.pushed = state.last_sequence
             producer.stored_epoch = state.stored_epoch
             producer.inherited = state.inherited
+            producer.inherited_last = max([state.inherited_last, *(part.last_sequence for part in state.inherited)])
 
     def replay(self, batch: PersistedBatch, end_offset: int, time_us: int) -> None:
         """Applies a batch from the log that ends at `end_offset`. A batch below `covered_offset` is ignored."""
@@ -414,13 +430,22 @@ class ProducerTable:
         The result reflects `covered_offset` at the time of the call.
         """
         held = [
-            (i, p.epoch, p.persisted, p.last_time_us, p.recent[:], p.stored_epoch, p.still_inherited())
+            (
+                i,
+                p.epoch,
+                p.persisted,
+                p.last_time_us,
+                p.recent[:],
+                p.stored_epoch,
+                p.still_inherited(),
+                p.inherited_in_gaps(),
+            )
             for i, p in self._producers.items()
             if p.persisted != NO_SEQUENCE or p.inherited
         ]
         return (
-            ProducerState(i, epoch, last, time_us, tuple(_batches(recent)), stored_epoch, inherited)
-            for i, epoch, last, time_us, recent, stored_epoch, inherited in held
+            ProducerState(i, epoch, last, time_us, tuple(_batches(recent)), stored_epoch, inherited, in_gaps)
+            for i, epoch, last, time_us, recent, stored_epoch, inherited, in_gaps in held
             if last != NO_SEQUENCE or inherited
         )
 

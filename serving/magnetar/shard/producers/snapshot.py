@@ -97,6 +97,7 @@ def decode_states(chunks: Iterable[bytes]) -> Iterator[ProducerState]:
                 recent,
                 entry.stored_epoch or own_epoch,
                 inherited,
+                entry.inherited_last,
             )
 
 
@@ -141,6 +142,7 @@ def _entry(state: ProducerState) -> cursor_pb2.ProducerTableEntry:
         named=state.named,
         last_time_us=state.last_time_us,
         stored_epoch=state.stored_epoch,
+        inherited_last=state.inherited_last,
         batches=[
             cursor_pb2.StoredBatch(
                 first_sequence=b.first_sequence, last_sequence=b.last_sequence, first_offset=b.first_offset
