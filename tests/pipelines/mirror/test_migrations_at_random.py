@@ -126,7 +126,8 @@ def table_of(rows):
 class Copies:
     """The commands that fill the copies, each in a process of its own."""
 
-    def __init__(self, shop, server, folder, kinds):
+    def __init__(self, shop, server, folder, kinds, query):
+        self.query = query
         self.shop, self.server, self.folder, self.kinds, self.name = shop, server, folder, kinds, shop.name
         self.mirror, self.pipeline = ("mirror", "run", shop.name, shop.dsn, "--table=t"), ("run", "steps.py")
 
@@ -149,10 +150,10 @@ class Copies:
         lines = [
             "from magnetar.pipelines import *",
             f"pipeline = Pipeline('{self.name}')",
-            f"pipeline.stream('{self.shop.topic}', name='t')",
+            f"pipeline.stream('{self.shop.topic}', name='t')" if self.query == "FROM t" else "",
         ]
         lines += [
-            f"pipeline.sql('FROM t', name='{kind}', to={SINKS[kind].format(name=self.name, dsn=self.shop.dsn)})"
+            f"pipeline.sql('{self.query}', name='{kind}', to={SINKS[kind].format(name=self.name, dsn=self.shop.dsn)})"
             for kind in self.kinds
         ]
         (self.folder / "steps.py").write_text("\n".join(lines))
@@ -199,10 +200,12 @@ ON_EACH_SEED = pytest.mark.parametrize(
 
 @pytest.mark.timeout(ROUNDS * 3 * RUN_S)
 @ON_EACH_SEED
-async def test_each_copy_equals_its_table_or_stops_with_a_clear_error(shop, server, tmp_path, seed):
+@pytest.mark.parametrize("form", ["stream", pytest.param("table", marks=pytest.mark.long)])
+async def test_each_copy_equals_its_table_or_stops_with_a_clear_error(shop, server, tmp_path, seed, form):
     chance = random.Random(seed)
     application = Application(shop, chance)
-    copies = Copies(shop, server, tmp_path, [*SINKS] if seed % 4 in (1, 2) else [chance.choice([*SINKS])])
+    kinds = [*SINKS] if seed % 4 in (1, 2) else [chance.choice([*SINKS])]
+    copies = Copies(shop, server, tmp_path, kinds, "FROM t" if form == "stream" else f"FROM {shop.topic}")
     await shop.run()
     copies.build()
     for _ in range(ROUNDS):

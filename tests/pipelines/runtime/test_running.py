@@ -339,6 +339,7 @@ async def test_a_replaced_instance_cannot_commit(client):
     running = asyncio.create_task(first.run())
     async with asyncio.timeout(PATIENCE_S):
         assert "fenced is running and reads" in await lines.get()
+        assert "retention deletes the rows" in await lines.get()
         async with PipelineLog(client, pipeline.name):
             await publish(client, "fenced-in", 10)
             assert "taken over" in await lines.get()

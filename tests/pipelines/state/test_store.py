@@ -149,9 +149,9 @@ def test_a_reset_empties_what_functions_and_windows_have_and_keeps_tables(monkey
     assert sorted(state.spaces) == ["columns", "pipeline", "state/s", "table/t"]
     assert [*state.rows("state/s")] == ["new"]
     assert state.living_bytes == summary.kept_bytes + rows["state/s"].size_bytes
-    after = summary.after_reset(20)
+    after = summary.after_reset(20, start := StateRow(b"later"))
     assert names_in(after.state(), "p") == ("abc", "p.abc.6")
-    assert after.state_bytes == summary.kept_bytes
+    assert after.state_bytes == summary.kept_bytes + start.size_bytes
     state.replay([(space, "generation", None) for space in ("columns", "pipeline", "table/t")], 40, 100)
     assert state.oldest == 20
 

@@ -52,6 +52,9 @@ add_list(
 def reset(
     pipeline: PipelineArgument,
     start: Annotated[str, typer.Option("--from", "-o", help="earliest, latest or an ISO 8601 publish time.")],
+    accept_loss: Annotated[
+        bool, typer.Option("--accept-loss", help="Discard state although the rows from which it was computed are gone.")
+    ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
@@ -61,9 +64,9 @@ def reset(
     position = parse_position(start, message_ids=False)
 
     async def body(client: Client) -> None:
-        from magnetar.pipelines._tools.admin import check_stopped, reset_pipeline
+        from magnetar.pipelines._tools.admin import reset_pipeline
 
-        await (check_stopped(client, pipeline) if dry_run else reset_pipeline(client, pipeline, position))
+        await reset_pipeline(client, pipeline, position, accept_loss=accept_loss, dry_run=dry_run)
 
     run_with_client(server, timeout, body)
     _show(pipeline, f"{pipeline} will read from {start} when it is next started", dry_run, output)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from magnetar.cli.data.run_preview import preview, show_preview
 from magnetar.cli.data.run_progress import RunProgress
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
@@ -29,7 +30,7 @@ from magnetar.cli.framework.command import (
     TimeoutOption,
     run_with_client,
 )
-from magnetar.cli.framework.output import emit_json, emit_table, emit_text, note, number_of, plain
+from magnetar.cli.framework.output import emit_json, emit_text, note, number_of
 from magnetar.cli.framework.position import parse_position
 from magnetar.runtime.extras import install_command
 
@@ -38,8 +39,6 @@ if TYPE_CHECKING:
     from magnetar.pipelines import Pipeline
     from magnetar.pipelines._runtime.monitoring import MonitoringServer
     from magnetar.pipelines._runtime.runner import PipelineRun
-    from magnetar.pipelines._tools.admin import PipelineSummary
-    from magnetar.pipelines._tools.preview import PipelineColumns
 
 SAMPLE_GROUP_ROWS = 1000
 SAMPLE_S = 30.0
@@ -57,6 +56,10 @@ MODULE = "magnetar_pipeline"
 DropOption = Annotated[
     list[str] | None,
     typer.Option(help="Delete the state of a removed step or topic, or the pending results for a table."),
+]
+NoRebuildOption = Annotated[
+    list[str] | None,
+    typer.Option("--no-rebuild", metavar="STEP", help="Apply a new or edited step only to new rows."),
 ]
 HttpPortOption = Annotated[
     int | None,
@@ -88,6 +91,7 @@ def run(
         bool, typer.Option("--close-windows", help="Like --no-wait, but first close all windows, to end an import.")
     ] = False,
     drop: DropOption = None,
+    no_rebuild: NoRebuildOption = None,
     http_port: HttpPortOption = None,
     http_host: HttpHostOption = "127.0.0.1",
     memory: MemoryOption = None,
@@ -109,7 +113,8 @@ def run(
                 emit_text(row.decode())
         return
     if dry_run:
-        _show_plan(pipeline, *run_with_client(server, timeout, lambda client: _plan(client, pipeline)), output)
+        found = run_with_client(server, timeout, lambda client: preview(client, pipeline, drop or (), no_rebuild or ()))
+        show_preview(pipeline, found, output)
         return
     # Probes must get a response while this process is still waiting for the cluster.
     monitoring = None if http_port is None else _serve_monitoring(pipeline.name, http_host, http_port)
@@ -120,7 +125,7 @@ def run(
         progress = RunProgress()
         running = PipelineRun(
             client, pipeline, start=position, drop=drop or (), memory=memory, wait=wait, close_windows=close_windows,
-            report=progress.note,
+            no_rebuild=no_rebuild or (), report=progress.note,
         )  # fmt: skip
         if monitoring is not None:
             monitoring.run = running
@@ -195,37 +200,6 @@ async def _sample(client: Client, pipeline: Pipeline, start: Position | None, co
                     return found[:count]
     found += [result.payload or b"null" for _, result in dry_run.close_windows()]
     return found[:count]
-
-
-async def _plan(client: Client, pipeline: Pipeline) -> tuple[PipelineSummary | None, PipelineColumns]:
-    """Returns the state left by earlier runs, if any, and the columns that the steps see."""
-    from magnetar.client import InvalidArgument
-    from magnetar.pipelines._tools.admin import describe_pipeline
-    from magnetar.pipelines._tools.preview import find_pipeline_columns
-
-    try:
-        former = await describe_pipeline(client, pipeline.name)
-    except InvalidArgument:
-        former = None
-    return former, await find_pipeline_columns(client, pipeline)
-
-
-def _show_plan(pipeline: Pipeline, former: PipelineSummary | None, columns: PipelineColumns, output: Output) -> None:
-    steps = [{"step": step.name, "reads": ", ".join(step.topics), "writes": step.target} for step in pipeline.steps]
-    if output is Output.json:
-        emit_json({"pipeline": pipeline.name, "steps": steps, "columns": plain(columns), "former": plain(former)})
-        return
-    emit_table(["step", "reads", "writes"], [list(step.values()) for step in steps])
-    found = {**columns.topics, **{f"results of {step}": types for step, types in columns.results.items()}}
-    if rows := [(place, name, type) for place, types in found.items() for name, type in types.items()]:
-        print()
-        emit_table(["rows of", "column", "type"], rows)
-    if unknown := [topic for topic, types in columns.topics.items() if not types]:
-        note(f"no rows yet, so their columns are unknown: {', '.join(unknown)}")
-    if former is None:
-        note(f"{pipeline.name} has never run: it would start at the --from position")
-    else:
-        note(f"{pipeline.name} would resume: {number_of(former.lag_messages, 'row')} to handle")
 
 
 def load_pipeline(file: Path) -> Pipeline:

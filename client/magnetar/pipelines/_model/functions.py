@@ -52,6 +52,10 @@ class StepFailed(MagnetarError):
         super().__init__("".join(one if one.isprintable() else repr(one)[1:-1] for one in text))
 
 
+class NeedsRebuild(InvalidArgument):
+    """The stored state of a running query does not fit the query or its columns."""
+
+
 class InputRow(NamedTuple):
     """A message that a step reads.
 

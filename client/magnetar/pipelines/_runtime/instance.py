@@ -25,6 +25,7 @@ from magnetar.client import EARLIEST, Client, Message, RetriableError
 from magnetar.client.consumer import core_of
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime.compacted_topics import compacted, create_targets
+from magnetar.pipelines._runtime.edits.edit import Edit
 from magnetar.pipelines._runtime.missing_topics import find_missing_topics
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.own_topics import skip_former_results
@@ -134,20 +135,34 @@ class PipelineInstance:
         date_positions(self._state, self._log.position_times, state_epoch)
         if self._pipeline.queries and not self._state.rows(COLUMNS):
             await self._check_queries()
-        await self._begin(self._options.drop)
+        edit = Edit(self._client, self._pipeline, self._state, self._options, self._waiting)
+        await edit.survey()
+        await edit.finish_earlier(self._store)
+        await self._begin(self._options.drop, edit.rebuilt)
         tables = self._pipeline.tables
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
         if not await self._open(tables, streams, state_epoch):
             return
         with self._waiting.on("the schemas of the topics are fetched"):
             await check_mirrored(self._client, self._pipeline)
+        if not await edit.apply(self._publishing.columns, self._commit_and_publish):
+            return
+        self._statistics.rebuilds += len(edit.rebuilt)
         if self._pipeline.queries and not await self._learn_columns():
+            await edit.report_retention()
             return
         self._sources.update_shards()
         await self._read_tables(tables)
-        ends = None if self._options.wait else await self._sources.ends(self._pipeline.topics)
+        await self._process(tables, streams, edit)
+        await self._commit()
+        await self._finish()
+
+    async def _process(self, tables: Sequence[str], streams: Sequence[str], edit: Edit) -> None:
+        """Processes rows until the run is stopped or, with `wait=False`, until the end of the input."""
+        ends = await self._sources.ends(self._pipeline.topics) if edit.has_sweeps or not self._options.wait else {}
         if not self._options.stopping:
             self._options.report(f"{self._pipeline.name} is running and reads {', '.join(self._pipeline.topics)}")
+        await edit.report_retention()
         pause_s = (
             min(IDLE_S, FOLLOWED_S) if any(one.is_running and one.tables for one in self._pipeline.queries) else IDLE_S
         )
@@ -161,10 +176,11 @@ class PipelineInstance:
             self._sources.update_shards()
             await self._close_windows()
             await self._forget_deletions()
+            if edit.has_sweeps and not self._options.stopping and self._steps.has_reached(ends):
+                await edit.sweep(self._commit_and_publish)
             if not changes and not messages:
-                await self._commit()
-                await self._publishing.publish()
-                if ends is not None and self._steps.has_reached(ends) and await self._end_input():
+                await self._commit_and_publish()
+                if not self._options.wait and self._steps.has_reached(ends) and await self._end_input():
                     break
                 await self._check_replaced()
             if time.monotonic() - self._trimmed_at >= TRIM_S:
@@ -172,8 +188,6 @@ class PipelineInstance:
                 self._steps.forget_retired(time.time())
                 with self._waiting.on("old commits are deleted from the state topic"):
                     await self._log.trim()
-        await self._commit()
-        await self._finish()
 
     async def _check_replaced(self) -> None:
         """Raises ProducerFenced if another instance has taken over while this one had nothing to commit.
@@ -331,7 +345,7 @@ class PipelineInstance:
         self._statistics.behind, self._statistics.received_at = self._sources.behind, time.monotonic()
         return messages
 
-    async def _begin(self, drop: Collection[str]) -> None:
+    async def _begin(self, drop: Collection[str], rebuilt: Collection[str]) -> None:
         """Prepares the run. The names of producers and subscriptions are stored before they are used."""
         if not self._state.rows(PIPELINE):
             with self._waiting.on("the check for deleted pipeline state completes"):
@@ -359,7 +373,7 @@ class PipelineInstance:
             await note_topics(self._client, self._pipeline, self._state, self._options.report)
         if self._state.has_changed:
             await self._store()
-        drop_steps(self._pipeline, self._state, drop)
+        drop_steps(self._pipeline, self._state, drop, rebuilt)
         self._publishing.check_targets(drop)
         # Apply --drop only once. Otherwise a restart after an outage would apply it again, and delete the results
         # produced in the meantime.
@@ -393,8 +407,7 @@ class PipelineInstance:
                     f"{missing:,} rows were deleted, or skipped by a seek, before this pipeline read them"
                 )
             if self._state.has_changed or failure is not None or time.monotonic() - self._committed_at >= IDLE_S:
-                await self._commit()
-                await self._publishing.publish()
+                await self._commit_and_publish()
             if failure is not None:
                 self._has_failed = True
                 await self._finish()
@@ -418,8 +431,7 @@ class PipelineInstance:
         if time.monotonic() - self._advanced_at >= IDLE_S and any(one.is_running for one in self._pipeline.queries):
             await self._in_thread(self._steps.advance, self._sources.ends_known_at)
             if self._state.has_changed:  # More keys may be due, so the next call does not wait.
-                await self._commit()
-                await self._publishing.publish()
+                await self._commit_and_publish()
             else:
                 self._advanced_at = time.monotonic()
 
@@ -440,8 +452,7 @@ class PipelineInstance:
         while not self._options.stopping and await self._in_thread(
             self._steps.close_windows, self._sources.ends_known_at
         ):
-            await self._commit()
-            await self._publishing.publish()
+            await self._commit_and_publish()
 
     async def _end_input(self) -> bool:
         """Closes the last windows of a run with `wait=False`. Returns False if results remain that other steps read.
@@ -474,6 +485,10 @@ class PipelineInstance:
             ends = await self._sources.confirmed_ends(self._pipeline.topics)
             self._steps.input_ended(ends.keys(), (await self._sources.still_expected(ends)).keys())
             await self._close_windows()
+
+    async def _commit_and_publish(self) -> None:
+        await self._commit()
+        await self._publishing.publish()
 
     async def _commit(self, *, even_if_unchanged: bool = False) -> None:
         self._publishing.note_arrivals()

@@ -9,10 +9,10 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 
-from magnetar.client import LATEST, Client, SubscriptionNotFound, TopicNotFound
+from magnetar.client import LATEST, AlreadyExists, Client, SubscriptionNotFound, TopicNotFound
 from magnetar.pipelines._runtime.publishing import Publishing
 from magnetar.pipelines._state.checkpoint import StateRow
-from magnetar.pipelines._state.store import PIPELINE, PipelineState, generation_in, names_in
+from magnetar.pipelines._state.store import PIPELINE, RESET_FROM, PipelineState, generation_in, names_in
 from magnetar.pipelines.pipeline import Pipeline
 
 READS_RESULTS = "reads-results"
@@ -27,10 +27,13 @@ async def skip_former_results(client: Client, pipeline: Pipeline, state: Pipelin
     former, current = state.rows(PIPELINE).get(READS_RESULTS), StateRow(json.dumps(generation_in(state)).encode())
     if former == current or not pipeline._own_topics:
         return
-    if former is not None:
+    if former is not None or RESET_FROM in state.rows(PIPELINE):
         await publishing.publish_to_topics()
         await publishing.arrived()
         for topic in (one for one in pipeline._own_topics if one not in pipeline.tables):
+            subscription = names_in(state, pipeline.name)[1]
+            with suppress(TopicNotFound, AlreadyExists):  # The step that reads the topic may be new.
+                await client.admin.subscriptions._create(topic, subscription, "stream", LATEST, is_local=True)
             with suppress(TopicNotFound, SubscriptionNotFound):
-                await client.admin.subscriptions.seek(topic, names_in(state, pipeline.name)[1], LATEST)
+                await client.admin.subscriptions.seek(topic, subscription, LATEST)
     state.put(PIPELINE, READS_RESULTS, current)

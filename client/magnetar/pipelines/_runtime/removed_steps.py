@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from hashlib import sha256
@@ -11,11 +12,15 @@ from hashlib import sha256
 from magnetar.client import Client, InvalidArgument, NotAuthorized, SubscriptionNotFound, TopicNotFound
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.former_results import retired
 from magnetar.pipelines._state.outbox import is_sink, results_waiting
+from magnetar.pipelines._state.step_records import forget_former_queries
 from magnetar.pipelines._state.store import (
     COLUMNS,
     DELETED,
     DROPPED,
+    FORMER_KEYS,
+    FUNCTIONS,
     PIPELINE,
     POSITIONS,
     RUNNING,
@@ -56,8 +61,9 @@ def report_needless_drops(
             held.add(rest)
         elif f"{kind}/" in (VERSIONS, RUNNING):
             held.add(rest.partition("/")[0])
+    held |= {space.removeprefix(FORMER_KEYS) for space in state.spaces if space.startswith(FORMER_KEYS)}
     used = {*pipeline.topics, *(step.name for step in pipeline.steps)} - (
-        _with_running_state(state) - _already_emptied(pipeline, state)
+        _with_running_state(state) - already_emptied(pipeline, state)
     )
     for name in sorted({*drop} - (held - used)):
         reason = "a step still has this name, or reads it" if name in used else "no stored state has this name"
@@ -69,7 +75,14 @@ def _with_running_state(state: PipelineState) -> set[str]:
     return {space.split("/")[1] for space in state.spaces if space.startswith(RUNNING)}
 
 
-def _already_emptied(pipeline: Pipeline, state: PipelineState) -> set[str]:
+def steps_with_state(state: PipelineState) -> set[str]:
+    """Returns the functions and running queries that have state, which only `--drop` deletes once they are removed."""
+    return _with_running_state(state) | {
+        one.removeprefix(FUNCTIONS) for one in state.spaces if one.startswith(FUNCTIONS)
+    }
+
+
+def already_emptied(pipeline: Pipeline, state: PipelineState) -> set[str]:
     """Returns the steps that `--drop` has emptied, and that have not changed since.
 
     They are not emptied again. Otherwise, each restart of a process with the same arguments would lose their state.
@@ -105,27 +118,22 @@ def _topic_of(space: str) -> str:
 
 
 async def note_topics(client: Client, pipeline: Pipeline, state: PipelineState, report: Callable[[str], None]) -> None:
-    """Records in the state which topics the pipeline reads from now on.
+    """Records in the state which topics the pipeline reads from now on."""
+    _note(state, "topics", [*pipeline.topics, *await _topics_without_step(client, pipeline, state, report)])
 
-    Raises:
-        InvalidArgument: A topic is now a table, but its earlier rows were not read as a table.
-    """
-    topics = [*pipeline.topics, *await _topics_without_step(client, pipeline, state, report)]
+
+def note_tables(pipeline: Pipeline, state: PipelineState) -> None:
+    """Records which topics the pipeline reads as tables. The state must have all their processed rows."""
     known = topics_in(state, "tables")
-    for topic in pipeline.tables:
-        if topic not in known and state.rows(f"position/{topic}"):
-            raise InvalidArgument(
-                f"the pipeline has read {topic} before, but not as a table: rename the pipeline, or reset it with: "
-                f"magnetar pipelines reset {pipeline.name} --from earliest"
-            )
     # Keep the tables that no query reads now in the list, because they may be added back. Their stored rows stay valid
     # unless the topic is read as a stream in the meantime.
     former = [topic for topic in known if topic not in pipeline.topics and state.rows(POSITIONS + topic)]
-    tables = [*pipeline.tables, *former]
-    for key, value in (("topics", topics), ("tables", tables)):
-        row = StateRow(json.dumps(value).encode())
-        if state.rows(PIPELINE).get(key) != row:
-            state.put(PIPELINE, key, row)
+    _note(state, "tables", [*pipeline.tables, *former])
+
+
+def _note(state: PipelineState, key: str, topics: list[str]) -> None:
+    if state.rows(PIPELINE).get(key) != (row := StateRow(json.dumps(topics).encode())):
+        state.put(PIPELINE, key, row)
 
 
 async def _topics_without_step(
@@ -145,8 +153,11 @@ async def _topics_without_step(
     return found
 
 
-def drop_steps(pipeline: Pipeline, state: PipelineState, drop: Collection[str]) -> None:
-    """Deletes the state of removed steps.
+def drop_steps(pipeline: Pipeline, state: PipelineState, drop: Collection[str], rebuilt: Collection[str] = ()) -> None:
+    """Deletes the state of removed steps. The keys that they have published are kept until their target is dropped.
+
+    Args:
+        rebuilt: The steps whose state a rebuild is about to replace.
 
     Raises:
         InvalidArgument: A removed function or running query has state and is not named in `drop`. Its state is not
@@ -156,18 +167,21 @@ def drop_steps(pipeline: Pipeline, state: PipelineState, drop: Collection[str]) 
     histories = {f"{step.name}/{table.topic}" for step in pipeline.queries for table in step.histories}
     with_windows = {step.name for step in pipeline.queries if step.every_us is not None}
     keyed = {step.name for step in pipeline.queries if step.is_running or step.session}
-    for name in _with_running_state(state) - keyed - {*drop}:
+    for name in _with_running_state(state) - keyed - {*drop, *rebuilt}:
         raise InvalidArgument(
             f"the step {name} has stored state but the pipeline has no such running query or sessions: "
             f'pass name="{name}" to sql() to keep the state, or delete it with --drop {name}'
         )
-    emptied = {*drop} - _already_emptied(pipeline, state)
+    emptied = {*drop} - already_emptied(pipeline, state)
     for step in (one for one in pipeline.queries if one.name in emptied & keyed):
         state.put(DROPPED, step.name, _digest(step))
+    for name in emptied & _with_running_state(state):
+        deque(retired(state, f"{RUNNING}{name}/"), maxlen=0)
+    for target in {*drop} - {step.target for step in pipeline.steps}:
+        _forget(state, FORMER_KEYS + target)
+        forget_former_queries(state, target)
     for space in state.spaces:
         kind, _, rest = space.partition("/")
-        if f"{kind}/" == RUNNING and rest.partition("/")[0] in emptied:
-            _forget(state, space)
         if kind == "state" and rest not in names:
             if rest not in drop:
                 raise InvalidArgument(

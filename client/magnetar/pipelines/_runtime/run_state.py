@@ -22,6 +22,7 @@ class RunOptions:
     memory: str | None
     wait: bool
     report: Callable[[str], None]
+    no_rebuild: Collection[str] = ()
     close_windows: bool = False
     stopping: bool = False
 
@@ -46,6 +47,7 @@ class RunStatistics:
     """When the active instance last looked for new rows, on the monotonic clock. None while no instance reads rows."""
     unavailable_targets: int = 0
     starts: int = 0
+    rebuilds: int = 0
     commits: int = 0
     commits_s: float = 0.0
     state_bytes: int = 0

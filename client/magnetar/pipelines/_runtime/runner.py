@@ -16,6 +16,7 @@ from magnetar.client import (
     ProducerFenced,
     RetriableError,
 )
+from magnetar.pipelines._model.functions import NeedsRebuild
 from magnetar.pipelines._runtime.instance import PipelineInstance
 from magnetar.pipelines._runtime.outage_monitor import CLOSE_S, OutageMonitor
 from magnetar.pipelines._runtime.run_state import Role, RunOptions, RunStatistics
@@ -44,6 +45,7 @@ class PipelineRun:
     Args:
         start: Where to start reading on the pipeline's first run. Defaults to the first stored message.
         drop: Steps and topics that were removed from the pipeline and whose state is to be deleted.
+        no_rebuild: Steps whose edits apply only to new rows.
         memory: The memory limit for the tables and open windows of queries, such as `2GB`. Defaults to a quarter of the
             machine's memory.
         wait: If False, the run finishes once it has processed the stored messages, and does not stand by.
@@ -58,6 +60,7 @@ class PipelineRun:
         *,
         start: Position | None = None,
         drop: Collection[str] = (),
+        no_rebuild: Collection[str] = (),
         memory: str | None = None,
         wait: bool = True,
         close_windows: bool = False,
@@ -70,7 +73,13 @@ class PipelineRun:
         self.client = client
         self.pipeline = pipeline
         self.options = RunOptions(
-            start=start, drop=drop, memory=memory, wait=wait, report=report, close_windows=close_windows
+            start=start,
+            drop=drop,
+            no_rebuild=no_rebuild,
+            memory=memory,
+            wait=wait,
+            report=report,
+            close_windows=close_windows,
         )
         self.statistics = RunStatistics()
         self.waiting = OutageMonitor(report)
@@ -102,6 +111,7 @@ class PipelineRun:
             )
 
     async def _run(self) -> None:
+        outdated, rebuilds = "", 0
         while not self.options.stopping:
             try:
                 if await self._is_free():
@@ -110,6 +120,10 @@ class PipelineRun:
             except ProducerFenced:
                 self.waiting.on_response()
                 self.options.report("another instance has taken over; this one is on standby")
+            except NeedsRebuild as error:  # The schema of a topic has changed. The next instance rebuilds the step.
+                if str(error) == outdated and self.statistics.rebuilds == rebuilds:
+                    raise
+                outdated, rebuilds = str(error), self.statistics.rebuilds
             except RetriableError as error:
                 self.waiting.failed(error)
                 await asyncio.sleep(RETRY_S)

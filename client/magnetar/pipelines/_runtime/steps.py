@@ -27,7 +27,13 @@ from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.counters import DEAD_LETTERS, LATE_ROWS, MISSING_ROWS, counted
 from magnetar.pipelines._state.outbox import add_results, dead_letter
 from magnetar.pipelines._state.result_columns import ResultColumns
-from magnetar.pipelines._state.store import COUNTS, PipelineState, StoredValues
+from magnetar.pipelines._state.store import (
+    COUNTS,
+    FORGOTTEN_SHARDS,
+    PIPELINE,
+    PipelineState,
+    StoredValues,
+)
 from magnetar.pipelines._state.table_order import forget_deletions
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.runtime.clock import wall_clock_us
@@ -79,6 +85,8 @@ class StepsOfRun:
         self._subscription, self._counts = subscription, counts
         self._next: dict[tuple[str, int], int] = {}
         """The next offset of each shard. Earlier messages were processed by this instance or an earlier instance."""
+        self._firsts: dict[tuple[str, int], int] = {}
+        """The first processed offset of each shard that has no position in the state yet."""
         self._moved: set[tuple[str, int]] = set()
         """Shards from which messages were processed since the last commit."""
         self._taken: dict[tuple[str, int], int] = {}
@@ -118,8 +126,10 @@ class StepsOfRun:
     def save(self) -> None:
         """Writes the position in each shard to the state."""
         for topic, shard in self._moved:
-            position = json.dumps({"next": self._next[topic, shard], "time": self._processed_until(topic, shard)})
-            self._state.put(f"position/{topic}", str(shard), StateRow(position.encode()))
+            stored = self._state.rows(f"position/{topic}").get(str(shard))
+            position = {"first": self._firsts.pop((topic, shard), 0)} if stored is None else json.loads(stored.value)
+            position |= {"next": self._next[topic, shard], "time": self._processed_until(topic, shard)}
+            self._state.put(f"position/{topic}", str(shard), StateRow(json.dumps(position).encode()))
         if self._moved or self._state.has_changed:
             self._needed = {}
             for step in self.queries.windows if self.queries else ():
@@ -139,6 +149,7 @@ class StepsOfRun:
                 retired_at = None if int(shard) in shards else position.get("retired", int(now_s))
                 if retired_at is not None and now_s - retired_at >= RETIRED_S:
                     self._state.put(space, shard, None)
+                    self._state.put(PIPELINE, FORGOTTEN_SHARDS + topic, StateRow(self._subscription.encode()))
                     self._processed_us.pop((topic, int(shard)), None)
                     for known in (self._next, self._taken, self._published_us, self._passed, self._needed):
                         known.pop((topic, int(shard)), None)
@@ -263,7 +274,7 @@ class StepsOfRun:
             first = min(offsets[0], self.next_in(topic, shard))
             self._count(MISSING_ROWS, max(0, first - self._read_again_from(topic, shard, first)))
         if new := len(offsets) - old:
-            following = self.next_in(topic, shard) or offsets[old]
+            following = self.next_in(topic, shard) or self._firsts.setdefault((topic, shard), offsets[old])
             self._count(MISSING_ROWS, 0 if topic in self.compacted else offsets[-1] + 1 - following - new)
             self._next[topic, shard] = offsets[-1] + 1
             self._moved.add((topic, shard))

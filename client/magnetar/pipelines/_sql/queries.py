@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple, TypeAlias
 
 import duckdb
@@ -269,7 +269,7 @@ class Queries:
             self._grow_for(topic, part)
             for one in self._running:
                 if topic in one.step.topics:
-                    results.setdefault(one.step.name, []).extend(one.begin(self._stored_rows))
+                    results.setdefault(one.step.name, []).extend(chain(*one.begin(self._stored_rows)))
             reasons = (self._change if topic in self._tables else self._add)(topic, part, results)
             reasons |= dict(part.unfit)
             dead += [(places[part.start + at], why) for at, why in sorted(reasons.items()) if part.rows.is_new[at]]
@@ -287,7 +287,14 @@ class Queries:
             InvalidArgument: A running query does not fit its stored state.
             StepFailed: A query failed.
         """
-        found = []
+        found = list(self.begin_steps())
+        for one in self._running:
+            if one in self._with_columns and one.fits_columns():
+                found.append((one.step.target, one.expire(now_us)))
+        return found
+
+    def begin_steps(self) -> Iterator[tuple[str, list[StepResult]]]:
+        """Starts the running queries that are new, and yields their first results. Raises the errors of `advance`."""
         for one in self._running:
             if one in self._with_columns and one.fits_columns():
                 if not one.has_begun:
@@ -295,8 +302,25 @@ class Queries:
                     for topic in self._unchecked.intersection(one.step.topics):
                         self._check_fields(topic, with_stored_rows=False)
                 self._load_tables()
-                found.append((one.step.target, one.begin(self._stored_rows) + one.expire(now_us)))
-        return found
+                yield from ((one.step.target, some) for some in one.begin(self._stored_rows))
+
+    def definitions(self) -> dict[str, str]:
+        """Returns what the state of each running query depends on, if that is known. Raises InvalidArgument."""
+        return {one.step.name: text for one in self._running if one in self._with_columns and (text := one.definition)}
+
+    def check_step(self, name: str) -> None:
+        """Raises InvalidArgument if a query does not fit the known columns."""
+        for one in self._with_columns:
+            if one.step.name == name:
+                self._check_query(one, strict=True)
+
+    def load_table(self, topic: str, rows: Sequence[InputRow]) -> None:
+        """Applies rows to a table without passing them to any step. Raises StepFailed."""
+        if topic in self._columns or self.learn(topic, rows[:SAMPLE_ROWS]):
+            self._learn_key(topic, rows)
+            for part in self._growing[topic].parts(self._columns[topic], RowGroup.of(rows)):
+                self._grow_for(topic, part)
+                self._tables[topic].change(part.rows, part.table)
 
     def _stored_rows(self, topic: str) -> Iterator[tuple[pa.Table, list[str]]]:
         return self._tables[topic].rows(self._columns[topic])

@@ -17,6 +17,7 @@ from typing import Self, TypeVar
 
 from magnetar.client import (
     EARLIEST,
+    LATEST,
     AlreadyExists,
     Client,
     Message,
@@ -91,6 +92,15 @@ async def count_instances(client: Client, pipeline: str) -> int:
         return len((await describe_all_shards(client, state_topic(pipeline), RUN)).consumers)
     except (TopicNotFound, SubscriptionNotFound):
         return 0
+
+
+async def read_state(client: Client, pipeline: str) -> PipelineState:
+    """Reads the whole state without fencing an instance. Raises TopicNotFound or StateUnreadable."""
+    replay = StateReplay(state_topic(pipeline))
+    async with client.reader(replay.topic, start=EARLIEST, stop=LATEST) as reader:
+        while messages := await reader.receive_batch(READ_MESSAGES):
+            await asyncio.to_thread(replay.add_until, "", messages)
+    return replay.whole()
 
 
 class PipelineLog:

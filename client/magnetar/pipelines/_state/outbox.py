@@ -15,10 +15,8 @@ from magnetar.client.message_id import MessageId
 from magnetar.pipelines._model.functions import InputRow, StepResult, size_with_key
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.first_results import note_fields
-from magnetar.pipelines._state.store import RESULTS, PipelineState
+from magnetar.pipelines._state.store import RESULTS, TARGETS, PipelineState
 from magnetar.wire.slots import slot_of
-
-TARGETS = "target"
 
 
 def is_sink(target: str) -> bool:

@@ -68,6 +68,9 @@ class StateFile:
     def empty(self, space: str) -> None:
         self.run("DELETE FROM rows WHERE space = ?", space)
 
+    def rename(self, space: str, name: str) -> None:
+        self.run("UPDATE rows SET space = ? WHERE space = ?", name, space)
+
     @property
     def oldest(self) -> int | None:
         """The lowest age, or None if no row has been committed."""

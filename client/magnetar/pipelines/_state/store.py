@@ -4,7 +4,7 @@ The state is divided into *spaces*, each of which maps keys to values:
 
 - `pipeline`: The input topics and tables, the host, `life` (the random id of this state) and `generation` (a number
   that each reset increases). The names of the producers and subscriptions are built from the last two.
-- `position/<topic>`: The next offset, by shard id.
+- `position/<topic>`: The first processed offset and the next offset, by shard id.
 - `state/<step>`: The function's `state` dict, with keys as JSON. For the values, see `_model/state_values.py`.
 - `columns`: The columns that queries see, by topic.
 - `result-columns`: The columns of the results, by sink.
@@ -16,6 +16,10 @@ The state is divided into *spaces*, each of which maps keys to values:
   closed window. For the key `begins`, see `_sql/first_windows.py`.
 - `versions/<step>/<topic>`: The rows in a table's history, by time and key.
 - `running/<step>/<name>`: The state of a running query. See `_sql/running/keyed_state.py`.
+- `steps`: The definition with which each step last ran. See `step_records.py`.
+- `former-queries`, `former/keys/<target>` and `staged/<target>`: What a rebuild needs to replace the results of former
+  queries. See `former_results.py`.
+- `former/steps/<offset>/<step>/<name>`: The definition and the published keys that a running query had at a reset.
 - `dropped`: A digest of the definition with which `--drop` last emptied a step, by step.
 - `counts`: The counters that `magnetar pipelines list` shows.
 - `target`: The number of the last result, by target.
@@ -38,7 +42,15 @@ PIPELINE, POSITIONS, WINDOWS = "pipeline", "position/", "windows/"
 TABLES, DELETED, VERSIONS, RUNNING = "table/", "deleted/", "versions/", "running/"
 COUNTS, RESULTS, DROPPED = "counts", "result/", "dropped"
 COLUMNS, RESULT_COLUMNS, RESULT_KEYS = "columns", "result-columns", "result-keys"
-TABLE_KEYS = "table-keys"
+TABLE_KEYS, FUNCTIONS, TARGETS = "table-keys", "state/", "target"
+STEPS, FORMER_QUERIES, STAGED = "steps", "former-queries", "staged/"
+FORMER, FORMER_KEYS, FORMER_STEPS = "former/", "former/keys/", "former/steps/"
+
+RESET_FROM = "reset"
+"""Key, in the `pipeline` space, that is `earliest` or `later` between a reset and the next start."""
+
+FORGOTTEN_SHARDS = "forgotten-shards/"
+"""Followed by a topic, the key in the `pipeline` space of the subscription whose position in a shard was deleted."""
 
 SOURCE_KEYS = "source-keys"
 """The space with the key columns that the last row of each mirrored topic had."""
@@ -71,15 +83,18 @@ user data are spilled to a file.
 
 STATE_BYTES_MAX = 10 << 30
 
-LARGE = ("state/", TABLES, DELETED, VERSIONS, RUNNING)
+LARGE = (FUNCTIONS, TABLES, DELETED, VERSIONS, RUNNING, FORMER, STAGED)
 """Name prefixes of the spaces that grow with user data."""
 
-FORGOTTEN = (POSITIONS, "state/", WINDOWS, RUNNING, SOURCE_KEYS, DEBEZIUM_COLUMNS)
+FORGOTTEN = (POSITIONS, FUNCTIONS, WINDOWS, RUNNING, SOURCE_KEYS, DEBEZIUM_COLUMNS)
 """The spaces that a reset empties. Tables are kept, because their topics may have deleted the rows."""
 
 
 class PipelineState:
     """Rows by space and key. Changes are collected for the next commit.
+
+    Args:
+        is_temporary: Whether the state is never committed, so that its changes need not be collected.
 
     Attributes:
         _sizes: The bytes of rows in each space.
@@ -87,7 +102,8 @@ class PipelineState:
         _log: The offset and size of each commit, starting with the oldest commit that is still needed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_temporary: bool = False) -> None:
+        self._is_temporary = is_temporary
         self._spaces: dict[str, MutableMapping[str, StateRow]] = {}
         self._file: StateFile | None = None
         self._sizes: Counter[str] = Counter()
@@ -101,6 +117,11 @@ class PipelineState:
 
     def rows(self, space: str) -> Mapping[str, StateRow]:
         return self._spaces.get(space, {})
+
+    def keys(self, space: str) -> Iterator[str]:
+        """Returns the keys of a space in ascending order. The caller may change their rows meanwhile."""
+        rows = self.rows(space)
+        return iter(rows if isinstance(rows, RowsInFile) else sorted(rows))
 
     @property
     def spaces(self) -> list[str]:
@@ -139,7 +160,8 @@ class PipelineState:
                 "the state of a pipeline is limited to 10 GB: make functions delete the keys they no longer need, and "
                 "pass ttl= to running queries"
             )
-        self._changed[space, key] = None
+        if not self._is_temporary:
+            self._changed[space, key] = None
 
     def take_changes(self) -> list[Change]:
         """Returns and clears the changes for the next commit.
@@ -177,6 +199,9 @@ class PipelineState:
 
     def replay(self, changes: Sequence[Change], offset: int, size_bytes: int, *, is_reset: bool = False) -> None:
         """Applies changes that were read from the log."""
+        # A reset without this key was written by a version that forgot the published keys too.
+        if is_reset and any(change[:2] == (PIPELINE, RESET_FROM) for change in changes):
+            self._set_published_keys_aside(offset)
         for space in [space for space in self._spaces if is_reset and space.startswith(FORGOTTEN)]:
             self._empty(space)
         for space, key, row in changes:
@@ -199,6 +224,20 @@ class PipelineState:
             self._large_bytes += added
             if self._large_bytes > MEMORY_BYTES_MAX:
                 self._move_to_file()
+
+    def _set_published_keys_aside(self, offset: int) -> None:
+        """Renames the spaces from which the next start learns what the running queries have published."""
+        names = {
+            space: f"{FORMER_STEPS}{offset}/{space.removeprefix(RUNNING)}"
+            for space in self._spaces
+            if space.startswith(RUNNING) and space.endswith(("/step", "/published"))
+        }
+        for space, name in names.items():
+            rows, self._sizes[name] = self._spaces.pop(space), self._sizes.pop(space, 0)
+            self._spaces[name] = rows if self._file is None else RowsInFile(self._file, name)
+            if self._file is not None:
+                self._file.rename(space, name)
+        self._ages = OrderedDict(((names.get(space, space), key), age) for (space, key), age in self._ages.items())
 
     def _empty(self, space: str) -> None:
         """Empties a space in bulk, because a state may have millions of rows."""

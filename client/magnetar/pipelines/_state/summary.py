@@ -15,6 +15,7 @@ from magnetar.pipelines._state.store import (
     COUNTS,
     PIPELINE,
     POSITIONS,
+    RESET_FROM,
     RESULT_COLUMNS,
     RESULTS,
     WINDOWS,
@@ -67,13 +68,20 @@ class StateSummary(NamedTuple):
             state.put(space, key, StateRow(value.encode()))
         return state
 
-    def after_reset(self, offset: int) -> StateSummary:
-        """Returns the summary after a reset, in the next generation. `offset` locates the commit of this summary."""
+    def after_reset(self, offset: int, start: StateRow) -> StateSummary:
+        """Returns the summary after a reset, in the next generation.
+
+        Args:
+            offset: Locates the commit of this summary.
+            start: The value of RESET_FROM.
+        """
         state = self.state()
         generation = StateRow(b"%d" % (generation_in(state) + 1))
-        state.replay([(PIPELINE, "generation", generation)], 0, 0, is_reset=True)
+        former = state.rows(PIPELINE).get(RESET_FROM)
+        size = self.kept_bytes + start.size_bytes - (0 if former is None else former.size_bytes)
+        state.replay([(PIPELINE, "generation", generation), (PIPELINE, RESET_FROM, start)], 0, 0, is_reset=True)
         columns = [(space, key, offset if at is None else at) for space, key, at in self.columns]
-        return self._replace(rows=_rows(state), columns=columns, state_bytes=self.kept_bytes)
+        return self._replace(rows=_rows(state), columns=columns, state_bytes=size, kept_bytes=size)
 
 
 def _rows(state: PipelineState) -> list[tuple[str, str, str]]:

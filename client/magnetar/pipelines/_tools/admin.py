@@ -27,11 +27,12 @@ from magnetar.client._core.names import checked_name
 from magnetar.pipelines._model.event_time import closed_at
 from magnetar.pipelines._state.changelog import NAMESPACE, RUN, is_running, state_topic
 from magnetar.pipelines._state.changelog_tail import NewestCommit, newest_commit
-from magnetar.pipelines._state.checkpoint import BEGIN, RESET, encode
+from magnetar.pipelines._state.checkpoint import BEGIN, RESET, StateRow, encode
 from magnetar.pipelines._state.counters import DEAD_LETTERS, LATE_ROWS, MISSING_ROWS, counted
 from magnetar.pipelines._state.store import (
     CLOSED,
     PIPELINE,
+    RESET_FROM,
     WINDOWS,
     PipelineState,
     generation_in,
@@ -40,6 +41,7 @@ from magnetar.pipelines._state.store import (
     topics_in,
 )
 from magnetar.pipelines._state.summary import StateSummary
+from magnetar.pipelines._tools.reset_losses import check_input
 
 LOOKS = 4
 CHECK_S = 0.5
@@ -120,16 +122,26 @@ async def describe_pipeline(client: Client, name: str) -> PipelineSummary:
     )
 
 
-async def reset_pipeline(client: Client, name: str, start: Position) -> None:
+async def reset_pipeline(
+    client: Client, name: str, start: Position, *, accept_loss: bool = False, dry_run: bool = False
+) -> None:
     """Resets a stopped pipeline, so that its next run reads from `start` with empty state.
 
     Results that are already committed are still published.
 
+    Args:
+        accept_loss: Whether a reset to the beginning may discard state whose input was deleted.
+        dry_run: Whether only to check that the reset is possible.
+
     Raises:
         InvalidArgument: The pipeline does not exist or has no state.
-        OrderRefused: The pipeline is running.
+        OrderRefused: The pipeline is running, or the reset would discard state that cannot be computed again.
     """
     await check_stopped(client, name)
+    if start == EARLIEST and not accept_loss:
+        await check_input(client, name, (await _summary_of(client, name)).state())
+    if dry_run:
+        return
     # Opening the producer with this name fences any instance that is still running.
     async with client.producer(state_topic(name), name=RUN, create=False) as producer:
         [begin] = encode(BEGIN, secrets.token_hex(8), 0, 0, [])
@@ -139,12 +151,18 @@ async def reset_pipeline(client: Client, name: str, start: Position) -> None:
                 "the pipeline has no state to reset: set its start position with `magnetar run --from` "
                 f"(pipeline=`{name}`)"
             )
-        summary = newest.summary.after_reset(newest.start)
+        summary = newest.summary.after_reset(newest.start, StateRow(b"earliest" if start == EARLIEST else b"later"))
         state = summary.state()
         generation, subscription, tables = generation_in(state), names_in(state, name)[1], topics_in(state, "tables")
         for topic in topics_in(state):
             with suppress(TopicNotFound):  # The next run creates the topic and the subscription.
                 await _place(client, topic, subscription, EARLIEST if topic in tables else start)
+        try:  # The new subscriptions retain the rows only from now on.
+            if start == EARLIEST and not accept_loss:
+                await check_input(client, name, newest.summary.state())
+        except OrderRefused:
+            await _delete_subscriptions(client, state, name, range(generation, generation + 1))
+            raise
         await _store_reset(producer, newest, summary)
         # Delete the subscriptions of the last two generations, because the previous reset may have been interrupted
         # before this step.
@@ -152,8 +170,8 @@ async def reset_pipeline(client: Client, name: str, start: Position) -> None:
 
 
 async def _store_reset(producer: Producer, newest: NewestCommit, summary: StateSummary) -> None:
-    generation = summary.state().rows(PIPELINE)["generation"]
-    changes = [(PIPELINE, "generation", generation)]
+    rows = summary.state().rows(PIPELINE)
+    changes = [(PIPELINE, key, rows[key]) for key in ("generation", RESET_FROM)]
     [reset] = encode(RESET, secrets.token_hex(8), 0, newest.oldest, changes, summary._asdict())
     await producer.send(reset)
 

@@ -1,16 +1,21 @@
-"""Previews the input and output columns of a pipeline's steps before it runs. Nothing is stored."""
+"""Previews what a start would do with the steps of a pipeline, and their columns. Nothing is stored."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from magnetar.client import Client, TopicNotFound
 from magnetar.pipelines._model.columns import find_columns
+from magnetar.pipelines._runtime.edits.plan import EditPlan
+from magnetar.pipelines._runtime.edits.survey import Surveyor
+from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
+from magnetar.pipelines._runtime.run_state import RunOptions
 from magnetar.pipelines._runtime.samples import sample_if_exists
+from magnetar.pipelines._state.changelog import read_state
 from magnetar.pipelines._state.changelog_tail import read_columns
 from magnetar.pipelines._state.result_columns import ResultColumns
-from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines._state.store import COLUMNS, TABLE_KEYS, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
 
 
@@ -27,8 +32,26 @@ class PipelineColumns:
     results: Mapping[str, Mapping[str, str]]
 
 
-async def find_pipeline_columns(client: Client, pipeline: Pipeline) -> PipelineColumns:
+async def preview_pipeline(
+    client: Client, pipeline: Pipeline, drop: Collection[str] = (), no_rebuild: Collection[str] = ()
+) -> tuple[EditPlan, PipelineColumns]:
+    """Returns what the next start would do with each step, and the columns. Raises InvalidArgument."""
+    try:
+        state = await read_state(client, pipeline.name)
+    except TopicNotFound:
+        state = PipelineState()
+    options = RunOptions(start=None, drop=drop, no_rebuild=no_rebuild, memory=None, wait=False, report=lambda _: None)
+    survey = await Surveyor(client, pipeline, state, options, OutageMonitor(options.report)).survey()
+    return survey.plan, await find_pipeline_columns(client, pipeline, survey.columns)
+
+
+async def find_pipeline_columns(
+    client: Client, pipeline: Pipeline, edited: PipelineState | None = None
+) -> PipelineColumns:
     """Determines the columns of a pipeline. As in a real run, columns stored by an earlier run take precedence.
+
+    Args:
+        edited: A state with the columns that an edit has changed.
 
     Raises:
         InvalidArgument: A query or a target does not fit the columns.
@@ -37,6 +60,9 @@ async def find_pipeline_columns(client: Client, pipeline: Pipeline) -> PipelineC
         state = await read_columns(client, pipeline.name)
     except TopicNotFound:
         state = PipelineState()
+    for space in (COLUMNS, TABLE_KEYS):
+        for key, row in edited.rows(space).items() if edited is not None else ():
+            state.put(space, key, row)
     samples = {topic: await sample_if_exists(client, topic) for topic in pipeline.topics}
     topics = {topic: find_columns(sample.rows, registered=sample.registered).types for topic, sample in samples.items()}
     if not pipeline.queries:

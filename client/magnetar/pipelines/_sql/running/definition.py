@@ -8,9 +8,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import TopicColumns
+from magnetar.pipelines._model.functions import NeedsRebuild
 from magnetar.pipelines._model.plan import query_text, syntax_tree
 from magnetar.pipelines._model.result_origins import reads_whole_rows
 from magnetar.pipelines._model.steps import SqlStep
@@ -46,41 +48,50 @@ def definition_of(
 
 def check_unchanged(step: str, stored: str, current: str) -> None:
     """Raises InvalidArgument if the current definition cannot continue the results of the stored one."""
-    check_readable(step, stored, current)
+    if part := changed_part(stored, current):
+        raise NeedsRebuild(str(_changed(part, step)))
     before, now = json.loads(stored), json.loads(current)
-    if _plain(before["query"]) != _plain(now["query"]):
-        raise _changed("query", step)
-    if before["target"] != now["target"]:
-        raise _changed("target", step)
     if before.get("correlations") != now.get("correlations"):
         raise InvalidArgument(
             "a name in a subquery now refers to a new field of another topic: write each column of the subquery as "
-            "topic.column, and compute the results again with `magnetar pipelines reset` "
+            "topic.column, which rebuilds the step "
             f"(step=`{step}` columns=`{', '.join(before.get('correlations', ()))}`)"
         )
 
 
 def check_readable(step: str, stored: str, current: str) -> None:
     """Raises InvalidArgument if the current definition cannot use the rows that the stored one has kept."""
+    if part := _unreadable_part(json.loads(stored), json.loads(current)):
+        raise _changed(part, step)
+
+
+def changed_part(stored: str, current: str) -> str | None:
+    """Returns what keeps the current definition from continuing the results of the stored one, if anything does."""
     before, now = json.loads(stored), json.loads(current)
+    unreadable = _unreadable_part(before, now)
+    if before["query"] != now["query"] and plain_query(before["query"]) != plain_query(now["query"]):
+        return "query"
+    return unreadable or ("target" if before["target"] != now["target"] else None)
+
+
+def _unreadable_part(before: Mapping[str, Any], now: Mapping[str, Any]) -> str | None:
     if before["format"] > FORMAT:
         raise InvalidArgument("the state was written by a newer version: run the pipeline with that version")
     for name in ("inputs", "key"):
         if before[name] != now[name]:
-            raise _changed(name.removesuffix("s"), step)
-    for name, type in before["types"].items():
-        if not _widens(type, now["types"].get(name, type)):
-            raise _changed(f"type of {name}", step)
+            return name.removesuffix("s")
+    narrowed = (name for name, type in before["types"].items() if not _widens(type, now["types"].get(name, type)))
+    return next((f"type of {name}" for name in narrowed), None)
 
 
 def _changed(what: str, step: str) -> InvalidArgument:
     return InvalidArgument(
-        f"the {what} of a step has changed, so its stored state no longer applies: undo the change, compute all "
-        f"results again with `magnetar pipelines reset`, or start the step empty with --drop {step} (step=`{step}`)"
+        f"the {what} of a step has changed, so its stored state no longer applies: undo the change, restart the "
+        f"pipeline to rebuild a running query, or start the step empty with --drop {step} (step=`{step}`)"
     )
 
 
-def _plain(query: str) -> str:
+def plain_query(query: str) -> str:
     """Returns a query in a form that ignores its formatting.
 
     TRY_CAST is treated as CAST, because both give the same result whenever CAST succeeds.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import duckdb
@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, TIME, TopicColumns, to_rows
-from magnetar.pipelines._model.functions import StepFailed, StepResult, step_result
+from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult, step_result
 from magnetar.pipelines._model.json_values import to_json
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep, TableInput
@@ -34,7 +34,7 @@ from magnetar.pipelines._sql.running.table_keys import set_table_key, table_key
 from magnetar.pipelines._sql.running.upserts import Upserts
 from magnetar.pipelines._state.outbox import is_sink
 from magnetar.pipelines._state.result_columns import ResultColumns
-from magnetar.pipelines._state.store import POSITIONS, PipelineState
+from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.sinks import Sink, set_key
 from magnetar.runtime.clock import wall_clock_us
 
@@ -99,6 +99,11 @@ class RunningStep:
         return True
 
     @property
+    def definition(self) -> str | None:
+        """What the state of the step depends on, or None if that is not known yet. Raises InvalidArgument."""
+        return self._definition if self.fits_columns() and not self._awaits_key else None
+
+    @property
     def has_begun(self) -> bool:
         return self._context.state.facts.get("definition") is not None
 
@@ -129,7 +134,7 @@ class RunningStep:
                 check_unchanged(self.step.name, stored, self._definition)
             if self._sink is not None and key and not self.step.keys:
                 set_key(self._sink, key)
-            elif self._sink is None and found.feed.is_changing and not self._awaits_key:
+            if found.feed.is_changing and not self._awaits_key:
                 set_table_key(self._pipeline_state, self.step.target, key)
             is_unique = self._is_unique(found, key)
             upserts = Upserts(
@@ -178,32 +183,32 @@ class RunningStep:
         """Returns whether a topic is a mirrored table that has had no row from which to learn its primary key."""
         return self._columns[topic].is_mirrored and table_key(self._pipeline_state, topic) is None
 
-    def begin(self, stored_rows: StoredRows) -> list[StepResult]:
-        """Prepares the state for the next rows. A new step starts with the rows that its tables already have.
+    def begin(self, stored_rows: StoredRows) -> Iterator[list[StepResult]]:
+        """Prepares the state for the next rows. A new step yields the results for the rows that its tables have.
 
         Must be called before the next rows change those tables. Raises StepFailed.
         """
         found, facts = self._plan()[0], self._context.state.facts
         if (stored := facts.get("definition")) == self._definition or self._awaits_key:
-            return []
+            return
         facts.changes["definition"] = self._definition
         if stored is not None and not json.loads(stored)["expires"]:
             for operator in found.operators:
                 operator.expiry.touch(list(operator.expiring_keys()), wall_clock_us())
         self._context.state.keep()
         if stored is not None:
-            return []
-        if read := [one.topic for one in self.step.streams if self._pipeline_state.rows(POSITIONS + one.topic)]:
-            self._results.report(
-                f"{self.step.name} starts without the rows that the pipeline has already read from {', '.join(read)}: "
-                "to include them, run `magnetar pipelines reset`"
-            )
-        results: list[StepResult] = []
+            return
+        skipped = 0
         for topic in (one.topic for one in self.step.tables):
             for table, keys in stored_rows(topic) if found.follows(topic) else ():
                 ids = dict(zip(table[INDEX].to_pylist(), map(json.dumps, keys), strict=True))
-                results += self._apply_or_stop(Event(topic, Change(table.drop_columns([TIME]), ids), wall_clock_us()))
-        return results
+                places = {index: f"topic=`{topic}` key=`{key}`" for index, key in zip(ids, keys, strict=True)}
+                rows = RowGroup([InputRow(b"", place=places.get(at, "")) for at in range(max(ids, default=-1) + 1)])
+                event, dead = Event(topic, Change(table.drop_columns([TIME]), ids), wall_clock_us()), dict[int, str]()
+                yield self._add(event, list(ids), rows, dead) if ids else []
+                skipped += len(dead)
+        if skipped:
+            self._results.report(f"{self.step.name} has skipped {skipped:,} stored rows for which its query fails")
 
     def check_stream(self, topic: str, rows: RowGroup, deletions: Sequence[int]) -> None:
         """Reports a stream whose messages replace or delete earlier rows, which the query cannot follow.

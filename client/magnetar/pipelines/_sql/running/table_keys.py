@@ -31,11 +31,17 @@ def set_table_key(state: PipelineState, topic: str, columns: Sequence[str]) -> N
         state.put(TABLE_KEYS, topic, StateRow(json.dumps(list(columns)).encode()))
 
 
-def learn_table_key(state: PipelineState, topic: str, rows: Sequence[InputRow] = ()) -> bool:
-    """Takes the key columns from the last of these rows, or from a stored row. Returns whether they were new."""
+def learn_table_key(
+    state: PipelineState, topic: str, rows: Sequence[InputRow], tables: PipelineState | None = None
+) -> bool:
+    """Takes the key columns from the last of these rows, or from a stored row. Returns whether they were new.
+
+    Args:
+        tables: The state that has the stored rows, if that is not `state`.
+    """
     if table_key(state, topic) is not None:
         return False
-    stored = (InputRow(row.value, key) for key, row in islice(state.rows(TABLES + topic).items(), 1))
+    stored = (InputRow(row.value, key) for key, row in islice((tables or state).rows(TABLES + topic).items(), 1))
     if (last := next((row for row in chain(reversed(rows), stored) if row.payload), None)) is None:
         return False
     columns: list[str] = []

@@ -17,9 +17,7 @@ from typing import Any
 from magnetar.pipelines._model.functions import StepResult, step_result
 from magnetar.pipelines._model.json_values import key_text, text_of, to_json
 from magnetar.pipelines._sql.running.keyed_state import StepState
-
-_DIGEST_LENGTH = 24
-"""An id with one key is stored as the digest followed by the key. Several keys are stored as a JSON object."""
+from magnetar.pipelines._state.former_results import DIGEST_LENGTH, published_digests
 
 
 class Upserts:
@@ -56,7 +54,7 @@ class Upserts:
         published, former = self._published, dict[str, str]()
         for id in replaced:
             if (stored := published.get(id)) is not None:
-                former |= json.loads(stored) if stored[0] == "{" else {stored[_DIGEST_LENGTH:]: stored[:_DIGEST_LENGTH]}
+                former |= published_digests(stored)
                 published.changes[id] = None
         digests: dict[str, str] = {}
         by_id: dict[str, list[str]] = {}
@@ -69,7 +67,7 @@ class Upserts:
                     "identify a result"
                 )
             by_id.setdefault(id, []).append(key)
-            digest = digests[key] = blake2b(payload, digest_size=_DIGEST_LENGTH // 2).hexdigest()
+            digest = digests[key] = blake2b(payload, digest_size=DIGEST_LENGTH // 2).hexdigest()
             if former.get(key) != digest:
                 upserts.append(step_result(payload, None if self._is_sink else key, None))
         for id, keys in by_id.items():

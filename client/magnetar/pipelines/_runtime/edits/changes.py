@@ -1,0 +1,72 @@
+"""Compares the steps of a program with the records of its last run.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+from collections.abc import Callable
+from dataclasses import asdict
+from hashlib import sha256
+from typing import Any
+
+from magnetar.pipelines._model.steps import EachStep, SqlStep
+from magnetar.pipelines._state.step_records import StepRecord
+from magnetar.pipelines.pipeline import Pipeline
+from magnetar.pipelines.sinks import key_columns
+
+
+def record_of(pipeline: Pipeline, step: EachStep | SqlStep) -> StepRecord:
+    if isinstance(step, EachStep):
+        return StepRecord("function", "", [{"topic": step.topic}], step.target or "", [], False, {})
+    sink = pipeline.sinks.get(step.target)
+    key = step.keys if step.is_running else key_columns(step.key if sink is None else sink.key)
+    inputs = json.loads(json.dumps([asdict(one) for one in step.inputs]))
+    functions = {name: code for name, code in code_digests(pipeline).items() if calls(step.query, name)}
+    record = StepRecord("rows", step.query, inputs, step.target, [*key], step.unmatched == "delete", functions)
+    if step.is_running:
+        return record._replace(kind="changing" if step.is_changing else "running")
+    return record._replace(kind="windows") if step.every_us else record
+
+
+def code_digests(pipeline: Pipeline) -> dict[str, str]:
+    """Returns a digest of each function that queries can call, by its lowercase name."""
+    return {name: _digest(one.function) for name, one in pipeline._python_functions.items()}
+
+
+def calls(query: str, function: str) -> bool:
+    return re.search(rf'(?<!\w){re.escape(function)}"?\s*\(', query, re.IGNORECASE) is not None
+
+
+def changed_part(before: StepRecord, now: StepRecord) -> str | None:
+    """Returns which part of a query's definition has changed in a way that may change its results."""
+    from magnetar.pipelines._sql.running.definition import plain_query
+
+    if before.query != now.query and (before.kind == "function" or plain_query(before.query) != plain_query(now.query)):
+        return "query"
+    if _inputs(before) != _inputs(now) or before.kind != now.kind:
+        return "input"
+    if before.target != now.target:
+        return "target"
+    if before.key != now.key:
+        return "key"
+    if now.deletes_unmatched and not before.deletes_unmatched:
+        return "argument unmatched="
+    known = (name for name, code in before.functions.items() if code and now.functions.get(name))
+    return next((f"function {name}" for name in known if before.functions[name] != now.functions[name]), None)
+
+
+def _inputs(record: StepRecord) -> list[tuple[str, str]]:
+    return sorted((one["topic"], str(one.get("key", "stream"))) for one in record.inputs)
+
+
+def _digest(function: Callable[..., Any]) -> str:
+    """Returns a digest of a function's source without blank lines and comment lines, or "" if it has no source."""
+    try:
+        lines = [line.strip() for line in inspect.getsource(function).splitlines()]
+    except (OSError, TypeError):
+        return ""
+    return sha256("\n".join(line for line in lines if line and not line.startswith("#")).encode()).hexdigest()[:16]

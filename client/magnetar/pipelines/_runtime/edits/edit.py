@@ -1,0 +1,268 @@
+"""Applies the edits of a program at the start of an instance.
+
+1. Survey the edit, and stop if the results could not become those of the new program (`survey.py`, `plan.py`).
+2. Run the edited queries on the stored input in a temporary state (`rebuild.py`).
+3. Copy that state to the pipeline's state, in as many commits as it needs. The definitions of the running queries and
+   the records of the steps are stored last, in one commit. If the process ends before that commit, the next start
+   finds the steps edited or without state, and rebuilds them again.
+4. Delete the former results, and publish the new ones (`_state/former_results.py`). The next start resumes this step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from magnetar.client import Client, InvalidArgument
+from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._model.steps import EachStep, SqlStep
+from magnetar.pipelines._runtime.edits.changes import changed_part, record_of
+from magnetar.pipelines._runtime.edits.plan import Action
+from magnetar.pipelines._runtime.edits.retention import report_retention
+from magnetar.pipelines._runtime.edits.survey import Survey, Surveyor
+from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
+from magnetar.pipelines._runtime.removed_steps import note_tables
+from magnetar.pipelines._runtime.run_state import RunOptions
+from magnetar.pipelines._state import former_results as former
+from magnetar.pipelines._state.former_results import STAGED_TARGETS, SWEEPS, Work
+from magnetar.pipelines._state.outbox import last_number
+from magnetar.pipelines._state.processed_rows import Loss, find_loss
+from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.step_records import (
+    StepRecord,
+    forget_former_queries,
+    former_queries,
+    keep_former_query,
+    step_records,
+    stored_definitions,
+)
+from magnetar.pipelines._state.store import (
+    COLUMNS,
+    DELETED,
+    FORMER_KEYS,
+    PIPELINE,
+    RESET_FROM,
+    RUNNING,
+    STAGED,
+    STEPS,
+    TABLE_KEYS,
+    TABLES,
+    PipelineState,
+    topics_in,
+)
+from magnetar.pipelines.pipeline import Pipeline
+from magnetar.pipelines.sinks import key_columns, set_key
+
+if TYPE_CHECKING:
+    from magnetar.pipelines._runtime.edits.rebuild import Rebuild
+
+COMMIT_BYTES = 4 << 20
+"""The approximate size of the changes after which a rebuild commits."""
+
+Commit = Callable[[], Awaitable[None]]
+
+
+class Edit:
+    """The edits that one instance finds. Call `survey`, `finish_earlier`, `apply` and `sweep` in this order."""
+
+    def __init__(
+        self, client: Client, pipeline: Pipeline, state: PipelineState, options: RunOptions, waiting: OutageMonitor
+    ) -> None:
+        self._client, self._pipeline, self._state = client, pipeline, state
+        self._options, self._waiting = options, waiting
+        self._survey: Survey
+        self._new: list[EachStep | SqlStep] = []
+
+    async def survey(self) -> None:
+        """Plans the start. Raises InvalidArgument if the pipeline must not start."""
+        self._survey = await Surveyor(self._client, self._pipeline, self._state, self._options, self._waiting).survey()
+        for refusal in self._survey.plan.refusals:
+            raise InvalidArgument(refusal)
+        for step in self._pipeline.queries:  # Pending results are written before any query is planned.
+            if (sink := self._pipeline.sinks.get(step.target)) is not None and step.is_changing and not step.keys:
+                from magnetar.pipelines._sql.running.table_keys import table_key
+
+                if sink.key is None and (key := table_key(self._state, step.target)):
+                    set_key(sink, key)
+
+    @property
+    def rebuilt(self) -> set[str]:
+        """The names of the steps whose state is replaced."""
+        return {name for name, one in self._survey.plan.steps.items() if one.action is Action.REBUILD}
+
+    @property
+    def has_sweeps(self) -> bool:
+        return bool(topics_in(self._state, SWEEPS))
+
+    async def finish_earlier(self, store: Commit) -> None:
+        """Moves the results of an interrupted rebuild to the outbox, before a further edit outdates them."""
+        plans = self._survey.plan.steps.values()
+        if (
+            self._options.drop
+            or RESET_FROM in self._state.rows(PIPELINE)
+            or any(one != (Action.CONTINUE, "") for one in plans)
+        ):
+            await self._carry_out(self._released(), store)
+
+    async def apply(self, results: ResultColumns, commit: Commit) -> bool:
+        """Rebuilds the edited steps. Returns False if the run is stopped first.
+
+        Args:
+            commit: Commits the state, and publishes the results in the outbox.
+
+        Raises:
+            InvalidArgument: A query does not fit its target, or input was deleted during the rebuild.
+            StepFailed: A query failed.
+        """
+        plan, records = self._survey.plan, step_records(self._state)
+        self._new = [
+            step
+            for step in self._pipeline.steps
+            if step.name not in records and plan.steps[step.name].action is not Action.CONTINUE
+        ]
+        for name, (action, reason) in plan.steps.items():
+            if reason and action is not Action.REMOVE:
+                self._options.report(f"{name} {action}: {reason}")
+        rebuild = None
+        if (plan.computed or plan.tables) and (rebuild := await self._computed(results)) is None:
+            return False
+        await self._carry_out(self._installed(rebuild), commit)
+        await self._carry_out(self._released(), commit, may_stop=True)
+        return not self._options.stopping
+
+    async def report_retention(self) -> None:
+        """Reports the streams of new steps whose rows will not be there for a later rebuild."""
+        with self._waiting.on("the policies of the topics are checked"):
+            await report_retention(self._client, self._pipeline, self._new, self._options.report)
+
+    async def sweep(self, commit: Commit) -> None:
+        """Deletes the remaining former results. Call it once the running queries have caught up with their input."""
+        for target in topics_in(self._state, SWEEPS):
+            if target in (step.target for step in self._pipeline.steps):
+                await self._carry_out(self._swept(target), commit)
+        former.set_targets(self._state, SWEEPS, ())
+
+    async def _computed(self, results: ResultColumns) -> Rebuild | None:
+        from magnetar.pipelines._runtime.edits.rebuild import Interrupted, Rebuild
+
+        plan = self._survey.plan
+        rebuild = Rebuild(self._client, self._pipeline, self._state, self._survey, self._options, self._waiting)
+        formers = [one for target in sorted(plan.keyed) for one in former_queries(self._state, target)]
+        try:
+            await rebuild.compute(results, [*formers, *(one for one in self._replaced() if one.target in plan.keyed)])
+        except Interrupted:
+            return None
+        except StepFailed as error:
+            raise StepFailed(f"the rebuild has failed, and has changed nothing: {error}") from None
+        # Retention may have deleted rows before the rebuild reached them.
+        streams = {one.topic for step in plan.computed for one in step.streams}
+        for topic in sorted(streams.union(plan.tables)):
+            with self._waiting.on("the stored rows of the topics are checked"):
+                loss = await find_loss(self._client, self._state, topic)
+            is_combined = any(step.is_running and topic in streams.intersection(step.topics) for step in plan.computed)
+            if loss is Loss.DELETED or (loss is Loss.COMPACTED and is_combined):
+                raise InvalidArgument(
+                    f"rows of {topic} were {loss.value} during the rebuild, which has changed nothing: start the "
+                    "pipeline again to see the remaining choices"
+                )
+        return rebuild
+
+    def _replaced(self) -> list[StepRecord]:
+        """Returns the records of the edited and removed steps that may have left keyed results, but no list of them."""
+        current = {step.name: record_of(self._pipeline, step) for step in self._pipeline.queries}
+        return [
+            record
+            for name, record in step_records(self._state).items()
+            if record.is_copy and last_number(self._state, record.target)
+            if name not in current or changed_part(record, current[name])
+        ]
+
+    def _installed(self, rebuild: Rebuild | None) -> Work:
+        """Replaces the state of the rebuilt steps, and then records the program."""
+        state, plan = self._state, self._survey.plan
+        yield from former.retired_by_resets(state)
+        complete = {STAGED + target for target in topics_in(state, STAGED_TARGETS)}
+        yield from former.emptied(
+            state, [one for one in state.spaces if one.startswith(STAGED) and one not in complete]
+        )
+        unfinished = {step.name for step in self._pipeline.queries if step.is_running} - stored_definitions(
+            state
+        ).keys()
+        for name in sorted(self.rebuilt | unfinished):
+            yield from former.retired(state, f"{RUNNING}{name}/")
+        if rebuild is not None:
+            yield from self._copied(rebuild)
+        # The following changes are committed together.
+        for topic in self._survey.relearned:
+            state.put(COLUMNS, topic, None)
+        for record in self._replaced():
+            keep_former_query(state, record)
+        if rebuild is not None:
+            self._complete(rebuild)
+        former.set_targets(
+            state, SWEEPS, [*topics_in(state, SWEEPS), *(one for one in plan.sweeps if state.rows(FORMER_KEYS + one))]
+        )
+        rows = {step.name: record_of(self._pipeline, step).encode() for step in self._pipeline.steps}
+        for name in sorted({*rows, *state.rows(STEPS)}):
+            if state.rows(STEPS).get(name) != rows.get(name):
+                state.put(STEPS, name, rows.get(name))
+        if RESET_FROM in state.rows(PIPELINE):
+            state.put(PIPELINE, RESET_FROM, None)
+        note_tables(self._pipeline, state)
+
+    def _copied(self, rebuild: Rebuild) -> Work:
+        """Copies what a rebuild has computed, except the definitions that make it valid."""
+        state, built, plan = self._state, rebuild.built, self._survey.plan
+        tables = [kind + topic for topic in plan.tables for kind in (TABLES, DELETED)]
+        yield from former.emptied(state, tables)
+        prefixes = () if plan.is_after_reset else (STAGED, *(f"{RUNNING}{name}/" for name in self.rebuilt))
+        for space in (one for one in built.spaces if one in tables or one.startswith((FORMER_KEYS, *prefixes))):
+            for key in built.keys(space):
+                if key != "definition" or not space.endswith("/step"):
+                    state.put(space, key, row := built.rows(space)[key])
+                    yield row.size_bytes
+        # A sweep itself finds the current keys of a changing query.
+        for target in sorted({step.target for step in plan.computed if not step.is_changing}.intersection(plan.keyed)):
+            for key in rebuild.current_keys(target):
+                former.remove_former_key(state, target, key)
+                yield len(key)
+
+    def _complete(self, rebuild: Rebuild) -> None:
+        state, built, plan = self._state, rebuild.built, self._survey.plan
+        for target in plan.keyed:
+            forget_former_queries(state, target)
+        if plan.is_after_reset:
+            return
+        for space in (COLUMNS, TABLE_KEYS, *(f"{RUNNING}{name}/step" for name in self.rebuilt)):
+            for key, row in built.rows(space).items():
+                if state.rows(space).get(key) != row:
+                    state.put(space, key, row)
+        former.set_targets(state, STAGED_TARGETS, rebuild.targets)
+
+    def _released(self) -> Work:
+        """Deletes former results before it publishes new ones, which may reuse their values in unique columns."""
+        copies = {step.target for step in self._pipeline.queries if not step.is_changing}
+        staged = topics_in(self._state, STAGED_TARGETS)
+        for target in topics_in(self._state, SWEEPS):
+            if target in staged or target in copies:
+                yield from self._swept(target)
+        for target in staged:
+            yield from former.released(self._state, target)
+
+    def _swept(self, target: str) -> Work:
+        sink = self._pipeline.sinks.get(target)
+        return former.swept(self._state, target, None if sink is None else key_columns(sink.key))
+
+    async def _carry_out(self, work: Work, commit: Commit, *, may_stop: bool = False) -> None:
+        """Does the work in a thread, and commits whenever it has changed enough."""
+
+        def advance() -> bool:
+            size = 0
+            return any((size := size + one) >= COMMIT_BYTES for one in work)
+
+        has_more = True
+        while has_more and not (may_stop and self._options.stopping):
+            has_more = await asyncio.to_thread(advance)
+            if self._state.has_changed:
+                await commit()

@@ -1,0 +1,282 @@
+"""Decides for each step whether it continues or is rebuilt, or whether the pipeline must stop.
+
+A *keyed* step has results that replace each other by key. After an edit they must equal the results of the new query on
+all processed rows, so the step is rebuilt from those rows. If some of the rows are gone, the pipeline stops.
+
+Appended results, closed windows and the results of functions cannot be taken back, so their steps continue. A new query
+with a new target is filled from the processed rows if they exist.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import NamedTuple
+
+from magnetar.pipelines._model.steps import EachStep, SqlStep
+from magnetar.pipelines._runtime.edits.changes import changed_part, record_of
+from magnetar.pipelines._runtime.removed_steps import already_emptied, steps_with_state
+from magnetar.pipelines._state.outbox import last_number
+from magnetar.pipelines._state.processed_rows import Loss
+from magnetar.pipelines._state.step_records import former_queries, step_records, stored_definitions
+from magnetar.pipelines._state.store import (
+    FORMER_KEYS,
+    PIPELINE,
+    POSITIONS,
+    RESET_FROM,
+    RESULT_COLUMNS,
+    PipelineState,
+    topics_in,
+)
+from magnetar.pipelines.pipeline import Pipeline
+from magnetar.pipelines.sinks import key_columns
+
+NEW = "it is new"
+
+
+class Action(StrEnum):
+    """What happens to a step at the next start."""
+
+    START = "starts"
+    CONTINUE = "continues"
+    REBUILD = "is rebuilt"
+    REMOVE = "is removed"
+    STOP = "cannot start"
+
+
+class StepPlan(NamedTuple):
+    action: Action
+    reason: str = ""
+
+
+class Facts(NamedTuple):
+    """What the cluster and DuckDB know about an edit.
+
+    Attributes:
+        changes: Why each edited step differs from its last run, by step name.
+        losses: The topics that lack some of their processed rows.
+        compacted: The inputs and targets that are compacted.
+        unfit: The running queries whose stored state does not fit them any more.
+    """
+
+    changes: Mapping[str, str]
+    losses: Mapping[str, Loss] = {}
+    compacted: Collection[str] = ()
+    unfit: Collection[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class EditPlan:
+    """What the next start does.
+
+    Attributes:
+        steps: The plan of each step by name, followed by the removed steps.
+        computed: The queries that run on the stored input before the pipeline continues.
+        keyed: The targets of those of them that are keyed.
+        tables: The topics that were streams so far, and whose processed rows are loaded into tables.
+        is_after_reset: Whether the pipeline is about to read its topics from the beginning. It then publishes all
+            results anyway, so the computed queries only tell which former keys to delete.
+        sweeps: The targets whose former keys are deleted.
+    """
+
+    steps: Mapping[str, StepPlan]
+    computed: Sequence[SqlStep] = ()
+    keyed: Collection[str] = ()
+    tables: Sequence[str] = ()
+    is_after_reset: bool = False
+    sweeps: Collection[str] = field(default_factory=set)
+
+    @property
+    def refusals(self) -> list[str]:
+        return [f"{one.reason} (step=`{name}`)" for name, one in self.steps.items() if one.action is Action.STOP]
+
+
+def edited_steps(pipeline: Pipeline, state: PipelineState) -> dict[str, str]:
+    """Returns why each query differs from its record. A running query must also be compared with its definition."""
+    records, definitions, found = step_records(state), stored_definitions(state), {}
+    for step in pipeline.queries:
+        before = records.get(step.name)
+        if before is not None and (part := changed_part(before, record_of(pipeline, step))):
+            found[step.name] = f"its {part} has changed"
+        elif step.is_running and step.name not in definitions:
+            found[step.name] = NEW if before is None else "it has no state"
+        elif before is None and not step.is_running and (records or _has_never_run(pipeline, state, step)):
+            found[step.name] = NEW
+        elif not step.is_running and not step.session and step.name in definitions:
+            found[step.name] = "its query has changed"
+    return found
+
+
+def _has_never_run(pipeline: Pipeline, state: PipelineState, step: SqlStep) -> bool:
+    """Returns whether a query is new, for a state without records. In case of doubt it is not."""
+    if step.target in pipeline.sinks:
+        return step.target not in state.rows(RESULT_COLUMNS)
+    return not any(space.startswith(POSITIONS) for space in state.spaces)
+
+
+def new_tables(pipeline: Pipeline, state: PipelineState) -> list[str]:
+    """Returns the tables whose earlier rows the pipeline has read as a stream."""
+    return [one for one in pipeline.tables if one not in topics_in(state, "tables") and state.rows(POSITIONS + one)]
+
+
+def plan_edit(
+    pipeline: Pipeline, state: PipelineState, facts: Facts, drop: Collection[str], no_rebuild: Collection[str]
+) -> EditPlan:
+    """Plans the next start. `drop` and `no_rebuild` are the options of the run."""
+    planner = _Planner(pipeline, state, facts, drop, no_rebuild)
+    steps = {step.name: planner.plan(step) for step in pipeline.steps}
+    for name in sorted({*step_records(state), *steps_with_state(state)} - steps.keys()):
+        needs_drop = name in steps_with_state(state) and name not in drop
+        steps[name] = StepPlan(Action.REMOVE, f"it has state, so the run needs --drop {name}" if needs_drop else "")
+    reset = state.rows(PIPELINE).get(RESET_FROM)
+    has_read = any(space.startswith(POSITIONS) for space in state.spaces)
+    if reset is not None and reset.value == b"earliest" and not has_read:
+        copies = [step for step in pipeline.queries if planner.is_keyed(step) and not step.is_changing]
+        computed = [step for step in copies if planner.has_former_results(step) and step.name not in no_rebuild]
+        keyed = {step.target for step in computed}
+        changing = {step.target for step in pipeline.queries if step.is_changing}
+        return EditPlan(steps, computed, keyed, is_after_reset=True, sweeps=keyed | changing)
+    computed = [step for step in pipeline.queries if steps[step.name].action is Action.REBUILD]
+    keyed = {step.target for step in computed if planner.is_keyed(step)}
+    # A changing query that starts with the first row has all its results too, although it needs no rebuild.
+    whole = (one for one in pipeline.queries if one.is_changing and steps[one.name] == StepPlan(Action.START))
+    sweeps = keyed if reset is not None else keyed | {step.target for step in whole}
+    return EditPlan(steps, computed, keyed, new_tables(pipeline, state), sweeps=sweeps)
+
+
+class _Planner:
+    """Plans the steps in their order, because a step depends on the plans of the steps whose results it reads."""
+
+    def __init__(
+        self, pipeline: Pipeline, state: PipelineState, facts: Facts, drop: Collection[str], no_rebuild: Collection[str]
+    ) -> None:
+        self._pipeline, self._state, self._facts, self._no_rebuild = pipeline, state, facts, no_rebuild
+        self._records, self._definitions = step_records(state), stored_definitions(state)
+        self._dropped = {*drop} - (already_emptied(pipeline, state) & self._definitions.keys())
+        self._outdated: dict[str, str] = {}
+        """The pipeline's own topics that have the results of a former query, each with the name of the edited step."""
+
+    def is_keyed(self, step: SqlStep) -> bool:
+        """Returns whether the results replace each other. In a topic that is not compacted, they are usually events."""
+        if step.is_changing or not record_of(self._pipeline, step).is_copy:
+            return step.is_changing
+        is_compacted = any(one in self._facts.compacted for one in (step.target, *(one.topic for one in step.streams)))
+        return step.target in self._pipeline.sinks or step.unmatched == "delete" or is_compacted
+
+    def has_former_results(self, step: SqlStep) -> bool:
+        before = self._records.get(step.name)
+        is_edited = before is None or changed_part(before, record_of(self._pipeline, step)) is not None
+        has_keys = self._state.rows(FORMER_KEYS + step.target) or former_queries(self._state, step.target)
+        return bool(last_number(self._state, step.target) and (is_edited or has_keys))
+
+    def plan(self, step: EachStep | SqlStep) -> StepPlan:
+        outdated = next((self._outdated[one] for one in _streams(step) if one in self._outdated), None)
+        if isinstance(step, EachStep):
+            is_new = step.name not in self._records and (self._records or not self._read(step.topics))
+            found = self._without_rebuild(step, NEW) if is_new else StepPlan(Action.CONTINUE)
+        else:
+            found = self._plan_query(step, outdated)
+            is_kept = step.is_running or step.session or step.name in self._dropped
+            if step.name in self._definitions and not is_kept and found.action in (Action.START, Action.CONTINUE):
+                reason = f"the step no longer combines rows: undo the edit, or delete its state with --drop {step.name}"
+                found = StepPlan(Action.STOP, reason)
+        is_edited = step.name in self._facts.changes and step.name not in self._no_rebuild
+        if (
+            (is_edited or outdated)
+            and step.target
+            and last_number(self._state, step.target)
+            and self._read(step.topics)
+        ):
+            self._outdated[step.target] = outdated or step.name
+        return found
+
+    def _plan_query(self, step: SqlStep, outdated: str | None) -> StepPlan:
+        change, is_keyed = self._facts.changes.get(step.name), self.is_keyed(step)
+        is_dropped = step.name in self._dropped and (step.is_running or step.name in self._definitions)
+        if (refusal := self._check_tables(step)) is not None:
+            return refusal
+        if is_dropped and self._read(_streams(step)):
+            return StepPlan(Action.START, "--drop deletes its state, so it lacks the stream rows that were read")
+        if step.name in self._no_rebuild and not is_dropped:
+            if step.name in self._facts.unfit:
+                return StepPlan(Action.STOP, f"{change}, so it cannot continue from its state: leave out --no-rebuild")
+            return StepPlan(Action.CONTINUE) if change is None else self._without_rebuild(step, change)
+        if outdated and is_keyed:
+            return StepPlan(
+                Action.STOP,
+                f"the step reads results of {outdated} as a stream, which that step cannot take back after its edit: "
+                f"compute all results again with `magnetar pipelines reset {self._pipeline.name} --from earliest`, or "
+                f"apply the edit only to new rows with --no-rebuild {step.name}",
+            )
+        if (change := "--drop deletes its state" if is_dropped else change) is None:
+            return StepPlan(Action.CONTINUE)
+        if step.name not in self._definitions and not self._read(step.topics):
+            return StepPlan(Action.START)
+        if step.every_us or not (is_keyed or step.is_running or not last_number(self._state, step.target)):
+            return self._without_rebuild(step, change)
+        return self._plan_rebuild(step, change, is_needed=is_keyed or step.name in self._definitions)
+
+    def _plan_rebuild(self, step: SqlStep, change: str, *, is_needed: bool) -> StepPlan:
+        has_state = step.name in self._facts.unfit or (step.name in self._definitions and not step.is_running)
+        option = f"--drop {step.name}" if has_state else f"--no-rebuild {step.name}"
+        for topic in _streams(step):
+            loss = self._facts.losses.get(topic)
+            if loss is Loss.DELETED or (loss is Loss.COMPACTED and step.is_running):
+                if not is_needed:
+                    return self._without_rebuild(step, change)
+                effect = "delete its state and count only new rows" if has_state else "apply it only to new rows"
+                return StepPlan(
+                    Action.STOP,
+                    f"the step needs a rebuild because {change}, but rows that the pipeline has read from {topic} were "
+                    f"{loss.value}, so its results would be incomplete: undo the edit, or {effect} with {option}",
+                )
+        if (sink := self._pipeline.sinks.get(step.target)) is not None and step.name not in self._dropped:
+            for key in self._former_keys(step.target):
+                if key and sink.key and {*key} != {*key_columns(sink.key)}:
+                    return StepPlan(
+                        Action.STOP,
+                        f"the key of {step.target} has changed from ({', '.join(key)}), so its former rows cannot be "
+                        f"deleted: write to another table, or drop the table and run `magnetar pipelines reset`",
+                    )
+        return StepPlan(Action.REBUILD, change)
+
+    def _former_keys(self, target: str) -> list[Sequence[str]]:
+        definitions = map(json.loads, self._definitions.values())
+        found = [one["key"] for one in definitions if one["target"] == target]
+        found += [one.key for one in self._records.values() if one.target == target and one.is_copy]
+        return found if last_number(self._state, target) else []
+
+    def _check_tables(self, step: SqlStep) -> StepPlan | None:
+        for topic in new_tables(self._pipeline, self._state):
+            if topic in step.topics and self._facts.losses.get(topic) is Loss.DELETED:
+                return StepPlan(
+                    Action.STOP,
+                    f"the pipeline has read {topic} before, but not as a table, and some of those rows were deleted: "
+                    f"undo the edit, or start from the remaining rows with `magnetar pipelines reset "
+                    f"{self._pipeline.name} --from earliest`",
+                )
+        return None
+
+    def _without_rebuild(self, step: EachStep | SqlStep, change: str) -> StepPlan:
+        is_started = change == NEW or (
+            isinstance(step, SqlStep) and step.is_running and step.name not in self._definitions
+        )
+        if not (read := self._read(_streams(step))):
+            return StepPlan(Action.START if is_started else Action.CONTINUE)
+        if is_started:
+            return StepPlan(
+                Action.START, f"it lacks the rows that the pipeline has already read from {', '.join(read)}"
+            )
+        return StepPlan(Action.CONTINUE, f"{change}, which applies only to new rows")
+
+    def _read(self, topics: Sequence[str]) -> list[str]:
+        """Returns those of the topics from which the pipeline has processed rows."""
+        return [topic for topic in topics if self._state.rows(POSITIONS + topic)]
+
+
+def _streams(step: EachStep | SqlStep) -> list[str]:
+    return step.topics if isinstance(step, EachStep) else [one.topic for one in step.streams]
