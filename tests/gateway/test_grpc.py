@@ -101,6 +101,20 @@ async def test_a_key_ordered_queue_redelivers_before_later_messages_and_has_dead
     await finish(call)
 
 
+async def test_a_filter_applies_to_pulls_queues_and_streams(gateway):
+    for number, kind in enumerate(["created", "paid"]):
+        await gateway.publish(f'{{"n": {number}}}', property=f"type={kind}")
+    [message] = await gateway.pull(where=["type=paid", "type=shipped"], max_messages=5)
+    assert numbers_in([message]) == [1]
+    assert (await gateway.on_queue("ack", message)).is_success
+    assert (await gateway.on_queue("pull", where="type=created")).status_code == 409
+    assert (await gateway.on_queue("pull", where="type")).status_code == 400
+    for kind in (pb.SUBSCRIPTION_TYPE_QUEUE, pb.SUBSCRIPTION_TYPE_STREAM):
+        call = await gateway.subscribe(subscription=f"s{kind}", type=kind, where={"type": {"values": ["paid"]}})
+        assert numbers_in(await received(call, 1)) == [1]
+        await finish(call)
+
+
 async def test_a_stream_is_acknowledged_cumulatively(gateway):
     await gateway.publish_numbers(range(5))
     call = await gateway.subscribe(type=pb.SUBSCRIPTION_TYPE_STREAM)

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -105,6 +106,11 @@ def test_replication_works_in_both_directions_at_each_step_of_an_upgrade(
             east.admin.geo.verify(NAMESPACE)
 
         assert east.admin.cluster.level().level > west.admin.cluster.level().level == 7
+        east.admin.subscriptions.create("prices", "euros", where={"currency": "EUR"})
+        while "does not support filters" not in str(east.admin.geo.status(NAMESPACE)):
+            time.sleep(0.1)
+        assert west.admin.subscriptions.list("prices") == []
+        east.admin.subscriptions.delete("prices", "euros")
         east.admin.topics.split("jobs")
         west.kill()
         east.work(3)

@@ -90,6 +90,17 @@ async def test_the_standby_follows_the_key_order_of_a_queue(regions: Regions) ->
             await until(is_copied)
 
 
+async def test_a_copy_has_the_filter_and_the_standby_learns_of_skipped_messages(regions: Regions) -> None:
+    await link_topic(regions)
+    await subscribe(regions.east, where={"type": "paid"})
+    assert (await record_of(regions.west)).where == (("type", ("paid",)),)
+    await publish(regions.east, range(5))
+    await copied(regions.west, 5)
+    for shard in open_shards(regions.east):
+        await shard.apply_policy()
+    await has_backlog(regions.west, [])
+
+
 async def test_a_copy_starts_at_the_first_message_although_nothing_was_acknowledged(regions: Regions) -> None:
     """Pulsar created the copy at the latest message (#20767)."""
     await link_topic(regions)

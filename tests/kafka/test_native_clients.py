@@ -7,9 +7,13 @@ from contextlib import suppress
 import pytest
 
 from magnetar.catalog.partitions import Partitions
-from magnetar.client import EARLIEST, DeadLetter, MagnetarError
+from magnetar.client import EARLIEST, DeadLetter, MagnetarError, connect
+from magnetar.metadata.cluster.feature_level import raise_level
+from magnetar.metadata.model.codec import encode_counter
+from magnetar.metadata.model.levels import KAFKA_KEY_SLOTS, NEWEST_LEVEL
+from magnetar.metadata.store import Put
 from magnetar.v1 import common_pb2
-from testing.broker_world import TOPIC, batch
+from testing.broker_world import KEYSPACE, TOPIC, batch, eventually
 from testing.consume_world import QUEUE, STREAM, ConsumeClient
 from testing.kafka_log import partition_at
 from testing.kafka_reader import KafkaReader
@@ -39,23 +43,58 @@ async def test_a_client_that_cannot_read_them_gets_what_is_before_and_the_reason
         assert sorted(await newer.offsets(3, batch_size=1)) == [0, 1, 2]
 
 
-async def test_a_queue_in_key_order_gives_a_partition_to_one_consumer_at_a_time(broker, native):
+def ordered_queue(native, **options):
+    return native.queue_consumer("orders", subscription="mail", start=EARLIEST, key_ordered=True, **options)
+
+
+async def until_silent(consumer):
+    found = []
+    with suppress(TimeoutError):
+        while True:
+            found.append(await consumer.receive(timeout=0.2))
+    return found
+
+
+@pytest.mark.slow
+async def test_a_queue_in_key_order_shares_out_the_keys_of_any_partition(broker, native):
+    await broker.topics.create(TOPIC, 3, Partitions())
+    async with ordered_queue(native, prefetch=1_000) as first, ordered_queue(native, prefetch=1_000) as second:
+        records = [KafkaRecord(b"%d" % number, b"key %d" % (number % 50)) for number in range(100)]
+        await KafkaReader(broker).publish(record_batch(records), 1)
+        shares = [[await one.receive(), *await until_silent(one)] for one in (first, second)]
+    keys = [{message.key for message in share} for share in shares]
+    assert keys[0].isdisjoint(keys[1])
+    assert min(map(len, keys)) > 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("moves", [False, True], ids=["same owner", "new owner"])
+async def test_a_key_that_was_delayed_before_an_upgrade_is_not_overtaken(cluster, moves):
+    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(8))])
+    broker = await cluster.start_broker(kafka_listen="127.0.0.1:0")
     await broker.topics.create(TOPIC, 1, Partitions())
-    kafka = KafkaReader(broker)
-    for number in range(4):
-        await kafka.publish(record_batch([KafkaRecord(b"%d" % number, b"%d" % number)] * 2))
-    async with (
-        native.queue_consumer("orders", subscription="mail", start=EARLIEST, key_ordered=True) as first,
-        native.queue_consumer("orders", subscription="mail", start=EARLIEST, key_ordered=True) as second,
-    ):
-        found = []
-        while len(found) < 8:
-            for consumer in (first, second):
-                with suppress(TimeoutError):
-                    message = await consumer.receive(timeout=0.05)
-                    found.append(message.payload)
-                    await consumer.ack(message)
-    assert found == [b"0", b"0", b"1", b"1", b"2", b"2", b"3", b"3"]
+    await KafkaReader(broker).publish(record_batch([KafkaRecord(b"first", b"a")]))
+    async with connect(broker.address) as client, ordered_queue(client) as consumer:
+        await consumer.nack(await consumer.receive(), delay=3_600)
+    await raise_level(cluster.store, KEYSPACE, NEWEST_LEVEL)
+    await eventually(lambda: KAFKA_KEY_SLOTS in broker.features)
+    await KafkaReader(broker).publish(record_batch([KafkaRecord(b"second", b"a"), KafkaRecord(b"other", b"b")]))
+    if moves:
+        await broker.stop()
+        broker = await cluster.start_broker()
+    async with connect(broker.address) as client, ordered_queue(client) as consumer:
+        if moves:
+            assert (await consumer.receive()).payload == b"other"
+        assert await until_silent(consumer) == []
+
+
+async def test_a_filter_matches_the_headers_of_records(broker, native):
+    await broker.topics.create(TOPIC, 1, Partitions())
+    headers = [(), (("type", b"\xff"),), (("type", b"paid"), ("type", None)), (("type", b"paid"),)]
+    records = [KafkaRecord(b"%d" % number, b"key", one) for number, one in enumerate(headers)]
+    await KafkaReader(broker).publish(record_batch([*records, KafkaRecord(None, b"key")], codec=4))
+    async with native.stream_consumer("orders", subscription="s", start=EARLIEST, where={"type": "paid"}) as stream:
+        assert [(await stream.receive()).id.offset for _ in range(2)] == [3, 4]
 
 
 @pytest.mark.slow

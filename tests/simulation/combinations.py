@@ -14,6 +14,7 @@ from simulation.features.balancing import Balancing
 from simulation.features.compaction import Compaction
 from simulation.features.compaction_drills import CompactionDrills
 from simulation.features.detection import Accusations, Detection
+from simulation.features.filters import Filters
 from simulation.features.geo import Failover, Geo, Rejoin, Restore, Switch, Transition
 from simulation.features.geo_drills import GeoDrills
 from simulation.features.kafka import Kafka
@@ -57,6 +58,7 @@ FEATURES: dict[str, type[Feature]] = {
         Kafka,
         Seeks,
         Leases,
+        Filters,
         Ttl,
         Quotas,
         Recreation,

@@ -14,7 +14,7 @@ from simulation import combinations, finders, planted, planted_combinations
 
 RUNS = (
     "switch,transactions,schedules,tiers,kafka,recreation",
-    "failover,schedules,compaction,resharding,ttl",
+    "failover,schedules,compaction,resharding,ttl,filters",
     "rejoin,schedules,kafka,seeks",
     "rejoin,resting",
     "rejoin,compaction",

@@ -64,6 +64,7 @@ from magnetar.client._admin.results import (
     subscription_description,
     subscription_type,
     topic_description,
+    where_of,
 )
 from magnetar.client._admin.results import ConsumerDescription as ConsumerDescription
 from magnetar.client._admin.results import CutPart as CutPart
@@ -78,16 +79,18 @@ from magnetar.client._admin.traffic import ClusterTraffic, cluster_overview, clu
 from magnetar.client._admin.transactions import Transactions
 from magnetar.client._core.epochs import take_next_epoch
 from magnetar.client._core.lifetime import Lifetime
-from magnetar.client._core.names import checked_name, checked_namespace, full_topic
+from magnetar.client._core.names import checked_filter, checked_name, checked_namespace, full_topic
 from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client._schema.registry import Schemas
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
+from magnetar.client._transport.features import check_filters
 from magnetar.client.errors import InvalidArgument, MagnetarError, OrderRefused
 from magnetar.client.message import from_microseconds, readable_key, to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import LATEST, Position, SubscriptionType, parsed_id, shard_of, start_position
 from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
+from magnetar.wire.filters import Where, filter_to_messages
 from magnetar.wire.names import LINK
 from magnetar.wire.slots import SLOTS, slot_of
 
@@ -435,7 +438,13 @@ class Subscriptions(AdminCalls):
     """
 
     async def create(
-        self, topic: str, subscription: str, *, type: SubscriptionType | None = None, start: Position = LATEST
+        self,
+        topic: str,
+        subscription: str,
+        *,
+        type: SubscriptionType | None = None,
+        start: Position = LATEST,
+        where: Where | None = None,
     ) -> None:
         """Creates a subscription, which is durable when the call returns.
 
@@ -444,15 +453,23 @@ class Subscriptions(AdminCalls):
             subscription: The subscription name.
             type: "stream" or "queue". If None, the first consumer determines the type.
             start: Where the subscription starts: EARLIEST, LATEST or a time.
+            where: The subscription's filter, which cannot change later. See `Client.stream_consumer`.
 
         Raises:
             AlreadyExists: The subscription exists.
             NotPrimary: The subscription would be replicated, and this cluster is the standby.
         """
-        await self._create(topic, subscription, type, start, is_local=False)
+        await self._create(topic, subscription, type, start, is_local=False, where=where)
 
     async def _create(
-        self, topic: str, subscription: str, type: SubscriptionType | None, start: Position, *, is_local: bool
+        self,
+        topic: str,
+        subscription: str,
+        type: SubscriptionType | None,
+        start: Position,
+        *,
+        is_local: bool,
+        where: Where | None = None,
     ) -> None:
         """Like `create`. Geo-replication leaves out a local subscription, whatever the topic's policy says."""
         if type not in SUBSCRIPTION_TYPES:
@@ -464,7 +481,10 @@ class Subscriptions(AdminCalls):
             start=_checked_start(start),
             mark=os.urandom(MARK_BYTES),
             local=is_local,
+            where=filter_to_messages(checked_filter(where)),
         )
+        if request.where:
+            await check_filters(self._brokers())
         await self._call("CreateSubscription", request, admin_pb2.CreateSubscriptionResponse)
 
     async def list(self, topic: str, *, open_only: bool = False) -> list[SubscriptionSummary]:
@@ -479,7 +499,12 @@ class Subscriptions(AdminCalls):
         response = await self._ask("ListSubscriptions", request, admin_pb2.ListSubscriptionsResponse)
         return [
             SubscriptionSummary(
-                s.subscription, subscription_type(s.type), s.backlog_messages, s.consumers, s.uncounted_shards
+                s.subscription,
+                subscription_type(s.type),
+                s.backlog_messages,
+                s.consumers,
+                s.uncounted_shards,
+                where_of(s.where),
             )
             for s in response.subscriptions
         ]

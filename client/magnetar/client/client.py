@@ -39,6 +39,7 @@ from magnetar.client.schema import SchemaOf, SentT, ValueT
 from magnetar.client.table import TABLE_BYTES_DEFAULT, TableView
 from magnetar.client.transaction import TIMEOUT_S_MAX, Transaction
 from magnetar.rpc.address import BROKER_PORT, split_address
+from magnetar.wire.filters import Where
 
 SERVERS_MAX = 64
 
@@ -220,6 +221,7 @@ class Client(OnlyAsync):
         topic: str | Sequence[str],
         *,
         subscription: str,
+        where: Where | None = None,
         by_priority: bool = False,
         start: Start = LATEST,
         create: bool = True,
@@ -237,6 +239,9 @@ class Client(OnlyAsync):
             topic: A topic name, a list of names, or a pattern such as "metrics-*". A pattern picks up new topics
                 automatically.
             subscription: The subscription name.
+            where: A filter such as `{"type": ["paid", "shipped"]}`. The broker delivers only the messages that have
+                each of these properties with one of its values, and acknowledges the others. A subscription keeps the
+                filter with which it was created. None uses that filter, and any other filter raises ConsumerBusy.
             by_priority: If true, messages from earlier topics in the list are delivered first. Otherwise the topics
                 take turns.
             start: Where a new subscription starts: EARLIEST, LATEST, a timezone-aware time, a message id, `After(id)`,
@@ -265,6 +270,7 @@ class Client(OnlyAsync):
             lifetime,
             topic,
             subscription=subscription,
+            where=where,
             by_priority=by_priority,
             start=start,
             create=create,
@@ -282,6 +288,7 @@ class Client(OnlyAsync):
         topic: str | Sequence[str],
         *,
         subscription: str,
+        where: Where | None = None,
         by_priority: bool = False,
         key_ordered: bool | None = None,
         redelivery: Backoff = Backoff(),
@@ -300,6 +307,7 @@ class Client(OnlyAsync):
         Args:
             topic: See `stream_consumer`.
             subscription: The subscription name.
+            where: See `stream_consumer`.
             by_priority: See `stream_consumer`.
             key_ordered: If true, messages with the same key are delivered in order, to one consumer at a time. The
                 subscription stores this setting, and None uses the stored one, which is false at first.
@@ -329,6 +337,7 @@ class Client(OnlyAsync):
             lifetime,
             topic,
             subscription=subscription,
+            where=where,
             by_priority=by_priority,
             key_ordered=key_ordered,
             redelivery=redelivery,

@@ -28,7 +28,7 @@ from magnetar.client._consumer.yield_budget import YieldBudget
 from magnetar.client._core.completion import Completion
 from magnetar.client._core.dead_letters import DeadLetter, reason_of
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync
-from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._core.names import checked_filter, checked_name, full_topic
 from magnetar.client._core.text_forms import Duration
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.assignment_task import OnShards
@@ -44,6 +44,7 @@ from magnetar.client._producer.receipts import Acknowledgement, EndOf
 from magnetar.client._schema.deserializer import SchemaReader
 from magnetar.client._schema.registry import Schemas
 from magnetar.client._transport.connection import ConsumeStream, ProduceStream
+from magnetar.client._transport.features import check_filters
 from magnetar.client._transport.lookup import Layout
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client.errors import (
@@ -74,6 +75,7 @@ from magnetar.client.positions import (
 from magnetar.client.schema import SchemaLike, ValueT_co
 from magnetar.v1 import metadata_pb2
 from magnetar.wire.cursor_version import is_outdated
+from magnetar.wire.filters import Where
 
 MARK_BYTES = 16
 """Length of the random id that identifies a seek."""
@@ -115,6 +117,8 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
         """
         self._lifetime.begin()
         try:
+            if self._core.check_support is not None:
+                await self._core.check_support()
             await self._core.open(self._check_layout)
         except BaseException:
             self._lifetime.end()
@@ -717,6 +721,12 @@ def topic_consumer_of(receiver: Receiver) -> TopicConsumer:
     return topic_consumer
 
 
+def _set_filter(core: ConsumerCore, cluster: LinkContext[ConsumeStream], where: Where | None) -> None:
+    core.where = checked_filter(where)
+    if core.where:
+        core.check_support = partial(check_filters, cluster.brokers)
+
+
 def stream_consumer(
     cluster: LinkContext[ConsumeStream],
     lifetime: Lifetime,
@@ -728,6 +738,7 @@ def stream_consumer(
     create: bool,
     on_shards: OnShards | None,
     release_timeout: float | timedelta | None = None,
+    where: Where | None = None,
 ) -> StreamConsumer:
     """Builds a stream consumer. Raises InvalidArgument for invalid options."""
     core = consumer_of_topics(
@@ -740,6 +751,7 @@ def stream_consumer(
         subscription=checked_name("subscription", subscription),
         on_shards=on_shards,
     )
+    _set_filter(core, cluster, where)
     return StreamConsumer(lifetime, core, cluster.timeout_s, start)
 
 
@@ -758,6 +770,7 @@ def queue_consumer(
     prefetch: int | None,
     start: Start,
     create: bool,
+    where: Where | None = None,
 ) -> QueueConsumer:
     """Builds a queue consumer. Raises InvalidArgument for invalid options."""
     if not isinstance(redelivery, Backoff):
@@ -795,6 +808,7 @@ def queue_consumer(
         has_deadlines=ack_timeout is not None,
         releases_old=adapts and not key_ordered,
     )
+    _set_filter(core, cluster, where)
     return QueueConsumer(lifetime, core, cluster.timeout_s, start)
 
 

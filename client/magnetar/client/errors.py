@@ -24,7 +24,7 @@
     ├── NotPrimary                this cluster is the standby of a replicated namespace: connect to the primary
     ├── EndOfTopic                a reader with stop=LATEST has delivered all messages
     ├── ConsumerStopped           `stop` was called
-    ├── ConsumerBusy              the subscription has a different type or `key_ordered`: use another name
+    ├── ConsumerBusy              the subscription has a different type, filter or `key_ordered`: use another name
     └── ClientClosed              closed, not entered with `async with`, or used in another event loop or process
 
 The client retries automatically until its `timeout` expires, so a RetriableError means that those retries failed.
@@ -178,7 +178,7 @@ class NotPrimary(MagnetarError):
 
 
 class ConsumerBusy(MagnetarError):
-    """The subscription has a different type, or its consumers use a different `key_ordered` setting."""
+    """The subscription has a different type or filter, or its consumers use a different `key_ordered` setting."""
 
 
 class EndOfTopic(MagnetarError):

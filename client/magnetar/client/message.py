@@ -7,6 +7,7 @@ such a batch, and its fields are decoded on access.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from itertools import count, repeat
@@ -555,6 +556,11 @@ class MessageBatch(Generic[ValueT_co]):
     @cached_property
     def slots(self) -> Sequence[int]:
         """The slot of each message."""
+        if kafka_records_of(self._data) is not None:
+            # The header has one slot for all records. Brokers also derive the slots from the keys.
+            with suppress(MagnetarError, MalformedBatch):
+                if (keys := self.key_column) is not None:
+                    return [self._header.min_slot if key is None else slot_of(key) for key in keys]
         stored = slots(self._data, self._header)
         return [stored[index] for index in self.indices]
 

@@ -77,6 +77,7 @@ from magnetar.client.positions import (
 )
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression
 from magnetar.client.schema import SchemaOf, SentT, ValueT, ValueT_co, ValueT_contra
+from magnetar.wire.filters import Where
 
 __all__ = [
     "EARLIEST",
@@ -1055,6 +1056,7 @@ class Client(_OnlyBlocking):
         topic: str | Sequence[str],
         *,
         subscription: str,
+        where: Where | None = None,
         by_priority: bool = False,
         start: Start = LATEST,
         create: bool = True,
@@ -1070,6 +1072,7 @@ class Client(_OnlyBlocking):
         inner = self._inner.stream_consumer(
             topic,
             subscription=subscription,
+            where=where,
             by_priority=by_priority,
             start=start,
             create=create,
@@ -1085,6 +1088,7 @@ class Client(_OnlyBlocking):
         topic: str | Sequence[str],
         *,
         subscription: str,
+        where: Where | None = None,
         by_priority: bool = False,
         key_ordered: bool | None = None,
         redelivery: Backoff = Backoff(),
@@ -1100,6 +1104,7 @@ class Client(_OnlyBlocking):
         inner = self._inner.queue_consumer(
             topic,
             subscription=subscription,
+            where=where,
             by_priority=by_priority,
             key_ordered=key_ordered,
             redelivery=redelivery,

@@ -274,20 +274,22 @@ class ConfigurePolicyResponse(_message.Message):
     def __init__(self, scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., sources: _Optional[_Mapping[str, str]] = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[_metadata_pb2.GeoPolicy, _Mapping]] = ...) -> None: ...
 
 class CreateSubscriptionRequest(_message.Message):
-    __slots__ = ("topic", "subscription", "type", "start", "mark", "local")
+    __slots__ = ("topic", "subscription", "type", "start", "mark", "local", "where")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     MARK_FIELD_NUMBER: _ClassVar[int]
     LOCAL_FIELD_NUMBER: _ClassVar[int]
+    WHERE_FIELD_NUMBER: _ClassVar[int]
     topic: str
     subscription: str
     type: _metadata_pb2.SubscriptionType
     start: _metadata_pb2.StartPosition
     mark: bytes
     local: bool
-    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., mark: _Optional[bytes] = ..., local: bool = ...) -> None: ...
+    where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., mark: _Optional[bytes] = ..., local: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ...) -> None: ...
 
 class CreateSubscriptionResponse(_message.Message):
     __slots__ = ()
@@ -308,18 +310,20 @@ class ListSubscriptionsResponse(_message.Message):
     def __init__(self, subscriptions: _Optional[_Iterable[_Union[SubscriptionSummary, _Mapping]]] = ...) -> None: ...
 
 class SubscriptionSummary(_message.Message):
-    __slots__ = ("subscription", "type", "backlog_messages", "consumers", "uncounted_shards")
+    __slots__ = ("subscription", "type", "backlog_messages", "consumers", "uncounted_shards", "where")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     CONSUMERS_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    WHERE_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     type: _metadata_pb2.SubscriptionType
     backlog_messages: int
     consumers: int
     uncounted_shards: int
-    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., consumers: _Optional[int] = ..., uncounted_shards: _Optional[int] = ...) -> None: ...
+    where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
+    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., consumers: _Optional[int] = ..., uncounted_shards: _Optional[int] = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ...) -> None: ...
 
 class DescribeSubscriptionRequest(_message.Message):
     __slots__ = ("topic", "subscription", "open_only")
@@ -338,7 +342,7 @@ class DescribeSubscriptionResponse(_message.Message):
     def __init__(self, subscription: _Optional[_Union[SubscriptionDescription, _Mapping]] = ...) -> None: ...
 
 class SubscriptionDescription(_message.Message):
-    __slots__ = ("subscription", "type", "backlog_messages", "backlog_bytes", "oldest_age_s", "shards", "consumers", "waiting_for", "causes", "uncounted_shards", "key_ordered")
+    __slots__ = ("subscription", "type", "backlog_messages", "backlog_bytes", "oldest_age_s", "shards", "consumers", "waiting_for", "causes", "uncounted_shards", "key_ordered", "where")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_MESSAGES_FIELD_NUMBER: _ClassVar[int]
@@ -350,6 +354,7 @@ class SubscriptionDescription(_message.Message):
     CAUSES_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_SHARDS_FIELD_NUMBER: _ClassVar[int]
     KEY_ORDERED_FIELD_NUMBER: _ClassVar[int]
+    WHERE_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     type: _metadata_pb2.SubscriptionType
     backlog_messages: int
@@ -361,7 +366,8 @@ class SubscriptionDescription(_message.Message):
     causes: _containers.RepeatedCompositeFieldContainer[Cause]
     uncounted_shards: int
     key_ordered: bool
-    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., oldest_age_s: _Optional[float] = ..., shards: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., consumers: _Optional[_Iterable[_Union[ConsumerDescription, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., uncounted_shards: _Optional[int] = ..., key_ordered: bool = ...) -> None: ...
+    where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
+    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., oldest_age_s: _Optional[float] = ..., shards: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., consumers: _Optional[_Iterable[_Union[ConsumerDescription, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., uncounted_shards: _Optional[int] = ..., key_ordered: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ...) -> None: ...
 
 class CursorDescription(_message.Message):
     __slots__ = ("shard_id", "floor", "acked_above_floor", "end_offset", "backlog_messages", "backlog_bytes", "unacked_messages", "none_due_before_us")

@@ -443,7 +443,7 @@ class DescribeStandbyResponse(_message.Message):
     def __init__(self, problem: _Optional[str] = ..., enforces_access: bool = ..., permissions: _Optional[_Iterable[str]] = ..., is_inspectable: bool = ...) -> None: ...
 
 class SyncSubscriptionsRequest(_message.Message):
-    __slots__ = ("topic", "sender", "origin", "target_origin", "listed_after", "listed_before", "subscriptions", "removed")
+    __slots__ = ("topic", "sender", "origin", "target_origin", "listed_after", "listed_before", "subscriptions", "removed", "filtered")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
@@ -452,6 +452,7 @@ class SyncSubscriptionsRequest(_message.Message):
     LISTED_BEFORE_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
+    FILTERED_FIELD_NUMBER: _ClassVar[int]
     topic: str
     sender: GeoSender
     origin: bytes
@@ -460,35 +461,40 @@ class SyncSubscriptionsRequest(_message.Message):
     listed_before: int
     subscriptions: _containers.RepeatedCompositeFieldContainer[ReplicatedSubscription]
     removed: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., listed_after: _Optional[int] = ..., listed_before: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ..., removed: _Optional[_Iterable[str]] = ...) -> None: ...
+    filtered: _containers.RepeatedCompositeFieldContainer[ReplicatedSubscription]
+    def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., listed_after: _Optional[int] = ..., listed_before: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ..., removed: _Optional[_Iterable[str]] = ..., filtered: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ...) -> None: ...
 
 class ReplicatedSubscription(_message.Message):
-    __slots__ = ("name", "replication_id", "type", "is_new", "is_protected", "key_ordered")
+    __slots__ = ("name", "replication_id", "type", "is_new", "is_protected", "key_ordered", "where")
     NAME_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_ID_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     IS_NEW_FIELD_NUMBER: _ClassVar[int]
     IS_PROTECTED_FIELD_NUMBER: _ClassVar[int]
     KEY_ORDERED_FIELD_NUMBER: _ClassVar[int]
+    WHERE_FIELD_NUMBER: _ClassVar[int]
     name: str
     replication_id: int
     type: _metadata_pb2.SubscriptionType
     is_new: bool
     is_protected: bool
     key_ordered: bool
-    def __init__(self, name: _Optional[str] = ..., replication_id: _Optional[int] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., is_new: bool = ..., is_protected: bool = ..., key_ordered: bool = ...) -> None: ...
+    where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
+    def __init__(self, name: _Optional[str] = ..., replication_id: _Optional[int] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., is_new: bool = ..., is_protected: bool = ..., key_ordered: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ...) -> None: ...
 
 class SyncSubscriptionsResponse(_message.Message):
-    __slots__ = ("is_complete", "subscriptions", "conflicts", "stamp")
+    __slots__ = ("is_complete", "subscriptions", "conflicts", "stamp", "filtered")
     IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     CONFLICTS_FIELD_NUMBER: _ClassVar[int]
     STAMP_FIELD_NUMBER: _ClassVar[int]
+    FILTERED_FIELD_NUMBER: _ClassVar[int]
     is_complete: bool
     subscriptions: _containers.RepeatedCompositeFieldContainer[ReplicatedSubscription]
     conflicts: _containers.RepeatedScalarFieldContainer[str]
     stamp: GeoStamp
-    def __init__(self, is_complete: bool = ..., subscriptions: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ..., conflicts: _Optional[_Iterable[str]] = ..., stamp: _Optional[_Union[GeoStamp, _Mapping]] = ...) -> None: ...
+    filtered: _containers.RepeatedCompositeFieldContainer[ReplicatedSubscription]
+    def __init__(self, is_complete: bool = ..., subscriptions: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ..., conflicts: _Optional[_Iterable[str]] = ..., stamp: _Optional[_Union[GeoStamp, _Mapping]] = ..., filtered: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ...) -> None: ...
 
 class AcknowledgedPositions(_message.Message):
     __slots__ = ("origin", "first_slot", "last_slot", "below", "edges")

@@ -11,8 +11,9 @@ from typing import Protocol
 
 from magnetar.broker_api.lookup import Client, Lookup
 from magnetar.catalog.errors import checked_name, subscription_not_found, topic_name
+from magnetar.catalog.subscription_records import requested_filter
 from magnetar.metadata.model.codec import start_position_from_message
-from magnetar.metadata.model.levels import GEO, LEASES, LIMITS
+from magnetar.metadata.model.levels import GEO, KAFKA_KEY_SLOTS, LEASES, LIMITS
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.metadata.txns.subscriptions import is_from_before_restore
 from magnetar.node.authorization import Resource, Rule
@@ -131,7 +132,10 @@ class Consuming:
         is_local = request.local and GEO in self._features
         # After a restore from a backup the record may be missing even though nobody deleted the subscription.
         former = 0 if is_from_before_restore(request.positions, shard.log.record) else request.subscription_id
-        subscription = await shard.subscription(name, kind, start, not request.must_exist, former, is_local=is_local)
+        where = requested_filter(request.where, self._features)
+        subscription = await shard.subscription(
+            name, kind, start, not request.must_exist, former, is_local=is_local, where=where
+        )
         key_ordered = await self._key_order(shard, subscription, request, knows)
         if request.positions > subscription.positions:
             # The consumer has seen a seek that this broker has not. Another broker may have taken over the shard, and
@@ -145,6 +149,7 @@ class Consuming:
         _check_open(shard, subscription)
         if isinstance(subscription, QueueSubscription):
             subscription.excuses = LEASES in self._features
+            subscription.may_spread_keys = lambda: KAFKA_KEY_SLOTS in self._features
             if output := _dead_letter_topic(request):
                 shard.note_output(name, output)
         if port.is_opening:

@@ -27,6 +27,7 @@ from magnetar.metadata.model.records import (
     TopicPurpose,
     TopicRecord,
 )
+from magnetar.wire.filters import Filter
 from magnetar.wire.names import GROUP_PREFIX, LINK, REDRIVE, SHADOW_PREFIX, is_hidden, retains_messages
 
 FIRST_MESSAGE = AtOffset(0)
@@ -162,6 +163,6 @@ def with_shadow(record: SubscriptionRecord, geo: GeoSubscription) -> RecordChang
     }
 
 
-def new_record(topic: str, name: str, kind: SubscriptionType) -> SubscriptionRecord:
+def new_record(topic: str, name: str, kind: SubscriptionType, where: Filter = ()) -> SubscriptionRecord:
     """Returns a subscription that starts at the first message. It gets its id when it is stored."""
-    return SubscriptionRecord(topic, name, 0, kind, FIRST_MESSAGE)
+    return SubscriptionRecord(topic, name, 0, kind, FIRST_MESSAGE, where=where)

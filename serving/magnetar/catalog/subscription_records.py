@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Container
 from dataclasses import replace
 
 from magnetar.catalog.errors import already_exists, operation_refused, subscription_not_found, too_many_changes
@@ -17,11 +17,13 @@ from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.linearizable import compare_with_present, read_present
 from magnetar.metadata.model.codec import decode_subscription, encode_subscription
 from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION, Keyspace
+from magnetar.metadata.model.levels import FILTERS
 from magnetar.metadata.model.records import AtOffsets, StartPosition, SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Put, absent, exists, unchanged
 from magnetar.metadata.txns.subscriptions import seek_txn, sought
-from magnetar.node.rpc import RpcError, invalid_argument
-from magnetar.v1 import common_pb2
+from magnetar.node.rpc import RpcError, invalid_argument, unavailable
+from magnetar.v1 import common_pb2, metadata_pb2
+from magnetar.wire.filters import Filter, InvalidFilter, filter_from_messages, filter_text
 from magnetar.wire.names import is_hidden
 
 FIRST_EPOCH = 1
@@ -139,6 +141,7 @@ class SubscriptionRecords:
         mark: bytes = b"",
         *,
         is_local: bool = False,
+        where: Filter = (),
     ) -> SubscriptionRecord:
         """Creates a subscription. The record is durable on return.
 
@@ -154,7 +157,7 @@ class SubscriptionRecords:
         number = await self._ids.next_id(COUNTER_SUBSCRIPTION)
         marks = (mark,) if mark else ()
         record = SubscriptionRecord(
-            topic, name, number, kind, start, self._now_us(), seek_marks=marks, is_local=is_local
+            topic, name, number, kind, start, self._now_us(), seek_marks=marks, is_local=is_local, where=where
         )
         for _ in range(CAS_ATTEMPTS):
             stored = await self._topics.read_usable(topic)
@@ -178,14 +181,22 @@ class SubscriptionRecords:
         raise too_many_changes("subscription", name)
 
     async def open(
-        self, topic: str, name: str, kind: SubscriptionType, start: StartPosition | None, *, is_local: bool = False
+        self,
+        topic: str,
+        name: str,
+        kind: SubscriptionType,
+        start: StartPosition | None,
+        *,
+        is_local: bool = False,
+        where: Filter = (),
     ) -> SubscriptionRecord:
         """Returns the record for a consumer that opens the subscription with the given type.
 
         A missing subscription is created if `start` is given. A subscription without a type gets this type, and a
         `kind` of UNDECIDED accepts any type. `is_local` is as in `create`, and also marks an existing subscription.
 
-        Raises RpcError(CONSUMER_BUSY) if the subscription has a different type, and the errors of `check_free`.
+        Raises RpcError(CONSUMER_BUSY) if the subscription has a different type or filter, and the errors of
+        `check_free`.
         """
         await self.check_free(topic)
         key = self._keyspace.subscription(topic, name)
@@ -197,12 +208,13 @@ class SubscriptionRecords:
                 if start is None:
                     raise subscription_not_found(topic, name)
                 try:
-                    return await self.create(topic, name, kind, start, is_local=is_local)
+                    return await self.create(topic, name, kind, start, is_local=is_local, where=where)
                 except RpcError as refused:
                     if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
                         raise
                     continue
             record = decode_subscription(found.value)
+            check_filter(name, record.where, where)
             has_type = kind in (record.type, SubscriptionType.UNDECIDED)
             if not has_type and record.type is not SubscriptionType.UNDECIDED:
                 raise _other_type(record)
@@ -316,6 +328,27 @@ class SubscriptionRecords:
                 # The delete took effect. Report success, because a retry would fail with SUBSCRIPTION_NOT_FOUND.
                 return record
         raise too_many_changes("subscription", name)
+
+
+def requested_filter(conditions: Collection[metadata_pb2.FilterCondition], features: Container[str]) -> Filter:
+    """Returns the filter of a request. Raises RpcError(INVALID_ARGUMENT or UNAVAILABLE)."""
+    if conditions and FILTERS not in features:
+        # The client has checked the level, which this broker may learn a moment later.
+        raise unavailable("this broker has not seen a feature level that allows filters: try again")
+    try:
+        return filter_from_messages(conditions)
+    except InvalidFilter as error:
+        raise invalid_argument(str(error)) from None
+
+
+def check_filter(name: str, stored: Filter, wanted: Filter) -> None:
+    """Raises RpcError(CONSUMER_BUSY) if a consumer asks for a filter that the subscription does not have."""
+    if wanted and wanted != stored:
+        raise RpcError(
+            common_pb2.ERROR_REASON_CONSUMER_BUSY,
+            "the subscription was created with another filter, which cannot change: omit the filter to use that one, "
+            f"or use another subscription (subscription=`{name}` filter=`{filter_text(stored)[:500]}`)",
+        )
 
 
 def _other_type(record: SubscriptionRecord) -> RpcError:

@@ -279,6 +279,7 @@ class BrokerMetrics:
             "forgotten_producers", "Idle producers removed from the deduplication tables of shards"
         )
         self.assignment_moves = counter("assignment_moves", "Stream shards that moved to another consumer")
+        self.filtered_messages = counter("filtered_messages", "Messages that the filters of subscriptions skipped")
         self.tasks = TaskMetrics(registry)
         self.keeping = RetentionMetrics(registry)
         self.schema_requests = schema_requests(registry)

@@ -566,6 +566,7 @@ class ServedShard(SubscribedShard):
             callback()
         self._takes_openings.set()
         self._drained.stop()
+        self.filtering.stop()
         self.work.stop()
         refused = self.not_owner_error()
         producers, self._open_producers = self._open_producers, {}

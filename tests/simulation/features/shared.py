@@ -89,6 +89,7 @@ class Shared(TopicFeature):
 
     Attributes:
         subscriptions: The type of each native subscription. A feature can add its own in `attach`.
+        filters: The filters of the subscriptions that have one.
         groups: The Kafka groups, which must also handle every message.
         rewound: The subscriptions that seek, and may therefore repeat messages.
         is_primary: Returns whether a cluster considers itself the primary.
@@ -118,6 +119,7 @@ class Shared(TopicFeature):
         self.record = History(run.now, run.fail)
         self.features = run.all(TopicFeature)
         self.subscriptions = {QUEUE: "queue", STREAM: "stream"}
+        self.filters: dict[str, Any] = {}
         self.groups: list[str] = []
         self.rewound: set[str] = set()
         self.is_primary: Callable[[Site], bool] = lambda site: True
@@ -152,7 +154,9 @@ class Shared(TopicFeature):
         policy = {name: value for feature in self.features for name, value in feature.policy().items()}
         await client.admin.topics.policy(TOPIC, **policy)
         for name, kind in self.subscriptions.items():
-            await client.admin.subscriptions.create(TOPIC, name, type=kind, start=EARLIEST)
+            await client.admin.subscriptions.create(
+                TOPIC, name, type=kind, start=EARLIEST, where=self.filters.get(name)
+            )
 
     async def absence(self, client: Client) -> str:
         return "" if TOPIC in await client.admin.topics.list() else "a cluster lacks the topic"
@@ -183,9 +187,10 @@ class Shared(TopicFeature):
         return sent
 
     def consumer(self, client: Client, name: str) -> Any:
+        options = {"subscription": name, "start": EARLIEST, "where": self.filters.get(name)}
         if self.subscriptions[name] == "stream":
-            return client.stream_consumer(TOPIC, subscription=name, start=EARLIEST)
-        return client.queue_consumer(TOPIC, subscription=name, start=EARLIEST, key_ordered=self._is_key_ordered)
+            return client.stream_consumer(TOPIC, **options)
+        return client.queue_consumer(TOPIC, **options, key_ordered=self._is_key_ordered)
 
     def seen(self, site: Site, message: Message) -> Sent:
         value = None if message.deleted else message.payload
@@ -222,7 +227,7 @@ class Shared(TopicFeature):
     # --- the first stage ---
 
     def actors(self, site: Site) -> list[Life]:
-        lives = [self._write, self._write, partial(self._consume, QUEUE), partial(self._consume, STREAM)]
+        lives = [self._write, self._write, partial(self.consume_some, QUEUE), partial(self.consume_some, STREAM)]
         return [self.application(site, life) for life in lives]
 
     async def start(self) -> None:
@@ -235,7 +240,7 @@ class Shared(TopicFeature):
                 await asyncio.gather(*(self.send(site, producer, size) for size in sizes))
                 await actor.pause()
 
-    async def _consume(self, name: str, site: Site, actor: Actor, client: Client) -> None:
+    async def consume_some(self, name: str, site: Site, actor: Actor, client: Client) -> None:
         opened_s, rng = self.run.now(), actor.rng
         async with self.consumer(client, name) as consumer:
             while actor.take() and rng.random() > 0.05:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
 
@@ -20,11 +21,12 @@ from magnetar.cli.framework.command import (
     SubscriptionKind,
     TimeoutOption,
     TopicArgument,
+    WhereOption,
     run_with_client,
     show_list,
 )
 from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
-from magnetar.cli.framework.position import parse_position
+from magnetar.cli.framework.position import parse_position, parse_where
 from magnetar.text.format import at_least
 
 if TYPE_CHECKING:
@@ -48,20 +50,21 @@ def create(
     subscription: SubscriptionArgument,
     type: Annotated[SubscriptionKind | None, typer.Option(help="Default: the type of the first consumer.")] = None,
     start: Annotated[str, typer.Option("--from", "-o", help="earliest, latest or an ISO 8601 time.")] = "latest",
+    where: WhereOption = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Creates a subscription, so that the topic retains messages for consumers that have not started yet."""
-    position = parse_position(start, message_ids=False)
+    position, conditions = parse_position(start, message_ids=False), parse_where(where)
 
     async def body(client: Client) -> None:
         from magnetar.client._core.names import checked_name
 
         if not dry_run:
             await client.admin.subscriptions.create(
-                topic, subscription, type=type.value if type else None, start=position
+                topic, subscription, type=type.value if type else None, start=position, where=dict(conditions)
             )
         elif checked_name("subscription", subscription) in (await client.admin.topics.describe(topic)).subscriptions:
             raise CommandFailed(f"subscription {subscription} of {topic} already exists")
@@ -119,6 +122,7 @@ def _show(description: SubscriptionDescription) -> None:
         [
             ("subscription", description.subscription),
             ("type", "queue, key-ordered" if description.key_ordered else description.type),
+            *([("filter", json.dumps(description.where, ensure_ascii=False))] if description.where else []),
             ("backlog", at_least(backlog, is_complete=not description.uncounted_shards, unknown="not counted")),
             ("oldest", human_seconds(description.oldest_age_s) if description.backlog_messages else None),
         ]

@@ -23,10 +23,11 @@ from magnetar.cli.framework.command import (
     ServerOption,
     SubscriptionKind,
     TimeoutOption,
+    WhereOption,
     run_with_client,
 )
 from magnetar.cli.framework.output import note
-from magnetar.cli.framework.position import parse_position
+from magnetar.cli.framework.position import parse_position, parse_where
 from magnetar.cli.framework.waiting import explaining_reads
 from magnetar.wire.topic_patterns import is_pattern
 
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
         StreamConsumer,
         SubscriptionDescription,
     )
+    from magnetar.wire.filters import Filter
 
     Consumer = StreamConsumer | QueueConsumer
 
@@ -66,6 +68,7 @@ class PrintOptions:
     no_wait: bool
     shape: Shape
     timeout_s: float
+    where: Filter = ()
 
 
 def consume(
@@ -87,6 +90,7 @@ def consume(
             "--from", "-o", help="Where a new subscription begins: latest (default), earliest or an ISO 8601 time."
         ),
     ] = None,
+    where: WhereOption = None,
     count: CountOption = None,
     no_wait: Annotated[bool, typer.Option("--no-wait", "-e", help="Exit after printing the stored messages.")] = False,
     output: Annotated[Shape, typer.Option("--output", help=SHAPE_HELP)] = Shape.raw,
@@ -100,7 +104,7 @@ def consume(
     if dry_run and is_pattern(topic):
         raise typer.BadParameter("--dry-run does not accept a pattern: name one topic")
     position = parse_position(start or "latest", message_ids=False)
-    options = PrintOptions(topic, subscription, type, position, count, no_wait, output, timeout)
+    options = PrintOptions(topic, subscription, type, position, count, no_wait, output, timeout, parse_where(where))
 
     async def body(client: Client) -> None:
         if not is_pattern(topic):
@@ -173,7 +177,9 @@ async def _consume(client: Client, options: PrintOptions) -> None:
 def _opened(client: Client, options: PrintOptions) -> Consumer:
     opened = client.stream_consumer if options.type is SubscriptionKind.stream else client.queue_consumer
     schema = schema_for(options.shape)
-    return opened(options.topic, subscription=options.subscription, start=options.start, schema=schema)
+    return opened(
+        options.topic, subscription=options.subscription, where=dict(options.where), start=options.start, schema=schema
+    )
 
 
 async def _describe(client: Client, options: PrintOptions) -> SubscriptionDescription:
@@ -280,11 +286,15 @@ async def _print_backlog(client: Client, options: PrintOptions) -> None:
 
     start: Position = options.start
     floors: dict[int, int] = {}
+    where = options.where
     with suppress(SubscriptionNotFound):
-        floors = {cursor.shard: cursor.floor for cursor in (await _describe(client, options)).shards}
+        found = await _describe(client, options)
+        floors, where = {cursor.shard: cursor.floor for cursor in found.shards}, tuple((found.where or {}).items())
+        if options.where not in ((), where):
+            raise CommandFailed(f"subscription {options.subscription} was created with another filter: omit --where")
     if floors:
         start = EARLIEST if len(floors) > 1 else MessageId(*next(iter(floors.items())))
     await print_topic(
         client, options.topic, start=start, floors=floors, count=options.count, follow=not options.no_wait,
-        shape=options.shape,
+        shape=options.shape, where=where,
     )  # fmt: skip

@@ -27,6 +27,7 @@ from magnetar.cli.framework.waiting import explaining_reads
 
 if TYPE_CHECKING:
     from magnetar.client import Client, Position
+    from magnetar.wire.filters import Filter
 
 TRANSACTION_CHECK_S = 2.0
 """How often a running command asks whether an open transaction delays it."""
@@ -110,9 +111,11 @@ async def print_topic(
     follow: bool,
     shape: Shape,
     floors: Mapping[int, int] | None = None,
+    where: Filter = (),
 ) -> None:
     """Prints a topic's messages through a reader. `floors` gives the first offset to print in each shard."""
     from magnetar.client import LATEST
+    from magnetar.wire.filters import matches
 
     stdout = Stdout()
     left = count
@@ -125,7 +128,8 @@ async def print_topic(
         batches = reader.batches()
         while (batch := await stdout.while_read(anext(batches, None))) is not None:
             floor = (floors or {}).get(batch.shard, 0)
-            messages = [message for message in batch if (message.id.offset or 0) >= floor][:left]
+            messages = [message for message in batch if (message.id.offset or 0) >= floor]
+            messages = [one for one in messages if not where or one.deleted or matches(where, one.properties)][:left]
             stdout.check()
             await stdout.write(as_text(messages, shape))
             left = None if left is None else left - len(messages)

@@ -71,6 +71,13 @@ ServerOption = Annotated[
 OutputOption = Annotated[Output, typer.Option("--output", help="Print a table or JSON.")]
 TimeoutOption = Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the cluster.")]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")]
+WhereOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME=VALUE",
+        help="The filter of a new subscription: only messages with this property. Repeat a name to accept more values.",
+    ),
+]
 CountOption = Annotated[
     int | None, typer.Option("--count", "-n", "-c", min=1, help="Stop after this number of messages.")
 ]

@@ -10,6 +10,7 @@ from magnetar.cli.framework.output import note
 
 if TYPE_CHECKING:
     from magnetar.client import Position
+    from magnetar.wire.filters import Filter
 
 
 def parse_position(text: str, *, message_ids: bool) -> Position:
@@ -30,3 +31,13 @@ def parse_time(text: str) -> datetime:
     if time is None:
         raise CommandFailed(f"not a time: {text!r}; use one such as 2013-01-31T12:00:00Z", EXIT_USAGE)
     return time
+
+
+def parse_where(assignments: list[str] | None) -> Filter:
+    """Parses the values of --where."""
+    from magnetar.wire.filters import InvalidFilter, parse_filter
+
+    try:
+        return parse_filter(assignments or ())
+    except InvalidFilter as error:
+        raise CommandFailed(f"--where: {error}", EXIT_USAGE) from None

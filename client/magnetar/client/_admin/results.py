@@ -176,6 +176,7 @@ class SubscriptionSummary:
     Attributes:
         type: "stream", "queue", "kafka" for a Kafka consumer group, or None before the first consumer attaches.
         uncounted_shards: The number of shards whose messages are missing from `backlog_messages`.
+        where: The accepted values of each property in the subscription's filter, or None if it has no filter.
     """
 
     subscription: str
@@ -183,6 +184,7 @@ class SubscriptionSummary:
     backlog_messages: int
     consumers: int
     uncounted_shards: int = 0
+    where: Mapping[str, tuple[str, ...]] | None = field(default=None, hash=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,6 +239,7 @@ class SubscriptionDescription:
         waiting_for: Why nothing is being delivered now. Empty if everything is delivered.
         key_ordered: Whether the subscription is a key-ordered queue.
         uncounted_shards: The number of shards whose messages are not included in the backlog figures.
+        where: The accepted values of each property in the subscription's filter, or None if it has no filter.
     """
 
     subscription: str
@@ -249,6 +252,7 @@ class SubscriptionDescription:
     waiting_for: tuple[str, ...]
     uncounted_shards: int = 0
     key_ordered: bool = False
+    where: Mapping[str, tuple[str, ...]] | None = field(default=None, hash=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -630,7 +634,12 @@ def subscription_description(subscription: admin_pb2.SubscriptionDescription) ->
         tuple(subscription.waiting_for),
         subscription.uncounted_shards,
         subscription.key_ordered,
+        where_of(subscription.where),
     )
+
+
+def where_of(conditions: Iterable[metadata_pb2.FilterCondition]) -> Mapping[str, tuple[str, ...]] | None:
+    return {condition.property: tuple(condition.values) for condition in conditions} or None
 
 
 def cursor_description(cursor: admin_pb2.CursorDescription) -> CursorDescription:

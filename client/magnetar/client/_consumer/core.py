@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Set
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Set
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -29,6 +29,7 @@ from magnetar.client._producer.receipts import EndOf
 from magnetar.client._transport.lookup import Layout
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError, RetriableError
 from magnetar.client.message import Message, MessageBatch
+from magnetar.wire.filters import Filter
 
 T = TypeVar("T")
 
@@ -69,6 +70,9 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.key_ordered = bool(key_ordered)
         """Whether the subscription of any topic is key-ordered."""
         self.inherits_key_order = key_ordered is None
+        self.where: Filter = ()
+        self.check_support: Callable[[], Awaitable[None]] | None = None
+        """Is awaited before the consumer is opened, and raises MagnetarError if the cluster lacks a needed feature."""
         self._is_paused = False
         self.is_local = False
         """Whether geo-replication must leave the subscription out, because its user stores offsets of this cluster."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from magnetar.client.errors import InvalidArgument
+from magnetar.wire.filters import Filter, InvalidFilter, Where, filter_of
 from magnetar.wire.names import InvalidName, TopicName, check_name
 
 
@@ -34,3 +35,11 @@ def checked_namespace(namespace: str) -> str:
     if name.count("/") == 1:
         raise InvalidArgument(f"this is the name of a topic: pass its namespace, {namespace.rpartition('/')[0]}")
     return f"{checked_name('tenant', tenant)}/{checked_name('namespace', name)}"
+
+
+def checked_filter(where: Where | None) -> Filter:
+    """Returns a subscription's filter in its sorted form. Raises InvalidArgument."""
+    try:
+        return filter_of(where)
+    except InvalidFilter as error:
+        raise InvalidArgument(str(error)) from None

@@ -31,12 +31,14 @@ from magnetar.client.positions import ShardPosition
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire import selection
 from magnetar.wire.batch import MalformedBatch, parse_header
+from magnetar.wire.filters import Filter
 
 
 class FetcherCore(Protocol):
     """The settings and state that all topics of a consumer share, as a fetcher sees them."""
 
     subscription: str
+    where: Filter
     key_ordered: bool
     inherits_key_order: bool
     """Whether the application left the key order to the subscription."""

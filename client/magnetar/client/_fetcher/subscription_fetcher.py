@@ -24,6 +24,7 @@ from magnetar.client.errors import ClusterUnavailable, MagnetarError, Transactio
 from magnetar.client.message import MessageBatch
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire.cursor_version import cursor_version
+from magnetar.wire.filters import filter_to_messages
 
 HELD_MESSAGES_MAX = 50_000
 """Maximum number of held messages that are listed when a queue is reopened.
@@ -327,6 +328,7 @@ class SubscriptionFetcher(ShardFetcher):
             subscription_id=self._subscription_id,
             positions=self._positions,
             local=self._core.is_local,
+            where=filter_to_messages(self._core.where),
         )
         return 0
 

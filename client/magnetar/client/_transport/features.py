@@ -18,11 +18,18 @@ LEASES = "leases"
 """The feature that lets brokers store the leases of queue messages."""
 COMPACTION = "compaction"
 """The feature that lets batches hold tombstones."""
+FILTERS = "filters"
+"""The feature that lets subscriptions have filters."""
 
 
 async def check_delivery(brokers: Brokers, otherwise: str) -> None:
     """Checks that the `delivery` feature is enabled. See `check_feature`."""
     await check_feature(brokers, DELIVERY, otherwise)
+
+
+async def check_filters(brokers: Brokers) -> None:
+    """Checks that the `filters` feature is enabled, because an older broker would ignore a filter."""
+    await check_feature(brokers, FILTERS, "subscriptions cannot have filters")
 
 
 async def check_feature(brokers: Brokers, feature: str, otherwise: str) -> None:

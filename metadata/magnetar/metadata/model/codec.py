@@ -89,6 +89,7 @@ from magnetar.metadata.model.records import (
     TopicRecord,
 )
 from magnetar.v1 import metadata_pb2 as pb
+from magnetar.wire.filters import filter_to_messages
 from magnetar.wire.slots import SLOTS
 
 PRODUCER_ID_BYTES = 16
@@ -865,6 +866,7 @@ def encode_subscription(record: SubscriptionRecord) -> bytes:
         exchange_revision=record.exchange.revision,
         key_order_changes=record.key_order_changes,
         is_key_order_protected=record.is_key_order_protected,
+        where=filter_to_messages(record.where),
     ).SerializeToString(deterministic=True)
 
 
@@ -888,6 +890,7 @@ def decode_subscription(data: bytes) -> SubscriptionRecord:
         exchange=Exchange(message.exchange_term, message.exchange_revision),
         key_order_changes=message.key_order_changes,
         is_key_order_protected=message.is_key_order_protected,
+        where=tuple((condition.property, tuple(condition.values)) for condition in message.where),
     )
 
 

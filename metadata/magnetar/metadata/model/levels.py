@@ -109,6 +109,12 @@ COMPARE_KEYS = "compare-keys"
 IDEMPOTENCY = "idempotency"
 """Batches can have idempotency keys, which shards store with their producer tables."""
 
+FILTERS = "filters"
+"""A subscription can have a filter."""
+
+KAFKA_KEY_SLOTS = "kafka-key-slots"
+"""A key-ordered queue shares out the keys of Kafka records, and stores their slots with delays and leases."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -141,6 +147,8 @@ FEATURE_LEVELS = {
     LAST_SEEN: 9,
     COMPARE_KEYS: 9,
     IDEMPOTENCY: 9,
+    FILTERS: 9,
+    KAFKA_KEY_SLOTS: 9,
 }
 """The minimum feature level of each feature."""
 

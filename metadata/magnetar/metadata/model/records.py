@@ -15,6 +15,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import Enum
 
+from magnetar.wire.filters import Filter
+
 NO_ENTRY = -1
 """The id of the last entry, or of the last confirmed entry (LAC), of a ledger that has no such entry."""
 
@@ -844,6 +846,7 @@ class SubscriptionRecord:
             which of two records is newer.
         is_key_order_protected: Whether a client that can inherit key order has asked for it. Older clients then cannot
             turn it off, because they send the same request if the application says nothing about the order.
+        where: The filter. Only messages that match it are delivered.
     """
 
     topic: str
@@ -862,6 +865,7 @@ class SubscriptionRecord:
     exchange: Exchange = Exchange()
     key_order_changes: int = 0
     is_key_order_protected: bool = False
+    where: Filter = ()
 
     @property
     def is_key_ordered(self) -> bool:

@@ -110,7 +110,14 @@ class PublishResponse(_message.Message):
 class SubscribeRequest(_message.Message):
     __slots__ = ("open", "ack", "nack", "extend")
     class Open(_message.Message):
-        __slots__ = ("topic", "subscription", "type", "start", "max_in_flight", "visibility_timeout_seconds", "max_deliveries")
+        __slots__ = ("topic", "subscription", "type", "start", "max_in_flight", "visibility_timeout_seconds", "max_deliveries", "where")
+        class WhereEntry(_message.Message):
+            __slots__ = ("key", "value")
+            KEY_FIELD_NUMBER: _ClassVar[int]
+            VALUE_FIELD_NUMBER: _ClassVar[int]
+            key: str
+            value: SubscribeRequest.Values
+            def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[SubscribeRequest.Values, _Mapping]] = ...) -> None: ...
         TOPIC_FIELD_NUMBER: _ClassVar[int]
         SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
         TYPE_FIELD_NUMBER: _ClassVar[int]
@@ -118,6 +125,7 @@ class SubscribeRequest(_message.Message):
         MAX_IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
         VISIBILITY_TIMEOUT_SECONDS_FIELD_NUMBER: _ClassVar[int]
         MAX_DELIVERIES_FIELD_NUMBER: _ClassVar[int]
+        WHERE_FIELD_NUMBER: _ClassVar[int]
         topic: str
         subscription: str
         type: SubscriptionType
@@ -125,7 +133,13 @@ class SubscribeRequest(_message.Message):
         max_in_flight: int
         visibility_timeout_seconds: float
         max_deliveries: int
-        def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[SubscriptionType, str]] = ..., start: _Optional[str] = ..., max_in_flight: _Optional[int] = ..., visibility_timeout_seconds: _Optional[float] = ..., max_deliveries: _Optional[int] = ...) -> None: ...
+        where: _containers.MessageMap[str, SubscribeRequest.Values]
+        def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[SubscriptionType, str]] = ..., start: _Optional[str] = ..., max_in_flight: _Optional[int] = ..., visibility_timeout_seconds: _Optional[float] = ..., max_deliveries: _Optional[int] = ..., where: _Optional[_Mapping[str, SubscribeRequest.Values]] = ...) -> None: ...
+    class Values(_message.Message):
+        __slots__ = ("values",)
+        VALUES_FIELD_NUMBER: _ClassVar[int]
+        values: _containers.RepeatedScalarFieldContainer[str]
+        def __init__(self, values: _Optional[_Iterable[str]] = ...) -> None: ...
     class Ack(_message.Message):
         __slots__ = ("receipts",)
         RECEIPTS_FIELD_NUMBER: _ClassVar[int]

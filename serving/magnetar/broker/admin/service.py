@@ -53,7 +53,6 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import ELASTIC, GEO
 from magnetar.metadata.model.records import Replicas
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.memory_limit import memory_notices
@@ -139,7 +138,7 @@ def admin_parts(
         PolicyAdmin(topics, store, keyspace, bookies, replicas, broker.tier),
         CompactionAdmin(topics, owners, store, keyspace),
         LimitAdmin(topics.limits, store, keyspace),
-        SubscriptionAdmin(topics, owners, groups, lambda: ELASTIC in broker.features, lambda: GEO in broker.features),
+        SubscriptionAdmin(topics, owners, groups, broker.features),
         ExplainAdmin(topics, owners, groups),
         MessageAdmin(topics, owners, groups, lambda: broker.geo),
         LocatingAdmin(topics, records, owners),

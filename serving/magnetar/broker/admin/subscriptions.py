@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Container, Sequence
 from copy import copy
 from functools import partial
 
@@ -12,8 +12,10 @@ from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
 from magnetar.catalog.errors import checked_name, topic_name
 from magnetar.catalog.layout import shard_of
+from magnetar.catalog.subscription_records import requested_filter
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
+from magnetar.metadata.model.levels import ELASTIC, GEO
 from magnetar.metadata.model.records import AtOffset, ShardState, StartPosition, SubscriptionRecord, SubscriptionType
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -22,6 +24,7 @@ from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2
+from magnetar.wire.filters import filter_to_messages
 from magnetar.wire.names import is_name
 
 MARK_BYTES = 16
@@ -37,23 +40,16 @@ class SubscriptionAdmin:
     """Handles admin requests for subscriptions.
 
     Args:
-        follows_records: Returns whether every broker applies a seek that is stored in the subscription's record.
-        stores_local: Returns whether a subscription's record may say that the subscription is never replicated.
+        features: The features that the cluster's level allows.
     """
 
     def __init__(
-        self,
-        topics: TopicCatalog,
-        owners: ShardOwners,
-        groups: GroupReports,
-        follows_records: Callable[[], bool],
-        stores_local: Callable[[], bool],
+        self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports, features: Container[str]
     ) -> None:
-        self._stores_local = stores_local
         self._topics = topics
         self._owners = owners
         self._groups = groups
-        self._follows_records = follows_records
+        self._features = features
 
     @rpc("CreateSubscription", needs=Rule.CONSUME, changes=Changes.AUDITED)
     async def create(self, request: pb.CreateSubscriptionRequest, _context: Context) -> pb.CreateSubscriptionResponse:
@@ -65,9 +61,10 @@ class SubscriptionAdmin:
                 "those positions, then seek"
             )
         start = start_position_from_message(request.start)
-        is_local = request.local and self._stores_local()
+        is_local = request.local and GEO in self._features
+        where = requested_filter(request.where, self._features)
         await self._topics.subscriptions.create(
-            topic, name, kind, start, _checked_mark(request.mark), is_local=is_local
+            topic, name, kind, start, _checked_mark(request.mark), is_local=is_local, where=where
         )
         # Wait until every shard has a cursor for the subscription, and so retains its messages. The shards' owners
         # would also learn of the subscription from their watches, but possibly only after this response.
@@ -101,6 +98,7 @@ class SubscriptionAdmin:
                 backlog_messages=described.backlog_messages,
                 consumers=len({consumer.consumer for consumer in described.consumers}),
                 uncounted_shards=described.uncounted_shards,
+                where=described.where,
             )
         return response
 
@@ -150,7 +148,7 @@ class SubscriptionAdmin:
                 f"(topic=`{topic}` shard=`{request.shard_id}`)"
             )
         is_whole = not request.shard_id and not isinstance(position, AtOffset)
-        if is_whole and (layout.layout_epoch > 1 or self._follows_records()):
+        if is_whole and (layout.layout_epoch > 1 or ELASTIC in self._features):
             mark = mark or secrets.token_bytes(MARK_BYTES)
             return await self._seek_whole(topic, name, position, mark)
         if request.passed_on:
@@ -263,6 +261,7 @@ class SubscriptionAdmin:
                 subscription=record.name,
                 type=record.type.value,  # type: ignore[arg-type]
                 key_ordered=record.is_key_ordered,
+                where=filter_to_messages(record.where),
             )
             for record in records
         ]

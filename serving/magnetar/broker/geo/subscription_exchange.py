@@ -19,8 +19,10 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, geo_conflict, 
 from magnetar.catalog.geo_topics import topic_origin, why_stopped
 from magnetar.catalog.replicated_subscriptions import RecordChanges
 from magnetar.catalog.shadow_records import TopicState, new_replication_id
+from magnetar.catalog.subscription_records import requested_filter
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.geo_records import GeoNamespace
+from magnetar.metadata.model.levels import FILTERS, LEASES
 from magnetar.metadata.model.records import Exchange, SubscriptionType, TopicRecord
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.geo.outbound import Outbound
@@ -28,6 +30,7 @@ from magnetar.shard.geo.peer import PeerConnections
 from magnetar.v1 import geo_pb2 as pb
 from magnetar.v1 import metadata_pb2
 from magnetar.v1.geo_admin_pb2 import ActOnShardRequest
+from magnetar.wire.filters import filter_to_messages
 from magnetar.wire.names import GROUP_PREFIX, LINK
 
 STEPS_MAX = 1_000
@@ -42,7 +45,7 @@ class SubscriptionExchange:
     Args:
         outbound: Returns what is known about the availability of a namespace's peer.
         before_send: Is awaited with the namespace before each call to the peer.
-        stores_key_order: Returns whether this cluster's feature level allows the key order of a queue to be stored.
+        features: The features that this cluster's level allows.
     """
 
     def __init__(
@@ -52,7 +55,7 @@ class SubscriptionExchange:
         connections: PeerConnections,
         outbound: Callable[[str], Outbound],
         before_send: Callable[[str], Awaitable[None]],
-        stores_key_order: Callable[[], bool],
+        features: Container[str],
     ) -> None:
         self._topics = topics
         self._records = topics.subscriptions.shadows
@@ -60,7 +63,7 @@ class SubscriptionExchange:
         self._connections = connections
         self.outbound = outbound
         self._before_send = before_send
-        self._stores_key_order = stores_key_order
+        self._features = features
 
     async def call_peer(
         self,
@@ -96,6 +99,12 @@ class SubscriptionExchange:
                 retry_after_ms=RETRY_AFTER_MS,
             )
 
+    def _understood(
+        self, sent: pb.SyncSubscriptionsRequest | pb.SyncSubscriptionsResponse
+    ) -> list[pb.ReplicatedSubscription]:
+        """Returns those of the peer's subscriptions that this cluster can store."""
+        return [*sent.subscriptions, *(sent.filtered if FILTERS in self._features else ())]
+
     # --- the primary ---
 
     async def change_own(
@@ -123,7 +132,8 @@ class SubscriptionExchange:
         request = pb.SyncSubscriptionsRequest(
             listed_after=state.listing.listed_after,
             listed_before=await self._records.revision(),
-            subscriptions=map(_to_message, sent.subscriptions),
+            subscriptions=[_to_message(one) for one in sent.subscriptions if not one.where],
+            filtered=[_to_message(one) for one in sent.subscriptions if one.where],
             removed=sent.removed,
         )
         response = await self._call(state, request)
@@ -132,7 +142,7 @@ class SubscriptionExchange:
                 f"the peer has not applied the topic's subscriptions yet: try again (topic=`{request.topic}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
-        theirs = {one.name: one for one in _from_messages(response.subscriptions)}
+        theirs = {one.name: one for one in _from_messages(self._understood(response))}
         if not conflicts.isdisjoint(theirs):
             # This opens the shards that became idle with acknowledgements that they could not report.
             await self._shards.each(state.topic.record, ActOnShardRequest(examine=True))
@@ -154,7 +164,7 @@ class SubscriptionExchange:
     async def receive(self, topic: str, request: pb.SyncSubscriptionsRequest) -> pb.SyncSubscriptionsResponse:
         """Applies the primary's subscriptions. When the response is complete, every shard has the new cursors."""
         sent = Definitions(
-            _from_messages(request.subscriptions, with_key_order=self._stores_key_order()), set(request.removed)
+            _from_messages(self._understood(request), with_key_order=LEASES in self._features), set(request.removed)
         )
         exchange, is_examined = Exchange(request.sender.term, request.listed_before), False
         for _ in range(STEPS_MAX):
@@ -172,9 +182,11 @@ class SubscriptionExchange:
                 changes = await self._protected(state, sent)
                 is_examined = not changes
             if not changes:
+                own = plan.definitions(state.listing).subscriptions
                 return pb.SyncSubscriptionsResponse(
                     is_complete=True,
-                    subscriptions=map(_to_message, plan.definitions(state.listing).subscriptions),
+                    subscriptions=[_to_message(one) for one in own if not one.where],
+                    filtered=[_to_message(one) for one in own if one.where],
                     conflicts=plan.conflicts(state.listing, state.topic.record, sent),
                 )
             await self._records.store(state, changes)
@@ -219,6 +231,7 @@ def _to_message(one: Definition) -> pb.ReplicatedSubscription:
         type=cast("metadata_pb2.SubscriptionType", one.type.value),
         is_new=one.is_new,
         is_protected=one.is_protected,
+        where=filter_to_messages(one.where),
     )
     if one.key_ordered is not None:
         message.key_ordered = one.key_ordered
@@ -234,7 +247,8 @@ def _from_messages(messages: Iterable[pb.ReplicatedSubscription], *, with_key_or
             raise invalid_argument("the subscription is malformed: check that both clusters run a supported version")
         kind = SubscriptionType(message.type)
         key_ordered = message.key_ordered if with_key_order and message.HasField("key_ordered") else None
+        where = requested_filter(message.where, [FILTERS])
         found[message.name] = Definition(
-            message.name, message.replication_id, kind, message.is_new, message.is_protected, key_ordered
+            message.name, message.replication_id, kind, message.is_new, message.is_protected, key_ordered, where
         )
     return list(found.values())

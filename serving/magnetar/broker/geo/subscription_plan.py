@@ -13,6 +13,7 @@ In an *exchange*, the primary sends all replicated subscriptions of a topic, and
 5. A subscription is *protected* if the standby has every sent message that the subscription has not acknowledged. If
    the standby had deleted messages before it created its copy, the primary marks the end of each shard. The
    subscription is protected once the standby has its acknowledgements up to these marks.
+6. A cluster without filters ignores the subscriptions that have one. They stay in conflict until it supports filters.
 
 Pure: this module does no I/O.
 """
@@ -41,6 +42,7 @@ from magnetar.metadata.model.records import (
     TopicPurpose,
     TopicRecord,
 )
+from magnetar.wire.filters import Filter
 from magnetar.wire.names import GROUP_PREFIX, LINK, SHADOW_PREFIX, is_hidden
 
 ADDING, COPIED = ReplicationState.ADDING, ReplicationState.COPIED
@@ -48,6 +50,10 @@ REMOVING, CONFLICT = ReplicationState.REMOVING, ReplicationState.CONFLICT
 
 NOT_RECEIVED = "the standby has not received the subscription yet"
 NAME_TAKEN = "the standby has a local subscription with this name: delete that one, or leave the name out of the policy"
+LACKS_FILTERS = (
+    "the standby does not support filters, or has a local subscription with this name: upgrade the standby and raise "
+    "its feature level, or delete that subscription"
+)
 LACKS_MESSAGES = (
     "the standby has deleted messages that the subscription may still need: wait until its consumers have acknowledged "
     "all messages that were published before it became replicated"
@@ -68,6 +74,7 @@ class Definition(NamedTuple):
     is_new: bool
     is_protected: bool
     key_ordered: bool | None = None
+    where: Filter = ()
 
 
 class Definitions(NamedTuple):
@@ -86,10 +93,13 @@ def definitions(listing: Listing) -> Definitions:
 
 def _definition(one: Replicated) -> Definition:
     is_protected = one.geo.is_protected or one.geo.marks == ()
-    key_ordered = one.record.is_key_ordered if one.record.key_order_changes else None
-    return Definition(
-        one.record.name, one.geo.replication_id, one.record.type, one.geo.state is not COPIED, is_protected, key_ordered
-    )
+    record, is_new = one.record, one.geo.state is not COPIED
+    key_ordered = record.is_key_ordered if record.key_order_changes else None
+    return Definition(record.name, one.geo.replication_id, record.type, is_new, is_protected, key_ordered, record.where)
+
+
+def _copy_of(topic: TopicRecord, theirs: Definition) -> SubscriptionRecord:
+    return new_record(topic.topic, theirs.name, theirs.type, theirs.where)
 
 
 def releases(listing: Listing) -> list[RecordChanges]:
@@ -107,12 +117,13 @@ def protection(listing: Listing, selection: Selection, *, is_primary: bool) -> d
         return taken | {
             name: LACKS_MESSAGES if geo.is_copy and not geo.is_protected else "" for name, geo in geos.items()
         }
-    return {name: _why_unprotected(geos.get(name)) for name, one in listing.records.items() if selection.wants(one)}
+    wanted = [one for one in listing.records.values() if selection.wants(one)]
+    return {one.name: _why_unprotected(geos.get(one.name), has_filter=bool(one.where)) for one in wanted}
 
 
-def _why_unprotected(geo: GeoSubscription | None) -> str:
+def _why_unprotected(geo: GeoSubscription | None, *, has_filter: bool) -> str:
     if geo is not None and geo.state is CONFLICT:
-        return NAME_TAKEN
+        return LACKS_FILTERS if has_filter else NAME_TAKEN
     if geo is None or geo.state is not COPIED:
         return NOT_RECEIVED
     return "" if geo.is_protected else LACKS_MESSAGES
@@ -205,7 +216,7 @@ class Primary(NamedTuple):
                     yield one.changed(replace(after, marks=None if after.is_protected else geo.marks))
             elif geo.state is COPIED:
                 yield self._added(one.record)
-            elif name in conflicts and geo.state is not CONFLICT:
+            elif (name in conflicts or one.record.where) and geo.state is not CONFLICT:
                 yield one.changed(replace(geo, state=CONFLICT))
         if not self.is_exchanged and self.listing.link is not None:
             unknown = [one for name, one in theirs.items() if name not in self.listing.replicated]
@@ -214,10 +225,10 @@ class Primary(NamedTuple):
                 yield {LINK: replace(self.listing.link, exchange=Exchange(self.term))}
 
     def _adopted(self, theirs: Definition) -> RecordChanges:
-        record = self.listing.local.get(theirs.name) or new_record(self.selection.topic.topic, theirs.name, theirs.type)
+        record = self.listing.local.get(theirs.name) or _copy_of(self.selection.topic, theirs)
         if not self.selection.wants(record):
             return with_shadow(record, GeoSubscription(theirs.replication_id, REMOVING, term=self.term))
-        if not theirs.is_new:
+        if not theirs.is_new or record.where != theirs.where:
             return self._added(record)
         return with_shadow(record, GeoSubscription(theirs.replication_id, COPIED, term=self.term, is_copy=True))
 
@@ -245,7 +256,7 @@ def standby_changes(listing: Listing, topic: TopicRecord, sent: Definitions) -> 
         geo = GeoSubscription(one.replication_id, COPIED, is_copy=True)
         # The cursor of a schedule topic is never replaced, because it records what was published or cancelled.
         kept = listing.records.get(one.name) if topic.purpose is TopicPurpose.SCHEDULE else None
-        yield with_shadow(kept or new_record(topic.topic, one.name, one.type), geo)
+        yield with_shadow(kept or _copy_of(topic, one), geo)
     for orphan in listing.orphans:
         if orphan.name.removeprefix(SHADOW_PREFIX) not in replaced:
             yield {orphan.name: None}

@@ -25,7 +25,6 @@ from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.shard_history import never_had
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogError
-from magnetar.metadata.model.levels import LEASES
 from magnetar.metadata.model.records import LayoutShard, ReplicationState, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.authorization import Rule
@@ -96,9 +95,7 @@ class ReplicatedSubscriptions(ShardFeature):
         self._owners = owners
         self._callers = callers
         self._calls = ShardCalls(topics, owners, broker.peers, self._act_here)
-        self._exchange = SubscriptionExchange(
-            topics, self._calls, connections, outbound, before_send, lambda: LEASES in broker.features
-        )
+        self._exchange = SubscriptionExchange(topics, self._calls, connections, outbound, before_send, broker.features)
         self._served: dict[str, TopicSubscriptions] = {}
         """The replicated topics of which this broker serves shards."""
         self._idle_lags: dict[int, tuple[str, int]] = {}

@@ -42,6 +42,7 @@ from magnetar.gateway.core.receipts import Subscription, id_in, receipt_for
 from magnetar.gateway.core.sizes import size_of
 from magnetar.gateway.settings import FETCH_S, LINGER_S, LINGERS_MAX, REQUEST_BYTES_MAX, Limits
 from magnetar.runtime.bounded import bounded_map
+from magnetar.wire.filters import Filter
 
 NONCE_BYTES = 8
 HELD_OVERHEAD_BYTES = 1024
@@ -205,7 +206,13 @@ class HeldQueues:
 
     @asynccontextmanager
     async def open(
-        self, subscription: Subscription, start: Start, deliveries_max: int, *, key_ordered: bool | None = None
+        self,
+        subscription: Subscription,
+        start: Start,
+        deliveries_max: int,
+        *,
+        key_ordered: bool | None = None,
+        where: Filter = (),
     ) -> AsyncIterator[OpenQueue]:
         """Joins a queue for the duration of the block. If `deliveries_max` is 0, there are no dead letters."""
         async with (
@@ -214,6 +221,7 @@ class HeldQueues:
                 subscription.topic,
                 subscription=subscription.name,
                 start=start,
+                where=dict(where),
                 key_ordered=key_ordered,
                 dead_letter=DeadLetter(deliveries_max) if deliveries_max else None,
             ) as consumer,

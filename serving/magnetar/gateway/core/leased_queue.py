@@ -27,6 +27,7 @@ from magnetar.gateway.core.sizes import size_of
 from magnetar.gateway.settings import LINGER_S, LINGERS_MAX, RECEIPTS_MAX, REQUEST_BYTES_MAX
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1.broker_pb2 import LEASE_ACTION_NACK, LEASE_ACTION_RELEASE, LEASE_ACTION_RENEW, LeaseAction
+from magnetar.wire.filters import Filter
 
 GRACE_S = 2.0
 """The time that the gateway has to count a delivery before the broker lets its lease expire."""
@@ -52,6 +53,7 @@ class QueueOptions(NamedTuple):
 
     deliveries_max: int = 0
     key_ordered: bool | None = None
+    where: Filter = ()
 
 
 def is_suspect(message: Message) -> bool:
@@ -87,6 +89,7 @@ class LeasedQueue:
             subscription=subscription.name,
             start="earliest" if start is None else start,
             create=start is not None,
+            where=dict(options.where),
             key_ordered=options.key_ordered,
             dead_letter=DeadLetter(options.deliveries_max) if options.deliveries_max else None,
         )

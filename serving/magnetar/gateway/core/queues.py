@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
+from itertools import product
 from typing import Protocol, TypeVar
 
 from magnetar.client import MagnetarError, Message, OperationRefused, Start, SubscriptionNotFound, TopicNotFound
@@ -23,6 +24,7 @@ from magnetar.gateway.core.receipts import Receipt, Subscription, parse_receipts
 from magnetar.gateway.settings import FETCH_S, Limits
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1.broker_pb2 import LEASE_ACTION_ACK, LEASE_ACTION_EXTEND, LEASE_ACTION_NACK, LeaseAction
+from magnetar.wire.filters import Filter
 
 T = TypeVar("T")
 
@@ -57,6 +59,8 @@ class Queues:
     def __init__(self, callers: Callers, limits: Limits, metrics: GatewayMetrics) -> None:
         self.held = HeldQueues(callers, limits, metrics)
         self.pool: Pool[Pulls] = Pool("queues", limits.queues, limits.idle_s, is_busy=lambda one: one.has_last_attempts)
+        self._filters: dict[Subscription, Filter] = {}
+        """The filters that the pulls of open queues have named."""
         self._callers = callers
         self._metrics = metrics
         self._watchers: dict[tuple[str, str], list[Watcher]] = {}
@@ -124,10 +128,11 @@ class Queues:
 
         if await self.has_leases(subscription.token):
             return await self._pooled(subscription, options, start, pull)
-        if options.key_ordered:
+        if options.key_ordered or options.where:
             raise OperationRefused(
-                "pulls cannot keep key order at the cluster's current feature level: raise the level with `magnetar "
-                "cluster level --raise`, after which the cluster cannot be downgraded"
+                f"pulls cannot {'have a filter' if options.where else 'keep key order'} at the cluster's current "
+                "feature level: raise the level with `magnetar cluster level --raise`, after which the cluster cannot "
+                "be downgraded"
             )
         held = await self.held.pull(subscription, start, options.deliveries_max, count, wait_s, visibility_s)
         return [(one.receipt, one.message) for one in held]
@@ -190,8 +195,8 @@ class Queues:
 
     def _options_for(self, subscription: Subscription, receipt: Receipt, *, needs_dead_letters: bool) -> QueueOptions:
         """Chooses the consumer for a request. It prefers the one that is open for the caller's pulls."""
-        for key_ordered in (None, True, False):
-            if (subscription, options := QueueOptions(receipt.deliveries_max, key_ordered)) in self.pool:
+        for key_ordered, where in product((None, True, False), ((), self._filters.get(subscription, ()))):
+            if (subscription, options := QueueOptions(receipt.deliveries_max, key_ordered, where)) in self.pool:
                 return options
         return QueueOptions(receipt.deliveries_max if needs_dead_letters else 0)
 
@@ -222,8 +227,12 @@ class Queues:
             LeasedQueue.open(client, subscription, options, start) as queue,
         ):
             pulls = Pulls(queue, self._metrics.expired.inc)
+            if options.where:
+                self._filters[subscription] = options.where
             try:
                 with self.watching(subscription, pulls):
                     yield pulls
             finally:
+                if options.where:
+                    self._filters.pop(subscription, None)
                 pulls.close()

@@ -10,7 +10,7 @@ import grpc.aio
 
 from magnetar.api.v1 import gateway_pb2 as pb
 from magnetar.client import InvalidArgument, Message, NotAuthenticated, RetriableError, Start, StreamConsumer
-from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._core.names import checked_filter, checked_name, full_topic
 from magnetar.client._fetcher.lease_fetcher import TooManyLeases
 from magnetar.client._fetcher.stream_fetcher import StreamFetcher
 from magnetar.client.consumer import core_of
@@ -32,6 +32,7 @@ from magnetar.gateway.settings import (
     VISIBILITY_S,
     VISIBILITY_S_MIN,
 )
+from magnetar.wire.filters import Filter
 
 IN_FLIGHT_DEFAULT = 100
 LIMIT_PAUSE_S = 1.0
@@ -111,16 +112,20 @@ class SubscribeCall:
         deliveries_max = int(_in_range("max_deliveries", options.max_deliveries, 0, DELIVERIES_MAX))
         visibility_s = _visibility(options.visibility_timeout_seconds or VISIBILITY_S)
         self._responses.stalled_s = max(self._responses.stalled_s, visibility_s)  # A busy worker reads nothing.
-        gateway, key_ordered = self._gateway, KEY_ORDER.get(options.type)
+        gateway, key_ordered, where = self._gateway, KEY_ORDER.get(options.type), _filter(options)
         if await gateway.queues.has_leases(self._token):
             async with (
                 gateway.callers.client(self._token) as client,
-                LeasedQueue.open(client, subscription, QueueOptions(deliveries_max, key_ordered), start) as queue,
+                LeasedQueue.open(
+                    client, subscription, QueueOptions(deliveries_max, key_ordered, where), start
+                ) as queue,
             ):
                 in_flight = InFlightTask(queue, in_flight_max, visibility_s, gateway.metrics.expired.inc)
                 await self._run_leased(subscription, in_flight)
             return
-        async with gateway.queues.held.open(subscription, start, deliveries_max, key_ordered=key_ordered) as held:
+        async with gateway.queues.held.open(
+            subscription, start, deliveries_max, key_ordered=key_ordered, where=where
+        ) as held:
             await self._exchange(
                 lambda: self._deliver_held(held, in_flight_max, visibility_s),
                 lambda request: self._handle_for_queue(subscription, request, None),
@@ -180,7 +185,9 @@ class SubscribeCall:
             raise InvalidArgument("only a queue has max_in_flight, visibility_timeout_seconds and max_deliveries")
         async with (
             self._gateway.callers.client(self._token) as client,
-            client.stream_consumer(subscription.topic, subscription=subscription.name, start=start) as consumer,
+            client.stream_consumer(
+                subscription.topic, subscription=subscription.name, where=dict(_filter(options)), start=start
+            ) as consumer,
         ):
             await self._exchange(
                 lambda: self._deliver_from_stream(subscription, consumer),
@@ -229,3 +236,7 @@ def _in_range(name: str, value: float, minimum: float, maximum: float) -> float:
     if not minimum <= value <= maximum:
         raise InvalidArgument(f"{name} must be {minimum:g} to {maximum:g} ({name}=`{value}`)")
     return value
+
+
+def _filter(options: Request.Open) -> Filter:
+    return checked_filter({name: list(accepted.values) for name, accepted in options.where.items()})

@@ -20,6 +20,7 @@ from magnetar.gateway.http.bodies import messages_in, receipts_in
 from magnetar.gateway.http.exchange import Exchange, error_body, json_text
 from magnetar.gateway.settings import REQUEST_BYTES_MAX
 from magnetar.text.message_json import described
+from magnetar.wire.filters import Filter, InvalidFilter, parse_filter
 
 EVENTS_AT_ONCE = 100
 RECONNECT_MS = 1000
@@ -117,7 +118,7 @@ async def pull(exchange: Exchange, values: Values) -> None:
     if (await exchange.body()).strip() not in (b"", b"{}"):
         await exchange.refuse(400, "invalid_argument", "a pull has no body: its options belong in the query")
         return
-    options = QueueOptions(values["max_deliveries"] or 0, values["key_ordered"])
+    options = QueueOptions(values["max_deliveries"] or 0, values["key_ordered"], _filter(values["where"]))
     amounts = values["max_messages"], values["wait"], values["visibility_timeout"]
     deliveries = await exchange.while_connected(
         exchange.gateway.queues.pull(_subscription(exchange, values), options, start_of(values["start"]), *amounts)
@@ -126,6 +127,13 @@ async def pull(exchange: Exchange, values: Values) -> None:
     await exchange.respond_json(
         {"messages": [{**_described(message), "receipt": receipt} for receipt, message in deliveries]}
     )
+
+
+def _filter(assignments: list[str]) -> Filter:
+    try:
+        return parse_filter(assignments)
+    except InvalidFilter as error:
+        raise InvalidArgument(f"`where`: {error}") from None
 
 
 async def ack(exchange: Exchange, values: Values) -> None:

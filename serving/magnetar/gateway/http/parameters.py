@@ -69,6 +69,11 @@ PULL = (
         None, 1, DELIVERIES_MAX,
     ),
     Parameter("key_ordered", "boolean", "Turns the subscription's key order on or off. By default it stays as it is."),
+    Parameter(
+        "where", "array",
+        "A condition of the subscription's filter, as `NAME=VALUE`. Repeat a name to accept more values. By default "
+        "the filter with which the subscription was created applies.",
+    ),
 )  # fmt: skip
 NACK = (
     Parameter(

@@ -7,7 +7,7 @@ read is in progress, the dispatcher drops the result of that read.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
@@ -42,6 +42,7 @@ class DispatchTask:
         problem: Why the last read failed. Cleared when a read succeeds.
         suspended: While this is True, nothing is delivered.
         builds_table: Whether the consumer is a reader that keeps the last value of each key.
+        reject: If set, acknowledges the messages that the subscription's filter rejects in the given batches.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class DispatchTask:
         self.problem = ""
         self.suspended = False
         self.builds_table = False
+        self.reject: Callable[[Sequence[LoadedBatch]], Awaitable[None]] | None = None
         self._log = shard_log
         self._carry_out = carry_out
         self._trimmed = trimmed
@@ -151,6 +153,8 @@ class DispatchTask:
                 self._failed(RpcError(common_pb2.ERROR_REASON_ARCHIVE_DAMAGED, self.problem))
         else:
             self.problem = ""
+            if self.reject is not None:
+                await self.reject(loaded_batches(entries))
             # A cached read does not suspend, so yield to other tasks here. Those tasks may fill the outgoing buffer of
             # the consumer that this read was for. Without the capacity check that follows, thousands of consumers could
             # each keep batches that cannot be delivered.

@@ -14,7 +14,8 @@ from itertools import pairwise
 from operator import mul
 
 from magnetar.shard.dispatch.offset_set import CHUNK
-from magnetar.wire.slots import SLOTS
+from magnetar.wire.batch import BatchBody, BatchHeader, MalformedBatch
+from magnetar.wire.slots import SLOTS, slot_of
 
 GROUPS = 1024
 """The number of equal groups into which a shard's slots are divided. Each group is assigned as a whole, which keeps the
@@ -41,6 +42,23 @@ def bits_of(digits: bytes | bytearray) -> int:
 def digits_of(slots: int) -> bytes:
     """Converts a bit set of slots to one digit per slot: "1" if the slot's bit is set, and otherwise "0"."""
     return f"{slots:0{SLOTS}b}"[::-1].encode()
+
+
+def slots_of_records(data: bytes | memoryview, header: BatchHeader, first_slot: int, width: int) -> array[int]:
+    """Returns the slots of the records in a batch from a Kafka client, for a shard with `width` slots.
+
+    A Kafka client may send any key to any partition, so slots outside the shard's range are folded into it. The others
+    stay as they are, so that a key has the same slot as in the batches of native producers. Records without a key, and
+    those of a batch that cannot be decoded, have the header's slot.
+    """
+    try:
+        keys = BatchBody(data, header).keys
+    except MalformedBatch:
+        keys = None
+    if keys is None:
+        return array("H", [header.min_slot]) * header.count
+    slots = (header.min_slot if key is None else slot_of(key) for key in keys)
+    return array("H", [first_slot + (slot - first_slot) % width for slot in slots])
 
 
 class Assignment:

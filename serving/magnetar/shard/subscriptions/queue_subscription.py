@@ -54,6 +54,7 @@ class QueueSubscription(Subscription):
 
     Attributes:
         excuses: Whether the cluster's feature level allows excused deliveries to be stored.
+        may_spread_keys: Returns whether the level allows the keys of Kafka records to be shared out among consumers.
     """
 
     type = SubscriptionType.QUEUE
@@ -75,6 +76,7 @@ class QueueSubscription(Subscription):
         self._record: SubscriptionRecord | None = None
         """The record with the newest stored key order, or None if no order was ever stored."""
         self.excuses = False
+        self.may_spread_keys: Callable[[], bool] = lambda: False
         self._returned = RedeliveryQueue(
             shard_log,
             name,
@@ -91,7 +93,8 @@ class QueueSubscription(Subscription):
         """Creates a dispatcher that starts at the cursor's ack floor."""
         core: QueueDispatch
         if key_ordered:
-            core = KeyOrderedDispatch(self._cursor, self._log.record.first_slot, self._log.record.last_slot)
+            shard = self._log.record
+            core = KeyOrderedDispatch(self._cursor, shard.first_slot, shard.last_slot, self.may_spread_keys)
         else:
             core = QueueDispatch(self._cursor)
         core.on_acked_elsewhere = self._acked_elsewhere

@@ -21,6 +21,7 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, subscription_not_found
 from magnetar.catalog.geo_roles import consumer_refusal
 from magnetar.catalog.layout import OPEN_SHARDS_MAX, SEALED_SHARDS_MAX, shard_of
 from magnetar.catalog.replicated_subscriptions import OUTPUTS_MAX, shadow_of
+from magnetar.catalog.subscription_records import check_filter
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.client import LedgerOwnership
 from magnetar.managed_log.cursors.cursor import RANGE_MESSAGES_MAX
@@ -45,6 +46,7 @@ from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.subscriptions.backlog_quota import Quota
 from magnetar.shard.subscriptions.expiry_task import UnusedSubscriptions
+from magnetar.shard.subscriptions.filtering_task import FilteringTask
 from magnetar.shard.subscriptions.hidden import HiddenCursor
 from magnetar.shard.subscriptions.lineage import ancestors, is_born_later, left_in, slots_of, was_sealed_before
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
@@ -53,6 +55,7 @@ from magnetar.shard.subscriptions.stream_subscription import StreamSubscription
 from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Subscription
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
+from magnetar.wire.filters import Filter
 from magnetar.wire.names import LINK, is_hidden
 
 RECONNECT_GRACE_S = 1.0
@@ -134,6 +137,7 @@ class SubscribedShard:
         self.expiry = Expiry(shard_log, self.subscriptions, metrics.keeping, self._is_served)
         self.quota = Quota(shard_log, self.expiry, metrics.keeping)
         self._unused = UnusedSubscriptions(record.topic, shard_log.shard_id, topics)
+        self.filtering = FilteringTask(shard_log, self.acknowledge, self._is_served, self._rejected)
 
     def check_served(self) -> None:
         """Raises RpcError(NOT_OWNER) once the shard is released."""
@@ -156,6 +160,7 @@ class SubscribedShard:
         former: int = 0,
         *,
         is_local: bool = False,
+        where: Filter = (),
     ) -> Subscription:
         """Returns the subscription in this shard, with a durable cursor.
 
@@ -164,14 +169,14 @@ class SubscribedShard:
             former: The ID of the subscription that the consumer used here before. If that subscription was deleted, it
                 is not recreated, because that would undo the deletion and redeliver everything.
             is_local: Whether to mark the subscription as one that is never replicated to another cluster.
+            where: The filter that the subscription must have. The empty filter accepts any.
 
         Raises:
-            RpcError: SUBSCRIPTION_NOT_FOUND, CONSUMER_BUSY if the subscription has a different type, or NOT_OWNER once
-                the shard is released.
+            RpcError: SUBSCRIPTION_NOT_FOUND, CONSUMER_BUSY if the subscription has a different type or filter, or
+                NOT_OWNER once the shard is released.
         """
         self.check_served()
-        known, needs_mark = self.subscriptions.get(name), is_local and name not in self._local
-        if known is not None and known.type is kind and not needs_mark:
+        if (known := self._matching(name, kind, where, is_local=is_local)) is not None:
             self._unused.used.add(name)
             return known
         if isinstance(start, AtOffsets) and len(start.offsets) > OPEN_SHARDS_MAX + SEALED_SHARDS_MAX:
@@ -180,10 +185,9 @@ class SubscribedShard:
             )
         if self.log.keeping.ttl_us and not self.log.archive.has_evicted:
             await self.expire()  # Nothing expires during a grace period, or while this cluster is the standby.
-        load = partial(self._open_record, name, kind, start if create else None, former, is_local=is_local)
+        load = partial(self._open_record, name, kind, start if create else None, former, where, is_local=is_local)
         async with self._subscription_changes:
-            known = self.subscriptions.get(name)
-            if known is not None and known.type is kind and not (is_local and name not in self._local):
+            if (known := self._matching(name, kind, where, is_local=is_local)) is not None:
                 # Another consumer opened the subscription during the wait. Return without awaiting, so that all
                 # consumers that waited for the lock attach before delivery starts. Otherwise one consumer could be sent
                 # messages that another consumer still holds from the shard's former owner.
@@ -194,6 +198,13 @@ class SubscribedShard:
                 return await self._open_subscription(record, began_us)
         async with self._changing(load) as record:
             return await self._open_subscription(record, began_us)
+
+    def _matching(self, name: str, kind: SubscriptionType, where: Filter, *, is_local: bool) -> Subscription | None:
+        """Returns the open subscription if a consumer with these options can attach without reading its record."""
+        known = self.subscriptions.get(name)
+        if known is None or known.type is not kind or (is_local and name not in self._local):
+            return None
+        return known if not where or where == self.filtering.filters.by_subscription.get(name) else None
 
     async def store_key_order(self, queue: QueueSubscription, key_ordered: bool, *, can_inherit: bool) -> None:
         """Stores the order that an attaching consumer asks for, so that later consumers inherit it.
@@ -238,7 +249,14 @@ class SubscribedShard:
         return opened
 
     async def _open_record(
-        self, name: str, kind: SubscriptionType, start: StartPosition | None, former: int, *, is_local: bool
+        self,
+        name: str,
+        kind: SubscriptionType,
+        start: StartPosition | None,
+        former: int,
+        where: Filter,
+        *,
+        is_local: bool,
     ) -> SubscriptionRecord:
         """Like `SubscriptionRecords.open`. `former` has the same meaning as in `subscription`."""
         subscriptions = self._topics.subscriptions
@@ -246,9 +264,13 @@ class SubscribedShard:
         def recall() -> SubscriptionRecord | None:
             """Returns the record that the cursor follows, unless this consumer would have to change it."""
             record = self._applied_records.get(name)
+            if record is not None:
+                check_filter(name, record.where, where)
             return record if record and record.type is kind and (record.is_local or not is_local) else None
 
-        read = partial(subscriptions.open, self.topic, name, kind, None if former else start, is_local=is_local)
+        read = partial(
+            subscriptions.open, self.topic, name, kind, None if former else start, is_local=is_local, where=where
+        )
         try:
             return await read_or_recall(read, recall, has_session=self._has_session())
         except RpcError as refused:
@@ -256,7 +278,7 @@ class SubscribedShard:
                 raise
             if await subscriptions.is_deleted(self.topic, name, former):
                 raise
-        return await subscriptions.open(self.topic, name, kind, start, is_local=is_local)
+        return await subscriptions.open(self.topic, name, kind, start, is_local=is_local, where=where)
 
     async def adopt(self, revision: int = 0) -> None:
         """Makes the shard's cursors match the topic's subscriptions: creates missing cursors and drops obsolete ones.
@@ -298,10 +320,11 @@ class SubscribedShard:
         self.log.keeping = rules
 
     async def apply_policy(self) -> None:
-        """Expires messages and unused subscriptions. Call every few seconds, after `follow_policy`.
+        """Expires messages and unused subscriptions, and applies filters.
 
-        Raises LogReleased.
+        Call every few seconds, after `follow_policy`. Raises LogReleased.
         """
+        self.filtering.sweep()
         if self.log.keeping is not DEFAULT_RULES or self.quota.is_reached or self._unused.has_notes:
             await self.expire()
             await self._delete_unused()
@@ -319,6 +342,13 @@ class SubscribedShard:
             await self.expiry.note_expired()
         elif self.log.keeping.ttl_us:
             self.note_consumed(await self.expiry.expire())
+
+    def _rejected(self, name: str, messages: int) -> None:
+        """Called after a subscription's filter has acknowledged messages."""
+        self._metrics.filtered_messages.inc(messages)
+        self.note_consumed([name])
+        if (subscription := self.subscriptions.get(name)) is not None:
+            subscription.wake()
 
     def _drop_expired(self, name: str) -> None:
         self.note_consumed(self.expiry.drop_noted(name))
@@ -585,6 +615,7 @@ class SubscribedShard:
             cursor = None
         self._unused.record_changed(record)
         self._note_replication(record)
+        self.filtering.filters.set(record.name, record.where)
         subscription = self.subscriptions.get(record.name)
         if subscription is not None:
             subscription.record_changed(record)
@@ -667,6 +698,8 @@ class SubscribedShard:
         if known is None:
             known = self._new_subscription(record)
             known.record_changed(record)
+            if record.where:
+                known.filter_with(partial(self.filtering.apply, record.name))
             self.subscriptions[record.name] = known
             if self.log.record.parents:
                 known.follow_ancestors(self._topics, record)
@@ -701,6 +734,7 @@ class SubscribedShard:
         if cursor is not None and name == LINK:
             await self.log.link_deleted(cursor.floor)
         self._unused.forget(name)
+        self.filtering.filters.set(name, ())
         self._applied_records.pop(name, None)
         self.expiry.lost.pop(name, None)
         self.outputs.pop(name, None)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import ClassVar, Protocol
@@ -36,7 +36,15 @@ from magnetar.metadata.model.records import (
     TopicRecord,
 )
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
-from magnetar.shard.dispatch.dispatcher import Activated, CaughtUp, Deactivated, Deliver, EndReached, Notice
+from magnetar.shard.dispatch.dispatcher import (
+    Activated,
+    CaughtUp,
+    Deactivated,
+    Deliver,
+    EndReached,
+    LoadedBatch,
+    Notice,
+)
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, InvalidCredit, Pacer
 from magnetar.shard.dispatch.queue import QueueDispatch
@@ -523,6 +531,10 @@ class Subscription(ABC):
             self._log.ack(self.name, ranges=ranges)
             self._core.acked(None, ranges)
             self._notice_consumed()
+
+    def filter_with(self, reject: Callable[[Sequence[LoadedBatch]], Awaitable[None]]) -> None:
+        """Sets the function that acknowledges unwanted messages before their batches are dispatched."""
+        self._task.reject = reject
 
     def pass_below(self, offset: int, *, spares_pending: bool, first: int = 0) -> None:
         """Skips the messages from `first` up to the offset.

@@ -17,6 +17,7 @@ from magnetar.client._admin.definitions.keys import NEVER, POLICY_KEYS, Values, 
 from magnetar.client._core.names import checked_name, checked_namespace, full_topic
 from magnetar.client._core.text_forms import time_of
 from magnetar.client.errors import InvalidArgument
+from magnetar.wire.filters import filter_of
 from magnetar.wire.names import DEFAULT_NAMESPACE, DEFAULT_TENANT
 
 SHARDS_MAX = 64
@@ -209,7 +210,15 @@ def _start(value: object) -> str:
     return time.isoformat()
 
 
-SUBSCRIPTION_KEYS: Mapping[str, Callable[[Any], object]] = {"type": _subscription_type, "start": _start}
+def _where(value: Any) -> dict[str, list[str]]:
+    return {name: list(values) for name, values in filter_of(value)}
+
+
+SUBSCRIPTION_KEYS: Mapping[str, Callable[[Any], object]] = {
+    "type": _subscription_type,
+    "start": _start,
+    "where": _where,
+}
 """The keys of a subscription, which are arguments of `subscriptions.create`. Their readers raise ValueError."""
 
 

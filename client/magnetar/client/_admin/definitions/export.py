@@ -16,7 +16,7 @@ from magnetar.client._admin.definitions.document import (
 from magnetar.client._admin.definitions.keys import Values
 from magnetar.client._admin.definitions.planner import DEAD_LETTER_POLICY, held_grants
 from magnetar.client._admin.definitions.steps import effective, own_values
-from magnetar.client._admin.results import KAFKA_GROUP
+from magnetar.client._admin.results import KAFKA_GROUP, SubscriptionSummary
 from magnetar.client.errors import NotAuthorized, TopicNotFound
 from magnetar.wire.names import REDRIVE
 
@@ -68,10 +68,13 @@ async def _topic(admin: AdminApi, name: str) -> TopicDefinition | None:
         if found.subscriptions == (REDRIVE,) and policy == DEAD_LETTER_POLICY:
             return None
         listed = await admin.subscriptions.list(name, open_only=True) if found.subscriptions else ()
-        subscriptions = {
-            one.subscription: {"type": one.type} if one.type else {} for one in listed if one.type != KAFKA_GROUP
-        }
+        subscriptions = {one.subscription: _subscription(one) for one in listed if one.type != KAFKA_GROUP}
         if found.partitions:
             return TopicDefinition(None, len(found.partitions), policy, subscriptions)
         return TopicDefinition(min(open_shards(found), SHARDS_MAX), None, policy, subscriptions)
     return None
+
+
+def _subscription(found: SubscriptionSummary) -> dict[str, object]:
+    where = {name: list(values) for name, values in (found.where or {}).items()}
+    return {key: value for key, value in (("type", found.type), ("where", where)) if value}

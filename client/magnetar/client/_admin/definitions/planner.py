@@ -33,6 +33,7 @@ from magnetar.client._admin.definitions.steps import (
 )
 from magnetar.client._admin.results import TopicDescription
 from magnetar.client.errors import AlreadyExists, InvalidArgument, NotAuthorized, OrderRefused, TopicNotFound
+from magnetar.wire.filters import filter_of, filter_text
 from magnetar.wire.names import REDRIVE
 
 PARTITIONS_RETENTION = timedelta(days=7)
@@ -174,7 +175,7 @@ class Planner:
             await self._layout(found, wanted, create)
             is_for_dead_letters = REDRIVE in found.subscriptions
             await self._topic_policy(found, await self._kept(topic, wanted) if is_for_dead_letters else wanted.policy)
-            await self._check_types(found, wanted)
+            await self._check_subscriptions(found, wanted)
         for name, keys in wanted.subscriptions.items():
             if found is None or name not in found.subscriptions:
                 # In a new topic, the subscription must get what producers publish while the plan is carried out.
@@ -234,9 +235,10 @@ class Planner:
             self._steps.append(create)
             self._changes.append(DefinitionChange("update", "topic", topic, "shards", shards, wanted.shards))
 
-    async def _check_types(self, found: TopicDescription, wanted: TopicDefinition) -> None:
+    async def _check_subscriptions(self, found: TopicDescription, wanted: TopicDefinition) -> None:
         types = {name: keys["type"] for name, keys in wanted.subscriptions.items() if "type" in keys}
-        if types.keys().isdisjoint(found.subscriptions):
+        filters = {name: filter_of(keys["where"]) for name, keys in wanted.subscriptions.items() if "where" in keys}
+        if {*types, *filters}.isdisjoint(found.subscriptions):
             return
         entry = entry_name("topics", found.topic)
         with about(entry):
@@ -246,6 +248,11 @@ class Planner:
                 raise OrderRefused(
                     f"{entry}.subscriptions.{one.subscription}.type: the subscription is a {one.type}, and its type "
                     "cannot change: correct the file, or delete the subscription"
+                )
+            if filters.get(one.subscription, stored := filter_of(one.where)) != stored:
+                raise OrderRefused(
+                    f"{entry}.subscriptions.{one.subscription}.where: the subscription's filter is "
+                    f"{filter_text(stored)}, and it cannot change: correct the file, or delete the subscription"
                 )
 
     # --- grants ---
