@@ -199,7 +199,7 @@ class LayoutFeed:
 
     def _other_brokers(self) -> list[str]:
         """Returns the candidates for the spare stream. If the main stream's broker is not listed, none can miss it."""
-        last = self._main and self._main.last
+        last = None if self._main is None else self._main.last
         if last is None or last.address not in last.brokers:
             return []
         return [address for address in last.brokers if address != last.address]

@@ -698,7 +698,7 @@ def retention_policy_to_message(policy: RetentionPolicy) -> pb.KeepingPolicy:
         compaction_max_lag_us=policy.compaction_max_lag_us,
         compaction_ratio=policy.compaction_ratio,
         tombstone_retention_us=policy.tombstone_retention_us,
-        compare_keys=policy.compare_keys,
+        compare_keys=cast("bool", policy.compare_keys),  # None leaves the field unset.
     )
 
 

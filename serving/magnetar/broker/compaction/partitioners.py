@@ -50,7 +50,7 @@ def followed_by(keys: Sequence[bytes], place: pb.PartitionPlace, candidates: int
     return candidates
 
 
-def followed_by_batch(batch: bytes, place: pb.PartitionPlace, candidates: int) -> int | None:
+def followed_by_batch(batch: bytes | memoryview, place: pb.PartitionPlace, candidates: int) -> int | None:
     """Returns some of the candidates that send all keys of a stored batch to this place, or None if it has no keys.
 
     Only the keys are decoded, and not even those for a native batch, whose header has the range of their slots.
