@@ -18,10 +18,12 @@ UNBATCHED_MAX = 3
 
 REQUESTS_MAX = 64
 
-GATHER_S_PER_REQUEST = 0.001
-"""A batch waits this long for each request of the previous batch, which is about the CPU time that a call costs."""
-GATHER_S_MIN = 0.004
-GATHER_S_MAX = 0.025
+QUIET_S_PER_REQUEST = 0.002
+"""A batch is sent once no request has joined it for this long, multiplied by the size of the previous batch."""
+QUIET_S_MIN = 0.004
+QUIET_S_MAX = 0.015
+GATHER_S_MAX = 0.04
+"""The longest time that a request waits for others."""
 
 BUSY_S = 0.25
 """After a batch of several requests, all requests are batched for this long, because their callers will make more."""
@@ -72,6 +74,8 @@ class Batcher(Generic[RequestT, ResultT]):
         self._gathered: list[tuple[RequestT, asyncio.Future[ResultT | None]]] = []
         """The next batch. A result of None tells the caller to send its request on its own."""
         self._timer: asyncio.TimerHandle | None = None
+        self._first_s = self._last_s = 0.0
+        """When the first and the last request joined the next batch."""
         self._callers = 0
         self._last_size = 0
         self._busy_until_s = -math.inf
@@ -97,13 +101,22 @@ class Batcher(Generic[RequestT, ResultT]):
         loop = asyncio.get_running_loop()
         result: asyncio.Future[ResultT | None] = loop.create_future()
         self._gathered.append((request, result))
+        self._last_s = loop.time()
         if len(self._gathered) == REQUESTS_MAX:
             self._flush()
         elif self._timer is None:
-            expected = self._last_size if loop.time() < self._busy_until_s else 0
-            gather_s = min(max(expected * GATHER_S_PER_REQUEST, GATHER_S_MIN), GATHER_S_MAX)
-            self._timer = loop.call_later(gather_s, self._flush)
+            self._first_s = self._last_s
+            self._flush_when_due(-math.inf)
         return await result
+
+    def _flush_when_due(self, waited_until_s: float) -> None:
+        expected = self._last_size if self._first_s < self._busy_until_s else 0
+        quiet_s = min(max(expected * QUIET_S_PER_REQUEST, QUIET_S_MIN), QUIET_S_MAX)
+        due_s = min(self._last_s + quiet_s, self._first_s + GATHER_S_MAX)
+        if due_s <= waited_until_s:
+            self._flush()
+        else:
+            self._timer = asyncio.get_running_loop().call_at(due_s, self._flush_when_due, due_s)
 
     def _flush(self) -> None:
         if self._timer is not None:
