@@ -70,7 +70,7 @@ async def faults_in_batches(race: Race, client: Client) -> None:
 
     async with AsyncExitStack() as stack:
         shards = [(await client.admin.topics.create(topic)).shards[0].shard for topic in TOPICS]
-        producers = [await stack.enter_async_context(client.producer(topic, timeout=120)) for topic in TOPICS]
+        producers = [await stack.enter_async_context(client.producer(topic, timeout=40)) for topic in TOPICS]
         await send_to_all()
         for number, (fault, spared, count) in enumerate([*kills, conflicts]):
             faults.fault, faults.spared, faults.left = fault, spared, count
