@@ -161,6 +161,7 @@ class Pipeline:
         time: str | None = None,
         late: str | timedelta = LATE,
         columns: Mapping[str, str] | None = None,
+        message_columns: Sequence[str] = (),
     ) -> None:
         """Declares how queries see a topic as a stream. A topic that is read with the defaults needs no declaration.
 
@@ -173,13 +174,16 @@ class Pipeline:
             late: The allowed lateness: how long after newer rows of the same shard a row may arrive.
             columns: DuckDB types by column name, for columns that are missing from the first rows of the topic or have
                 a different type there.
+            message_columns: `_key` and `_properties`, if queries read these columns from the messages. `*` omits them.
 
         Raises:
             InvalidArgument: An argument is not valid, or the name is already declared or used by a query.
         """
         full = full_topic(topic)
         late_us = microseconds("late", late)
-        self._declare(StreamInput(_sql_name(full, name), full, _column(time), late_us, _checked_columns(columns)))
+        self._declare(
+            StreamInput(_sql_name(full, name), full, _column(time), late_us, *_types(columns, message_columns))
+        )
 
     def table(
         self,
@@ -189,6 +193,7 @@ class Pipeline:
         key: str | None = None,
         time: str | None = None,
         columns: Mapping[str, str] | None = None,
+        message_columns: Sequence[str] = (),
     ) -> None:
         """Declares a topic as a table, in which queries see the newest row of each key.
 
@@ -200,12 +205,15 @@ class Pipeline:
             key: The column that holds the key. Defaults to the message key.
             time: The column that holds the event time, as in `stream`.
             columns: DuckDB types by column name, as in `stream`.
+            message_columns: The columns that come from the messages, as in `stream`.
 
         Raises:
             InvalidArgument: An argument is not valid, or the name is already declared or used by a query.
         """
         full = full_topic(topic)
-        self._declare(TableInput(_sql_name(full, name), full, _column(key), _column(time), _checked_columns(columns)))
+        self._declare(
+            TableInput(_sql_name(full, name), full, _column(key), _column(time), *_types(columns, message_columns))
+        )
 
     def view(self, name: str, query: str) -> None:
         """Gives a query a name, under which later queries read its rows. The rows are not published.
@@ -668,6 +676,17 @@ def _column(name: object) -> str | None:
     if name is not None and not isinstance(name, str):
         raise InvalidArgument(f"the name of a column must be a string: type=`{type(name).__name__}`")
     return name
+
+
+def _types(columns: Mapping[str, str] | None, names: Sequence[str]) -> tuple[Mapping[str, str], Mapping[str, str]]:
+    """Returns the types of the declared fields, and those of the message columns with these names."""
+    declared = _checked_columns(columns)
+    if not names:
+        return declared, {}
+    from magnetar.pipelines._model.sql.message_columns import message_types
+
+    of_messages = message_types(names, declared)
+    return {name: type for name, type in declared.items() if name not in of_messages}, of_messages
 
 
 def _checked_columns(columns: Mapping[str, str] | None) -> Mapping[str, str]:

@@ -258,7 +258,7 @@ def test_a_row_uses_as_much_state_with_many_keys_as_with_few(name, monkeypatch):
         ("SELECT {'k': k} AS o, count(*) FROM s GROUP BY o", "by a whole object"),
         ("SELECT k, arg_max(x, t, 3) FROM s GROUP BY k", r"arg_max\(\) with a number of rows: use QUALIFY"),
         ("SELECT window_start, count(*) FROM s GROUP BY ALL", "window_start needs windows: pass every="),
-        ("SELECT _key, count(*) FROM s GROUP BY ALL", "_key exists only in `magnetar sql`"),
+        ("SELECT _key, count(*) FROM s GROUP BY ALL", "pass message_columns="),
         ("SELECT k, sum(y) FROM s GROUP BY k", "s has no column y"),
         ("SELECT 1", "reads no topic"),
     ],

@@ -21,6 +21,7 @@ from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
 from magnetar.pipelines._model.guards import Guard
 from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines._model.sql.message_columns import check_stored
 from magnetar.pipelines._model.steps import SqlStep, TableInput
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import NULL, ValueType, merged
@@ -128,7 +129,9 @@ class Queries:
         """Uses the columns that an earlier run stored."""
         of = self._inputs[topic]
         try:
-            columns = TopicColumns.decode(stored).declared(of.columns, of.time)
+            if of.message_columns and topic in self._tables:
+                check_stored(of.message_columns, (row.value for row in self._state.rows(f"table/{topic}").values()))
+            columns = TopicColumns.decode(stored).declared({**of.columns, **of.message_columns}, of.time)
             if topic in self._tables and "format" not in json.loads(stored):
                 columns = self._tables[topic].widened(columns)
             self._learn_key(topic, ())
@@ -229,6 +232,8 @@ class Queries:
                 why = reasons[0] if reasons else "the rows are empty"
                 raise InvalidArgument(f"queries need JSON objects with columns: {why} (topic=`{topic}`)")
             return False
+        if of.message_columns:
+            found = found.declared({**of.columns, **of.message_columns}, of.time)
         self._growing[topic].check_renamed(found, full)
         found = self._growing[topic].with_decimals(found, full, self._results)
         found = replace(found, guarded=self._guarded_fields(topic, {**self._columns, topic: found}))

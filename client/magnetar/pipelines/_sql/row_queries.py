@@ -24,6 +24,7 @@ from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.plan import row_by_row
 from magnetar.pipelines._model.result_origins import renamed_columns
 from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines._model.sql.message_columns import MESSAGE_TYPES
 from magnetar.pipelines._model.sql.python_functions import function_failure
 from magnetar.pipelines._model.sql.tumble import EXAMPLE
 from magnetar.pipelines._model.steps import SqlStep
@@ -33,7 +34,7 @@ from magnetar.pipelines._sql.query_results import results_of, rows_of, target_ty
 from magnetar.pipelines._sql.result_forms import ResultForms
 from magnetar.pipelines._state.result_columns import ResultColumns
 
-_MESSAGE_COLUMNS = ("_key", "_publish_time", "_event_time", "_shard", "_offset", "_properties", "_payload", "_deleted")
+_MESSAGE_COLUMNS = ("_publish_time", "_event_time", "_shard", "_offset", "_payload", "_deleted")
 
 NOT_OF_A_ROW = (duckdb.OperationalError, duckdb.FatalException, duckdb.BinderException)
 """Errors that no single row causes: memory or disk is full, or the query does not fit the columns.
@@ -238,6 +239,11 @@ def explained(error: Exception, step: SqlStep, columns: Mapping[str, str]) -> st
         text = f'{missing[1]} needs windows: pass every="1 hour", or group by an expression such as date_trunc()'
     elif re.search(r"Function with name (tumble|hop)\w* does not exist", text, re.IGNORECASE):
         text = f"TUMBLE is supported only after FROM, as in {EXAMPLE}"
+    elif missing and missing[1].lower() in MESSAGE_TYPES:
+        text = (
+            f"{missing[1]} is not a field of the payload: to read it from the message, pass "
+            f'message_columns=["{missing[1].lower()}"] to stream() or table(), and name it in each subquery'
+        )
     elif missing and missing[1].lower() in _MESSAGE_COLUMNS:
         text = (
             f"the message column {missing[1]} exists only in `magnetar sql` and read_sql(), whereas a pipeline sees "

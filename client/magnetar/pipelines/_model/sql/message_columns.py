@@ -9,7 +9,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from magnetar.client.errors import InvalidArgument
@@ -25,6 +25,16 @@ def message_types(names: Sequence[str], declared: Mapping[str, str]) -> dict[str
     if not isinstance(names, list | tuple) or not all(name in MESSAGE_TYPES for name in names):
         raise InvalidArgument(f'message_columns must be a list of "_key" and "_properties" (message_columns=`{names}`)')
     return {name: declared.get(name, type) for name, type in MESSAGE_TYPES.items() if name in names}
+
+
+def check_stored(names: Collection[str], payloads: Iterable[bytes]) -> None:
+    """Raises InvalidArgument if a table has stored a row without one of these columns, which would read as NULL."""
+    for payload in filter(None, payloads):
+        for name in (one for one in names if not _may_have(payload, [one])):
+            raise InvalidArgument(
+                f"the stored rows of a table lack the message column {name}: read the table again with "
+                "`magnetar pipelines reset`:"
+            )
 
 
 def with_message_columns(types: Mapping[str, str], rows: RowGroup) -> RowGroup:

@@ -15,10 +15,13 @@ from magnetar.pipelines._model.columns import TopicColumns
 from magnetar.pipelines._model.functions import NeedsRebuild
 from magnetar.pipelines._model.plan import query_text, syntax_tree
 from magnetar.pipelines._model.result_origins import reads_whole_rows
+from magnetar.pipelines._model.sql.syntax import is_window, nodes
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._model.value_types import DOUBLE, JSON, NULL, arrow_type, is_number, merged
+from magnetar.pipelines._sql.running.neighbours import reach_of
 
-FORMAT = 1
+FORMAT = 2
+"""The newest format. Only a step that may use `Neighbours` has it, because earlier versions would misread its ids."""
 
 
 def definition_of(
@@ -43,7 +46,8 @@ def definition_of(
         facts["normalizes"] = "JSON"
     if correlations:
         facts["correlations"] = sorted(correlations)
-    return json.dumps({"format": FORMAT, "expires": step.ttl_us is not None, **facts})
+    has_neighbours = any(is_window(one) and reach_of([one]) for one in nodes(syntax_tree(step.query)))
+    return json.dumps({"format": FORMAT if has_neighbours else 1, "expires": step.ttl_us is not None, **facts})
 
 
 def check_unchanged(step: str, stored: str, current: str) -> None:

@@ -33,7 +33,7 @@ from magnetar.pipelines._sql.running.planner import Plan, plan
 from magnetar.pipelines._sql.running.table_keys import set_table_key, table_key
 from magnetar.pipelines._sql.running.upserts import Upserts
 from magnetar.pipelines._state.outbox import is_sink
-from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.result_columns import NullKey, ResultColumns
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.sinks import Sink, set_key
 from magnetar.runtime.clock import wall_clock_us
@@ -252,7 +252,7 @@ class RunningStep:
                 return [result for half in halves for result in self._add(whole, half, rows, dead)]
             reason = self._explained(error)
             if self.step.errors == "stop" or isinstance(error, NOT_OF_A_ROW):
-                remedy = "" if isinstance(error, NOT_OF_A_ROW) else '; errors="dead-letter" skips such rows'
+                remedy = "" if isinstance(error, (*NOT_OF_A_ROW, NullKey)) else '; errors="dead-letter" skips such rows'
                 raise StepFailed(f"{reason} {rows[indexes[0]].described}{remedy}") from None
         dead.setdefault(indexes[0], reason)
         # If the input is a table, the failing row still replaces the former row of its key. That former row must
