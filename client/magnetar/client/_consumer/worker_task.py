@@ -10,9 +10,10 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from contextvars import copy_context
 from dis import opname
+from functools import partial
 from inspect import (
     CORO_CREATED,
     GEN_CREATED,
@@ -51,10 +52,59 @@ CANCEL_S = 5.0
 RETURNED_WORK_S = 10.0
 """How long a worker waits for the work that a handler has returned before it logs what it is waiting for."""
 
+THREAD_CHECK_S = 0.05
+"""The interval at which a worker checks on the handler threads that have outlasted the grace period."""
+
 Handler = Callable[[Message], object]
 """A message handler. An `async def` runs as a task, and a plain `def` runs in a thread."""
 
+Around = Callable[[Message], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
+"""Returns a context manager that encloses one call of a handler, in the handler's own thread or task."""
+
 log = logging.getLogger("magnetar.client")
+
+
+def check_worker(handle: Handler, concurrency: int, grace_s: float) -> None:
+    """Validates the arguments of `run`. Raises InvalidArgument."""
+    if not callable(handle):
+        raise InvalidArgument(f"run() takes a function that handles a message (type=`{type(handle).__name__}`)")
+    if isgeneratorfunction(handle) or isasyncgenfunction(handle):
+        raise InvalidArgument("run() takes a function that handles a message, not a generator: remove `yield`")
+    if not 1 <= concurrency <= CONCURRENCY_MAX:
+        raise InvalidArgument(f"concurrency must be 1 to {CONCURRENCY_MAX} (concurrency=`{concurrency}`)")
+    if not 0.0 <= grace_s <= GRACE_S_MAX:
+        raise InvalidArgument(f"grace must be 0 to {GRACE_S_MAX:.0f} seconds (grace=`{grace_s}`)")
+
+
+def is_async(handle: Handler) -> bool:
+    return iscoroutinefunction(handle) or iscoroutinefunction(getattr(handle, "__call__", None))  # noqa: B004
+
+
+def enclosed(handle: Handler, around: Around | None) -> Handler:
+    """Returns a handler of the same kind that calls `handle` inside the context manager from `around`."""
+    if around is None:
+        return handle
+    return partial(_await_inside if is_async(handle) else _call_inside, around, handle)
+
+
+def _call_inside(around: Around, handle: Handler, message: Message) -> object:
+    context = around(message)
+    if not isinstance(context, AbstractContextManager):
+        raise TypeError("around= must return a context manager for `with`, because the handler is a plain `def`")
+    with context:
+        return handle(message)
+    return None  # The context manager has suppressed the handler's exception.
+
+
+async def _await_inside(around: Around, handle: Callable[[Message], Any], message: Message) -> object:
+    context = around(message)
+    if isinstance(context, AbstractAsyncContextManager):
+        async with context:
+            return await handle(message)
+    else:
+        with context:
+            return await handle(message)
+    return None  # The context manager has suppressed the handler's exception.
 
 
 class WorkerTask:
@@ -64,17 +114,10 @@ class WorkerTask:
         self, core: ConsumerCore, handle: Handler, concurrency: int, grace_s: float, *, awaits_returned: bool = True
     ) -> None:
         """Validates the arguments of `run`. Raises InvalidArgument."""
-        if not callable(handle):
-            raise InvalidArgument(f"run() takes a function that handles a message (type=`{type(handle).__name__}`)")
-        if isgeneratorfunction(handle) or isasyncgenfunction(handle):
-            raise InvalidArgument("run() takes a function that handles a message, not a generator: remove `yield`")
-        if not 1 <= concurrency <= CONCURRENCY_MAX:
-            raise InvalidArgument(f"concurrency must be 1 to {CONCURRENCY_MAX} (concurrency=`{concurrency}`)")
-        if not 0.0 <= grace_s <= GRACE_S_MAX:
-            raise InvalidArgument(f"grace must be 0 to {GRACE_S_MAX:.0f} seconds (grace=`{grace_s}`)")
+        check_worker(handle, concurrency, grace_s)
         self._core = core
         self._handle = handle
-        self._is_async = iscoroutinefunction(handle) or iscoroutinefunction(getattr(handle, "__call__", None))  # noqa: B004
+        self._is_async = is_async(handle)
         self._grace_s = grace_s
         self._awaits_returned = awaits_returned
         self._has_reported_returned = False
@@ -95,8 +138,13 @@ class WorkerTask:
         A handler's task may be started by the previous task of the same key, and would otherwise inherit that task's
         context variables.
         """
-        self._in_threads: set[asyncio.Task[Any] | None] = set()
-        """Tasks whose handlers are running in a thread, where they cannot be cancelled."""
+        self._in_threads: dict[asyncio.Task[Any] | None, Future[object]] = {}
+        """Tasks whose handlers are running in a thread, where they cannot be cancelled, each with the thread's work."""
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether no handler can start, because too many threads are still running after their ack timeout."""
+        return self._workload.is_stuck
 
     def signalled(self) -> None:
         """Handles a termination signal. The first signal stops the consumer, and the second cancels the handlers."""
@@ -142,6 +190,7 @@ class WorkerTask:
                 self._core.behind.remove(self._waiting_behind)
                 self._core.release(self._workload.stop())
             await self._let_end(self._grace_s)
+            await self._let_threads_end()
         finally:
             self._core.on_overdue.remove(self._cancel_overdue)
             self._cancel()
@@ -254,7 +303,7 @@ class WorkerTask:
         if self._threads is None:
             result = self._handle(message)
         else:
-            result = await self._call_in_thread(message)
+            result = await self._call_in_thread(self._threads, message)
         if isawaitable(result):
             result = await self._in_order(result)
         if result is None:
@@ -332,24 +381,24 @@ class WorkerTask:
                 loop.call_soon_threadsafe(ended.set)
 
         work.add_done_callback(notify)
-        self._in_threads.add(task)
+        self._in_threads[task] = work
         try:
             await ended.wait()
         finally:
-            self._in_threads.discard(task)
+            del self._in_threads[task]
         return _call_for_loop(work.result)
 
-    async def _call_in_thread(self, message: Message) -> object:
+    async def _call_in_thread(self, threads: ThreadPoolExecutor, message: Message) -> object:
         """Calls a plain function. It may return a coroutine, as `lambda message: handle(message, db)` does."""
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        self._in_threads.add(task)
+        task = asyncio.current_task()
+        work = self._in_threads[task] = threads.submit(copy_context().run, _call_for_loop, self._handle, message)
         try:
-            running = loop.run_in_executor(self._threads, copy_context().run, _call_for_loop, self._handle, message)
+            running = asyncio.wrap_future(work)
             if running.done():
                 await asyncio.sleep(0)  # A nack that the handler has passed to the loop must precede the ack.
             result = await running
         finally:
-            self._in_threads.discard(task)
+            del self._in_threads[task]
         if task in self._overdue and iscoroutine(result):
             result.close()
             raise TimeoutError("the ack timeout expired before the handler's coroutine started")
@@ -384,7 +433,43 @@ class WorkerTask:
                 while self._tasks:
                     await asyncio.wait(self._tasks)
 
+    async def _let_threads_end(self) -> None:
+        """Cancels the handlers that can be cancelled, and waits for those that are running in a thread.
+
+        Releasing a thread's message would make another worker do the job at the same time, and returning would let the
+        application close the client that the thread uses. The process waits for the thread in any case. A second signal
+        or the message's ack timeout ends the wait.
+        """
+        if threads := self._held_by_threads():
+            log.warning(
+                "%d handler threads are still running after the grace period, so the worker keeps their messages and "
+                "waits: a second signal releases the messages (subscription=`%s`)",
+                len(threads), self._core.subscription,
+            )  # fmt: skip
+        while threads and self._core.lifetime.over is None:
+            for task in self._tasks.keys() - threads:
+                if not task.cancelling():
+                    self._cancel_one(task)
+            await asyncio.wait(threads, timeout=THREAD_CHECK_S)
+            threads = self._held_by_threads()
+
+    def _held_by_threads(self) -> set[asyncio.Task[None]]:
+        """Returns the tasks that still hold their message, and whose thread is running or has only just returned."""
+        return {
+            task
+            for task in self._tasks.keys() - self._overdue
+            if (work := self._in_threads.get(task)) is not None
+            and (work.running() or work.done())
+            and not task.cancelling()
+        }
+
     def _cancel(self) -> None:
+        for task, work in self._in_threads.items():
+            if task is not None and work.running() and not task.cancelling() and task not in self._overdue:
+                log.warning(
+                    "a handler thread cannot be cancelled, so it continues while its message goes to another consumer "
+                    "(subscription=`%s` message=`%s`)", self._core.subscription, self._tasks[task][0].id,
+                )  # fmt: skip
         for task in self._tasks:
             self._cancel_one(task)
 
