@@ -1,0 +1,163 @@
+"""`shared` and the client that it returns."""
+
+from __future__ import annotations
+
+import inspect
+import signal
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+from magnetar.client import sync
+from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
+from magnetar.client._consumer.worker_group import WorkerGroup
+from magnetar.client._consumer.worker_task import Around
+from magnetar.client._core.lifetime import checked_timeout
+from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._producer.batching import Batching
+from magnetar.client._transport.contexts import PathLike
+from magnetar.client._transport.credentials import TokenLike
+from magnetar.client.app._connection import Connection
+from magnetar.client.app._consumer import SharedQueueConsumer
+from magnetar.client.app._producer import SharedProducer
+from magnetar.client.client import FROM_ENVIRONMENT
+from magnetar.client.errors import InvalidArgument
+from magnetar.client.message import Message
+from magnetar.client.positions import EARLIEST, Start
+from magnetar.client.producer import PENDING_BYTES_DEFAULT, Compression
+from magnetar.client.schema import SchemaOf, SentT, ValueT
+
+
+class SharedClient:
+    """A blocking client that lives as long as its process. Get it with `shared`.
+
+    It connects on first use, and again after a fork or `close`. When the process exits, it flushes its producers.
+    """
+
+    def __init__(self, connect: Callable[[], sync.Client]) -> None:
+        self._connection = Connection(connect)
+        self._producers: dict[str, list[SharedProducer[Any]]] = {}
+
+    def producer(
+        self,
+        topic: str,
+        *,
+        schema: SchemaOf[SentT] | None = None,
+        batching: Batching = Batching(),
+        compression: Compression = "none",
+        max_pending_bytes: int = PENDING_BYTES_DEFAULT,
+        create: bool = True,
+        timeout: float | None = None,
+    ) -> SharedProducer[SentT]:
+        """Declares a producer. Equal arguments return the same object. See `magnetar.client.Client.producer`.
+
+        A shared producer has neither a name nor exclusive access, because the processes would fence each other.
+        """
+        options = {
+            "schema": schema,
+            "batching": batching,
+            "compression": compression,
+            "max_pending_bytes": max_pending_bytes,
+            "create": create,
+            "timeout": timeout,
+        }
+        with self._connection.lock:
+            known = self._producers.setdefault(full_topic(topic), [])
+            producer = next((one for one in known if one._options == options), None)
+            if producer is None:
+                known.append(producer := SharedProducer(self._connection, topic, options))
+        return producer
+
+    def queue_consumer(
+        self,
+        topic: str | Sequence[str],
+        *,
+        subscription: str,
+        schema: SchemaOf[ValueT] | None = None,
+        start: Start = EARLIEST,
+        **options: Any,
+    ) -> SharedQueueConsumer[ValueT]:
+        """Declares a queue consumer for `run`. See `magnetar.client.Client.queue_consumer` for the options.
+
+        A new subscription starts at EARLIEST by default, so that its first worker gets the jobs that are stored.
+        """
+        inspect.signature(sync.Client.queue_consumer).bind(self, topic, subscription=subscription, **options)
+        options |= {"schema": schema, "start": start}
+        return SharedQueueConsumer(self._connection, topic, checked_name("subscription", subscription), options)
+
+    def run(
+        self,
+        handlers: Mapping[SharedQueueConsumer[Any], Callable[[Message[Any]], object]],
+        *,
+        concurrency: int | Mapping[SharedQueueConsumer[Any], int] = 8,
+        grace: float = 30.0,
+        stop_on: Sequence[signal.Signals] = STOP_SIGNALS,
+        around: Around | None = None,
+        health_port: int | None = None,
+        health_host: str = "127.0.0.1",
+    ) -> None:
+        """Runs a worker for each consumer, until a stop signal arrives, a consumer is stopped or a worker fails.
+
+        The call waits for a cluster that is unavailable. Each worker behaves as in `magnetar.client.QueueConsumer.run`.
+
+        Args:
+            handlers: The handler of each consumer.
+            concurrency: The number of messages that each worker handles at the same time, or a dict with that number
+                for some of the consumers.
+            grace: Seconds that handlers have to finish after the stop.
+            stop_on: The stop signals.
+            around: A function that takes a message and returns a context manager. The handler runs inside it, in the
+                same thread or task.
+            health_port: If set, `/livez` and `/readyz` are served over HTTP on this port.
+            health_host: The address on which the health port listens.
+
+        Raises:
+            InvalidArgument: An argument is invalid, or the health port cannot be opened.
+            MagnetarError: A consumer has become unusable. The other workers have finished their messages.
+        """
+        group = WorkerGroup(SharedQueueConsumer, handlers, concurrency, grace, around)
+        if any(consumer._connection is not self._connection for consumer in handlers):
+            raise InvalidArgument("a consumer belongs to another client: pass the same arguments to shared()")
+        with self.connection() as client, ExitStack() as stack:
+            portal = client._portal()
+            for consumer in handlers:
+                stack.enter_context(consumer._reserved(partial(portal.post, group.stop)))
+            stack.enter_context(calling_on(stop_on, partial(portal.post, group.signalled)))
+            portal.run(group.run(lambda consumer: consumer._opened(client), health_host, health_port))
+
+    @contextmanager
+    def connection(self) -> Iterator[sync.Client]:
+        """Yields the underlying client, for administration, readers and transactions. Do not close it or keep it."""
+        with self._connection.using(holds=True) as opened:
+            yield opened.client
+
+    def close(self) -> None:
+        """Flushes the producers and disconnects. The next call connects again, and reads the environment again."""
+        self._connection.close()
+
+
+_clients: dict[tuple[object, ...], SharedClient] = {}
+
+
+def shared(
+    servers: str = FROM_ENVIRONMENT,
+    *,
+    timeout: float = 30.0,
+    tls: bool | None = None,
+    ca: PathLike | None = None,
+    token: TokenLike | None = None,
+    certificate: PathLike | None = None,
+    context: PathLike | None = None,
+) -> SharedClient:
+    """Returns this process's client for these settings, without connecting. See `magnetar.client.connect` for them.
+
+    Equal arguments return the same client. The environment and the files are read when the client connects.
+    """
+    key = servers, checked_timeout(timeout), tls, ca, token, certificate, context
+    if (client := _clients.get(key)) is not None:
+        return client
+    connect = partial(
+        sync.connect, servers, timeout=timeout, tls=tls, ca=ca, token=token, certificate=certificate, context=context
+    )
+    return _clients.setdefault(key, SharedClient(connect))

@@ -1,0 +1,134 @@
+"""A producer that opens on its first use, and again whenever it has become unusable."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from typing import Any, Generic
+
+from magnetar.client import sync
+from magnetar.client._core.names import full_topic
+from magnetar.client.app._connection import Connection
+from magnetar.client.errors import MagnetarError
+from magnetar.client.message_id import MessageId
+from magnetar.client.schema import ValueT_contra
+
+log = logging.getLogger("magnetar.client")
+
+
+class SharedProducer(Generic[ValueT_contra]):
+    """Sends messages to one topic, from any thread. Declare it with `SharedClient.producer`.
+
+    The methods take the same arguments as those of `magnetar.client.Producer`. During an outage, a call waits for the
+    cluster up to the client's timeout and then raises ClusterUnavailable. A later call tries again.
+
+    Attributes:
+        topic: The full topic name, `tenant/namespace/topic`.
+    """
+
+    def __init__(self, connection: Connection, topic: str, options: Mapping[str, Any]) -> None:
+        self.topic = full_topic(topic)
+        self._connection = connection
+        self._options = options
+        self._failure: MagnetarError | None = None
+        """The latest failure of a `send_nowait` message since the last `flush`."""
+
+    def send(self, payload: ValueT_contra | Mapping[str, Any], **options: Any) -> MessageId:
+        """Sends one message and waits until it is durable. See `magnetar.client.Producer.send`."""
+        with self._opened() as producer:
+            return producer.send(payload, **options)
+
+    async def asend(self, payload: ValueT_contra | Mapping[str, Any], **options: Any) -> MessageId:
+        """Like `send`, for an `async def` in any event loop. Cancelling the call does not withdraw the message."""
+        return await asyncio.to_thread(self.send, payload, **options)
+
+    def send_many(
+        self,
+        payloads: Iterable[ValueT_contra | Mapping[str, Any]],
+        keys: Iterable[str | bytes | None] | None = None,
+        **options: Any,
+    ) -> Sequence[MessageId]:
+        """Sends many messages and waits until all are durable. See `magnetar.client.Producer.send_many`."""
+        with self._opened() as producer:
+            return producer.send_many(payloads, keys, **options)
+
+    def send_nowait(self, payload: ValueT_contra | Mapping[str, Any], **options: Any) -> Future[MessageId]:
+        """Sends one message without waiting for its confirmation. See `magnetar.client.Producer.send_nowait`.
+
+        The first call waits until the producer is open. A failure is logged, and the future and `flush` raise it.
+        Other calls do not raise it, because they may belong to unrelated requests.
+        """
+        with self._opened() as producer:
+            future = producer.send_nowait(payload, **options)
+            future.add_done_callback(self._note_failure)
+            return future
+
+    def delete(self, key: str | bytes, **options: Any) -> MessageId:
+        """Sends a tombstone and waits until it is durable. See `magnetar.client.Producer.delete`."""
+        with self._opened() as producer:
+            return producer.delete(key, **options)
+
+    def cancel(self, id: MessageId | str) -> bool:
+        """Cancels a scheduled message. See `magnetar.client.Producer.cancel`."""
+        with self._opened() as producer:
+            return producer.cancel(id)
+
+    def flush(self) -> None:
+        """Waits until all messages sent before this call are confirmed.
+
+        Raises:
+            MagnetarError: A message from `send_nowait` has failed since the last `flush`.
+        """
+        if self._connection.is_open:
+            with self._connection.using() as (_, producers):
+                if (producer := _producer_of(producers.get(self))) is not None and _is_usable(producer):
+                    producer.flush()
+        failure, self._failure = self._failure, None
+        if failure is not None:
+            raise failure.again()
+
+    def _note_failure(self, future: Future[MessageId]) -> None:
+        if not future.cancelled() and isinstance(error := future.exception(), MagnetarError):
+            if self._failure is None or self._failure.args != error.args:  # A failed batch has many messages.
+                log.error("messages from send_nowait() have failed: %s", error)
+            self._failure = error.again()
+
+    @contextmanager
+    def _opened(self) -> Iterator[sync.Producer[Any]]:
+        """Yields the open producer. Simultaneous calls share one attempt to open it, so each waits for one timeout."""
+        with self._connection.using() as (client, producers):
+            portal = client._portal()
+            with self._connection.lock:
+                attempt = producers.get(self)
+                former = _producer_of(attempt)
+                if attempt is None or (attempt.done() and (former is None or not _is_usable(former))):
+                    attempt = producers[self] = portal._start(self._open(client, former))
+            if not attempt.done():
+                portal._check_thread()
+            try:
+                producer = portal._result(attempt)
+            except MagnetarError as error:
+                raise error.again() from None
+            yield producer
+
+    async def _open(self, client: sync.Client, former: sync.Producer[Any] | None) -> sync.Producer[Any]:
+        if former is not None:
+            with suppress(MagnetarError):  # Its failures have reached their senders.
+                await former._inner.close()
+        producer: sync.Producer[Any] = client.producer(self.topic, **self._options)
+        await producer._inner.__aenter__()
+        return producer
+
+
+def _producer_of(attempt: Future[sync.Producer[Any]] | None) -> sync.Producer[Any] | None:
+    """Returns the producer if the attempt to open it has succeeded."""
+    if attempt is None or not attempt.done() or attempt.cancelled() or attempt.exception() is not None:
+        return None
+    return attempt.result()
+
+
+def _is_usable(producer: sync.Producer[Any]) -> bool:
+    return producer._inner._lifetime.over is None

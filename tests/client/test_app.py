@@ -1,0 +1,260 @@
+"""The shared client and its workers, against a real server."""
+
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+from http.client import HTTPConnection
+
+import pytest
+
+from magnetar.client import ClientClosed, ClusterUnavailable, ConsumerBusy, InvalidArgument
+from magnetar.client.app import shared
+from magnetar.client.sync import connect
+from magnetar.client.testing import StandaloneServer
+
+pytestmark = pytest.mark.process
+
+WAIT_S = 60.0
+
+
+@pytest.fixture(scope="module")
+def server():
+    with StandaloneServer() as server:
+        yield server
+
+
+@pytest.fixture
+def app(server):
+    yield (client := shared(server.address))
+    client.close()
+
+
+def stored(server, topic):
+    with connect(server.address) as client, client.reader(topic, stop="latest") as reader:
+        return [message.payload for message in reader]
+
+
+def until(condition):
+    deadline = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+def probe(port, path):
+    connection = HTTPConnection("127.0.0.1", port, timeout=WAIT_S)
+    try:
+        connection.request("GET", path)
+        return connection.getresponse().status
+    except ConnectionError:
+        return None
+    finally:
+        connection.close()
+
+
+@contextmanager
+def program(server, text):
+    head = f"import os, sys, time\nfrom magnetar.client.app import shared\napp = shared({server.address!r})\n"
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, "-u", "-c", head + text], text=True, **pipes) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_simultaneous_first_requests_share_one_client_and_one_producer(server, app):
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(lambda _: shared(server.address).producer("first").send(b"x"), range(8)))
+    with app.connection() as client:
+        assert len(client._inner._lifetime.children) == 1
+    assert stored(server, "first") == [b"x"] * 8
+
+
+def test_messages_are_flushed_at_exit_in_the_parent_and_in_its_children(server):
+    text = """
+import multiprocessing
+from magnetar.client import Batching
+forks = app.producer("forks", batching=Batching(linger=1))
+forks.send_nowait(b"before")
+if not (pid := os.fork()):
+    forks.send_nowait(b"child")
+    sys.exit()
+os.waitpid(pid, 0)
+forks.send(b"between")
+child = multiprocessing.get_context("fork").Process(target=forks.send_nowait, args=(b"process",))
+child.start()
+child.join()
+forks.send_nowait(b"after")
+"""
+    with program(server, text) as process:
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    assert stored(server, "forks") == [b"before", b"child", b"between", b"process", b"after"]
+
+
+def test_a_fork_loses_no_message_of_other_threads(server):
+    text = """
+import threading
+busy, done, sent = app.producer("busy"), threading.Event(), []
+def send():
+    while not done.is_set():
+        sent.append(busy.send(b"thread"))
+threads = [threading.Thread(target=send) for _ in range(3)]
+busy.send(b"first")
+for thread in threads: thread.start()
+for _ in range(3):
+    if not (pid := os.fork()):
+        busy.send(b"child")
+        os._exit(0)
+    assert os.waitpid(pid, 0)[1] == 0
+done.set()
+for thread in threads: thread.join()
+print(len(sent))
+"""
+    with program(server, text) as process:
+        output, errors = process.communicate(timeout=WAIT_S)
+    assert "Traceback" not in errors
+    assert sorted(stored(server, "busy")) == [b"child"] * 3 + [b"first"] + [b"thread"] * int(output)
+
+
+def test_producers_and_workers_outlast_an_outage(server):
+    app, port, handled = shared(server.address, timeout=0.5), free_port(), []
+    used, unused = app.producer("outage"), app.producer("outage", compression="lz4")
+    queue = app.queue_consumer("outage", subscription="work")
+
+    def sends(producer):
+        try:
+            return producer.send(b"x")
+        except ClusterUnavailable:
+            return None
+
+    until(lambda: sends(used))
+    server.stop()
+    with ThreadPoolExecutor(9) as threads:
+        try:
+            running = threads.submit(app.run, {queue: handled.append}, health_port=port)
+            lost = used.send_nowait(b"lost")
+            assert list(threads.map(sends, [unused] * 8)) == [None] * 8
+            assert isinstance(lost.exception(WAIT_S), ClusterUnavailable)
+            assert [thread.name for thread in threading.enumerate()].count("magnetar-client") == 1
+            assert [probe(port, path) for path in ("/livez", "/readyz", "/")] == [200, 503, 404]
+            server.start()
+            until(lambda: sends(used) and sends(unused))
+            with pytest.raises(ClusterUnavailable):
+                used.flush()
+            used.flush()
+            until(lambda: probe(port, "/readyz") == 200 and len(handled) >= 3)
+        finally:
+            server.start()
+            queue.stop()
+        assert not isinstance(running.exception(WAIT_S), InvalidArgument | ClientClosed)
+    assert probe(port, "/livez") is None
+    app._connection.close_and_log()
+
+
+def test_a_hook_encloses_each_handler_in_its_own_thread_or_task(app):
+    events = []
+    plain, awaited = (app.queue_consumer("hooks", subscription=name) for name in ("plain", "awaited"))
+    app.producer("hooks").send(b"x")
+
+    @contextmanager
+    def around(message):
+        events.append(("enter", threading.get_ident()))
+        try:
+            yield
+        finally:
+            events.append(("exit", threading.get_ident()))
+
+    def handle(message):
+        events.append(("handle", threading.get_ident()))
+        if not message.redelivery_count:
+            raise KeyError
+        plain.stop()
+
+    app.run({plain: handle}, around=around)
+    for attempt in (events[:3], events[3:]):
+        assert attempt == [(name, attempt[0][1]) for name in ("enter", "handle", "exit")]
+
+    @asynccontextmanager
+    async def around_async(message):
+        yield
+        events.append("left")
+
+    async def handle_async(message):
+        events.append(await app.producer("hooks-out").asend(b"y"))
+        awaited.stop()
+
+    app.run({awaited: handle_async}, around=around_async)
+    assert (events[-2].offset, events[-1]) == (0, "left")
+
+
+def test_a_failed_worker_stops_the_others(app):
+    with app.connection() as client, client.stream_consumer("mixed", subscription="stream"):
+        queues = [app.queue_consumer("mixed", subscription=name) for name in ("queue", "stream")]
+        with pytest.raises(ConsumerBusy):
+            app.run(dict.fromkeys(queues, print))
+
+
+def test_wrong_arguments_are_refused_before_anything_runs(server, app):
+    queue = app.queue_consumer("wrong", subscription="work")
+    with pytest.raises(TypeError, match="ack_timout"):
+        app.queue_consumer("wrong", subscription="work", ack_timout=1)
+    with pytest.raises(InvalidArgument, match="takes a dict"):
+        app.run({print: queue})
+    with pytest.raises(InvalidArgument, match="concurrency must be"):
+        app.run({queue: print}, concurrency={queue: 0})
+    with pytest.raises(InvalidArgument, match="another client"):
+        shared(server.address, timeout=1).run({queue: print})
+    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(InvalidArgument, match="health port"):
+        app.run({queue: print}, health_port=taken.getsockname()[1])
+
+
+LONG_JOB = """
+def job(message):
+    print("started")
+    sys.stdin.readline()
+    app.producer(TOPIC + "-results").send(b"result")
+app.producer(TOPIC).send(b"job")
+app.run({app.queue_consumer(TOPIC, subscription="work"): job, app.queue_consumer("idle", subscription="work"): job},
+        grace=0)
+print("returned")
+"""
+
+
+@pytest.mark.parametrize("signals", [1, 2])
+def test_a_thread_keeps_its_message_and_its_client_until_a_second_signal(server, app, signals):
+    topic = f"long-{signals}"
+    with program(server, f"TOPIC = {topic!r}{LONG_JOB}") as process, app.connection() as client:
+        assert process.stdout.readline() == "started\n"
+        process.send_signal(signal.SIGTERM)
+        assert "still running after the grace period" in process.stderr.readline()
+        with client.queue_consumer(topic, subscription="work") as other:
+            assert other.receive_batch(timeout=0.3) == []
+            if signals == 2:
+                process.send_signal(signal.SIGTERM)
+                assert "cannot be cancelled" in process.stderr.readline()
+                assert process.stdout.readline() == "returned\n"
+                assert other.receive(WAIT_S).payload == b"job"
+            process.communicate("\n", timeout=WAIT_S)
+        assert process.returncode == 0
+        assert client.admin.subscriptions.describe(topic, "work").backlog_messages == signals - 1
+    assert stored(server, f"{topic}-results") == [b"result"]
+
+
+def test_the_ack_timeout_ends_the_wait_for_a_thread(app):
+    queue, released = app.queue_consumer("hung", subscription="work", ack_timeout=0.2), threading.Event()
+    app.producer("hung").send(b"x")
+    began = time.monotonic()
+    app.run({queue: lambda message: (queue.stop(), released.wait(WAIT_S))}, grace=0)
+    released.set()
+    assert time.monotonic() - began < WAIT_S
