@@ -33,6 +33,7 @@ from magnetar.wire.batch import (
     parse_header,
     slots,
 )
+from magnetar.wire.idempotency import IDEMPOTENCY_KEY, with_idempotency_key
 from magnetar.wire.kafka_compression import CodecMissing
 from magnetar.wire.original_id import ORIGINAL_ID, original_id_in
 from magnetar.wire.replicated import is_replicated, original_ids
@@ -222,6 +223,12 @@ class Message(Generic[ValueT_co]):
         if text is None and (originals := self._batch._originals) is not None:
             return MessageId(originals[0], originals[1][self._batch.indices[self._index]])
         return self.id if text is None else MessageId.parse(text)
+
+    @property
+    def idempotency_key(self) -> str | None:
+        """The idempotency key with which the message was sent, or None. Copies such as dead letters have it too."""
+        pairs = self._batch.stored_properties[self._index]
+        return pairs.get(IDEMPOTENCY_KEY) if pairs else None
 
     @property
     def topic(self) -> str:
@@ -448,6 +455,7 @@ class MessageBatch(Generic[ValueT_co]):
         for pairs in filter(None, column):
             if ORIGINAL_ID in pairs and original_id_in(pairs, self.topic):
                 del pairs[ORIGINAL_ID]
+            pairs.pop(IDEMPOTENCY_KEY, None)  # A program that forwards properties must not give it to its results.
         return column
 
     @cached_property
@@ -513,7 +521,7 @@ class MessageBatch(Generic[ValueT_co]):
 
     @cached_property
     def stored_properties(self) -> Sequence[Mapping[str, str] | None]:
-        """The properties of each message, including the one that holds `Message.original_id`."""
+        """The properties of each message, including those that hold its original id and its idempotency key."""
         try:
             return self.body.properties or [None] * self._length
         except MalformedBatch as error:
@@ -689,7 +697,7 @@ class BatchOfOne(MessageBatch):
         """Returns a batch that holds a copy of the message."""
         batch, index = message.batch, message.index
         keys, event_times = batch.key_column, batch.event_time_column
-        properties = batch.properties[index]
+        properties = with_idempotency_key(batch.properties[index], message.idempotency_key)
         if (stored := batch.stored_properties[index]) and ORIGINAL_ID in stored:
             properties = {**properties, ORIGINAL_ID: stored[ORIGINAL_ID]}
         if batch._originals is not None:

@@ -44,6 +44,7 @@ from magnetar.client._producer.throttled_timeout import wait_while_throttled
 from magnetar.client._producer.validation import (
     MESSAGE_BYTES_MAX,
     check_sizes,
+    checked_idempotency_key,
     checked_properties,
     key_column,
     key_to_bytes,
@@ -67,7 +68,8 @@ from magnetar.client.schema import ValueT_contra
 from magnetar.wire import names
 from magnetar.wire.batch import FOR_SUBSCRIPTION
 from magnetar.wire.compression import Codec
-from magnetar.wire.slots import slot_of, slots_of
+from magnetar.wire.idempotency import IDEMPOTENCY_KEY, fingerprint
+from magnetar.wire.slots import slot_of, slot_of_rare, slots_of
 
 PENDING_BYTES_DEFAULT = 64 << 20
 SEQUENCE_MAX = (1 << 62) - 1
@@ -137,8 +139,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
     Leaving the block waits up to the client's timeout for all messages to be confirmed.
 
     A confirmed message is durable and is stored once. Retries and reconnects neither duplicate nor reorder messages.
-    With a producer name and `sequence=`, this also holds across restarts. If a message fails and its receipt was not
-    awaited, the next call on the producer raises the failure.
+    With `idempotency_key=`, or a producer name and `sequence=`, this also holds across restarts. If a message fails and
+    its receipt was not awaited, the next call on the producer raises the failure.
     """
 
     def __init__(
@@ -292,6 +294,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         sequence: int | None = None,
+        idempotency_key: str | None = None,
     ) -> Receipt:
         """Adds one message to a batch without waiting.
 
@@ -318,11 +321,12 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             properties is not None
             or event_time is not None
             or sequence is not None
+            or idempotency_key is not None
             or self._checks_each
             or router.waiting
             or type(payload) is not bytes
         ):
-            return self._send_checked(payload, key, properties, event_time, sequence)
+            return self._send_checked(payload, key, properties, event_time, sequence, idempotency_key)
         # Fast path for a message with only a payload and a key that fits into the budget. `_checked`, `_enqueue` and
         # `Receipt.__init__` are inlined, because the calls would cost as much as all the other work.
         if key is None:
@@ -363,6 +367,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         sequence: int | None = None,
         deliver_at: datetime | str | None = None,
         deliver_after: Duration | None = None,
+        idempotency_key: str | None = None,
     ) -> MessageId:
         """Sends one message and waits until it is durable. If `max_pending_bytes` is reached, waits for capacity first.
 
@@ -382,6 +387,10 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
                 then the message waits in another topic (`orders.later` for `orders`), and the returned id refers to
                 that topic.
             deliver_after: Like `deliver_at`, but relative to now: a timedelta, seconds, or a text such as "36h".
+            idempotency_key: A text of up to 255 bytes that identifies the message, such as the id of a request. If any
+                producer has stored a message with the same `key` and idempotency key within the topic's
+                `idempotency_window` (10 minutes by default), nothing is stored, and that message's id is returned. It
+                cannot be combined with `sequence`.
 
         Returns:
             The message id.
@@ -392,23 +401,11 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             MagnetarError: Any error that `send_nowait` raises, except QueueFull.
         """
         if deliver_at is not None or deliver_after is not None:
-            if self._is_exclusive:
-                raise InvalidArgument("an exclusive producer cannot schedule messages: send them when they are due")
-            due_us = due_time_us(deliver_at, deliver_after)
-            # A message with a sequence goes to the schedule topic even if it is already due. It may be a resend, and
-            # only the topic that stored the original can recognize the duplicate.
-            if self._scheduled.takes(due_us, is_ordered=None not in (key, deliver_at)) or sequence is not None:
-                self._raise_failure()
-                if sequence is not None:
-                    _check_sequence(sequence)
-                self._check_scheduled_key(key)
+            due_us = self._due_in_schedule(key, sequence, idempotency_key, deliver_at, deliver_after)
+            if due_us is not None:
+                options: dict[str, Any] = {"key": key, "properties": properties, "event_time": event_time}
                 return await self._scheduled.send(
-                    self._payload_of(payload),
-                    due_us,
-                    key=key,
-                    properties=properties,
-                    event_time=event_time,
-                    sequence=sequence,
+                    self._payload_of(payload), due_us, sequence=sequence, idempotency_key=idempotency_key, **options
                 )
         if self._deletions.waiting and cast("object", payload) is not TOMBSTONE:
             await self._deletions.wait()  # Otherwise an earlier `delete` could delete this message.
@@ -416,13 +413,43 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             await self._router.drain()  # See `_lowest_sequence`.
         try:
             receipt = self.send_nowait(
-                payload, key=key, properties=properties, event_time=event_time, sequence=sequence
+                payload,
+                key=key,
+                properties=properties,
+                event_time=event_time,
+                sequence=sequence,
+                idempotency_key=idempotency_key,
             )
         except QueueFull:
-            message, cost = self._checked(payload, key, properties, event_time, sequence)
+            message, cost = self._checked(payload, key, properties, event_time, sequence, idempotency_key)
             await self._take_capacity(cost, sequence)
-            receipt = self._enqueue(message, cost)
+            receipt = self._enqueue(message, cost, idempotency_key)
         return await receipt
+
+    def _due_in_schedule(
+        self,
+        key: str | bytes | None,
+        sequence: int | None,
+        idempotency_key: str | None,
+        deliver_at: datetime | str | None,
+        deliver_after: Duration | None,
+    ) -> int | None:
+        """Returns the due time of a message for the schedule, or None if the message goes directly to the topic."""
+        if self._is_exclusive:
+            raise InvalidArgument("an exclusive producer cannot schedule messages: send them when they are due")
+        due_us = due_time_us(deliver_at, deliver_after)
+        # A message that may be a resend goes to the schedule topic even if it is already due, because only the topic
+        # that stored the original can recognize the duplicate.
+        may_be_resend = sequence is not None or idempotency_key is not None
+        if not (self._scheduled.takes(due_us, is_ordered=None not in (key, deliver_at)) or may_be_resend):
+            return None
+        self._raise_failure()
+        if idempotency_key is not None:
+            checked_idempotency_key(idempotency_key, sequence)
+        if sequence is not None:
+            _check_sequence(sequence)
+        self._check_scheduled_key(key)
+        return due_us
 
     async def delete(
         self,
@@ -510,14 +537,19 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             each = _with_properties(values, encoded, column, event_times, sequence) if column or event_times else None
             columns = values, encoded or repeat(None), column or repeat(None)
             if self._router.refusal(zip(*columns, strict=False)) is not None:
-                await self._router.refresh_rules()
-                self._lifetime.check()
-                if (refused := self._router.refusal(zip(*columns, strict=False))) is not None:
-                    raise refused
+                await self._check_rules(list(zip(*columns, strict=False)))
         except MagnetarError as error:
             error.ids, error.errors = [None] * len(values), [error.again()] * len(values)
             raise
         return await self._send_valid(values, encoded, chunks, each, sequence)
+
+    async def _check_rules(self, messages: Sequence[tuple[bytes, bytes | None, Mapping[str, str] | None]]) -> None:
+        """Raises the refusal of a message (payload, key and properties), unless the topic's rules have changed."""
+        if self._router.refusal(messages) is not None:
+            await self._router.refresh_rules()
+            self._lifetime.check()
+            if (refused := self._router.refusal(messages)) is not None:
+                raise refused
 
     def _check_scheduled_key(self, key: object) -> None:
         """Raises InvalidArgument if the topic needs a key. The message would otherwise stay in the schedule forever."""
@@ -608,13 +640,14 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         sequence: int | None = None,
+        idempotency_key: str | None = None,
     ) -> Receipt:
-        message, cost = self._checked(payload, key, properties, event_time, sequence)
+        message, cost = self._checked(payload, key, properties, event_time, sequence, idempotency_key)
         router = self._router
         if router.waiting or router.pending + cost > router.max_pending:
             router.check_capacity(cost)
         router.pending += cost
-        return self._enqueue(message, cost)
+        return self._enqueue(message, cost, idempotency_key)
 
     def _checked(
         self,
@@ -623,6 +656,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
         sequence: int | None,
+        idempotency_key: str | None = None,
         *,
         routes: bool = True,
     ) -> tuple[OutgoingMessage, int]:
@@ -640,6 +674,9 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             key_bytes, slot, _ = self._route(key)
         else:
             slot = slot_of(key_bytes := key_to_bytes(key))
+        if idempotency_key is not None:
+            checked_idempotency_key(idempotency_key, sequence)
+            pairs = {IDEMPOTENCY_KEY: idempotency_key} if pairs is None else pairs | {IDEMPOTENCY_KEY: idempotency_key}
         extra = properties_size(pairs) if pairs else 0
         size = len(data) + extra + (len(key_bytes) if key_bytes else 0)
         if size > MESSAGE_BYTES_MAX:
@@ -658,7 +695,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             return TOMBSTONE
         return payload_bytes(value) if self._schema is None else self._schema.payload(value)
 
-    def _enqueue(self, message: OutgoingMessage, cost: int) -> Receipt:
+    def _enqueue(self, message: OutgoingMessage, cost: int, idempotency_key: str | None = None) -> Receipt:
         """Adds a message to its shard's batch. The caller has already reserved capacity for it.
 
         Raises:
@@ -673,6 +710,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             except MagnetarError:
                 self._router.release_capacity(cost)
                 raise
+        if idempotency_key is not None:
+            return self._enqueue_idempotent(message, cost, idempotency_key.encode())
         if sequence is not None:
             if key is None:
                 slot = self._router.slot_for_keyless()
@@ -684,6 +723,16 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             if batch.size + cost > batch.limit or len(batch.payloads) >= self._max_messages:
                 batch = self._keyless_batch(cost)
         return Receipt(batch, batch.append(cost, payload, key, slot, properties, event_time_us))
+
+    def _enqueue_idempotent(self, message: OutgoingMessage, cost: int, idempotency_key: bytes) -> Receipt:
+        payload, key, slot, properties, event_time_us, _ = message
+        if key is None:
+            slot = slot_of_rare(idempotency_key)
+        own = fingerprint(slot, key, idempotency_key)
+        batch = self._router.outbox_for(slot).idempotent_batch_for(cost, own, slot)
+        index = batch.append(cost, payload, key, slot, properties, event_time_us)
+        batch.add_fingerprint(own, index, slot)
+        return Receipt(batch, index)
 
     async def _take_capacity(self, cost: int, sequence: int | None = None) -> None:
         """Waits for capacity and reserves it. If the producer stops in the meantime, raises the cause."""
@@ -905,11 +954,11 @@ class ThreadHandoff:
         if self._router.batching.linger:
             self._router.end_linger()
 
-    def enqueue(self, message: OutgoingMessage, cost: int) -> Receipt:
+    def enqueue(self, message: OutgoingMessage, cost: int, idempotency_key: str | None = None) -> Receipt:
         """Enqueues an accepted message, even if another thread has taken the capacity in the meantime."""
         self._producer._raise_failure()
         self._router.pending += cost
-        return self._producer._enqueue(message, cost)
+        return self._producer._enqueue(message, cost, idempotency_key)
 
 
 class TransactionSends:

@@ -497,6 +497,7 @@ class Producer(_Scoped[aio_producer.Producer], Generic[ValueT_contra]):
             sequence: int | None = None,
             deliver_at: datetime | str | None = None,
             deliver_after: Duration | None = None,
+            idempotency_key: str | None = None,
         ) -> MessageId: ...
 
         def send_many(
@@ -553,13 +554,14 @@ class Producer(_Scoped[aio_producer.Producer], Generic[ValueT_contra]):
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         sequence: int | None = None,
+        idempotency_key: str | None = None,
     ) -> Future[MessageId]:
         """Sends one message without waiting. See `magnetar.client.Producer.send_nowait` for arguments and errors.
 
         Returns:
             A future that resolves to the message id once the message is durable.
         """
-        message, cost = self._handoff.checked(payload, key, properties, event_time, sequence)
+        message, cost = self._handoff.checked(payload, key, properties, event_time, sequence, idempotency_key)
         pending = self.pending_bytes
         if not self._handoff.fits(pending, cost):
             self._portal().check()
@@ -572,7 +574,7 @@ class Producer(_Scoped[aio_producer.Producer], Generic[ValueT_contra]):
         def start() -> Receipt:
             with self._posting:
                 self._posted_bytes -= cost
-            return self._handoff.enqueue(message, cost)
+            return self._handoff.enqueue(message, cost, idempotency_key)
 
         future = self._post(start)
         with self._posting:

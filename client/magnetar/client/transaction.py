@@ -105,11 +105,13 @@ class Transaction(OnlyAsync):
         event_time: datetime | None = None,
         deliver_at: datetime | str | None = None,
         deliver_after: Duration | None = None,
+        idempotency_key: None = None,
     ) -> None:
         """Adds a message that is published if the transaction commits.
 
         The other arguments are the same as for `Producer.send`. There is no `sequence`, because an aborted message
-        would use up its sequence number, and the broker would discard a retry as a duplicate.
+        would use up its sequence number, and the broker would discard a retry as a duplicate. For the same reason,
+        an `idempotency_key` is refused.
 
         Args:
             producer: An open producer of this client.
@@ -118,6 +120,8 @@ class Transaction(OnlyAsync):
             InvalidArgument: An argument is invalid, or the call is outside the transaction's block.
             MessageTooLarge: The message exceeds the size limit, or the transaction would exceed 64 MiB.
         """
+        if idempotency_key is not None:
+            raise InvalidArgument("a message in a transaction cannot have an idempotency key: send it without one")
         due_us = 0 if deliver_at is None and deliver_after is None else due_time_us(deliver_at, deliver_after)
         has_time = bool(due_us) and isinstance(producer, Producer)
         is_scheduled = has_time and producer._scheduled.takes(due_us, is_ordered=None not in (key, deliver_at))

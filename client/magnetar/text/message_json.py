@@ -14,6 +14,8 @@ def described(message: Message) -> dict[str, Any]:
     fields: dict[str, Any] = {"id": str(message.id), "key": message.key}
     if (original_id := message.original_id) != message.id:
         fields["original_id"] = str(original_id)
+    if (idempotency_key := message.idempotency_key) is not None:
+        fields["idempotency_key"] = idempotency_key
     if isinstance(message.key, bytes):
         fields["key"] = None
         fields["key_base64"] = base64.b64encode(message.key).decode()

@@ -1,5 +1,6 @@
 from magnetar.v1 import archive_pb2 as _archive_pb2
 from magnetar.v1 import compaction_pb2 as _compaction_pb2
+from magnetar.v1 import cursor_pb2 as _cursor_pb2
 from magnetar.v1 import limits_pb2 as _limits_pb2
 from magnetar.v1 import metadata_pb2 as _metadata_pb2
 from magnetar.v1 import rebalance_pb2 as _rebalance_pb2
@@ -1608,3 +1609,27 @@ class CutPart(_message.Message):
     last_slot: int
     share: float
     def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., share: _Optional[float] = ...) -> None: ...
+
+class InheritKeysRequest(_message.Message):
+    __slots__ = ("topic", "shard_id", "passed_on", "first_slot", "last_slot", "skipped_chunks", "is_stored")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    PASSED_ON_FIELD_NUMBER: _ClassVar[int]
+    FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
+    LAST_SLOT_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_CHUNKS_FIELD_NUMBER: _ClassVar[int]
+    IS_STORED_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    shard_id: int
+    passed_on: bool
+    first_slot: int
+    last_slot: int
+    skipped_chunks: int
+    is_stored: bool
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., skipped_chunks: _Optional[int] = ..., is_stored: bool = ...) -> None: ...
+
+class InheritKeysResponse(_message.Message):
+    __slots__ = ("chunks",)
+    CHUNKS_FIELD_NUMBER: _ClassVar[int]
+    chunks: _containers.RepeatedCompositeFieldContainer[_cursor_pb2.IdempotencyKeys]
+    def __init__(self, chunks: _Optional[_Iterable[_Union[_cursor_pb2.IdempotencyKeys, _Mapping]]] = ...) -> None: ...

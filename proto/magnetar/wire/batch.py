@@ -69,6 +69,7 @@ __all__ = [
     "ENCRYPTION_KEY",
     "FOR_SUBSCRIPTION",
     "HEADER_SIZE",
+    "IDEMPOTENCY",
     "KAFKA_RECORDS",
     "KEYED",
     "KEY_TYPE",
@@ -129,6 +130,8 @@ Readers, which have no subscription, see the messages too.
 """
 SCHEDULED_BY = 13
 """Extension that a broker adds to scheduled messages. It holds a hash of the sender's identity."""
+IDEMPOTENCY = 14
+"""Extension with a fingerprint of each message's idempotency key (see `idempotency.py`)."""
 MUST_UNDERSTAND = 0x8000
 KAFKA_RECORDS = 9 | MUST_UNDERSTAND
 """Extension that marks the body as a Kafka record batch. Only brokers create such batches."""

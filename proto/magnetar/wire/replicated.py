@@ -111,8 +111,11 @@ def with_source(data: bytes | memoryview, source: Source) -> bytes:
 
 
 def own_extensions(data: bytes | memoryview, header: BatchHeader) -> list[tuple[int, bytes]]:
-    """Returns the extensions of any batch, except for the one that replication has added. Raises MalformedBatch."""
-    found = batches.extensions(data, header)
+    """Returns the extensions that a copy of any batch keeps. Raises MalformedBatch.
+
+    A copy keeps neither the extension that replication has added, nor the fingerprints of idempotency keys.
+    """
+    found = [one for one in batches.extensions(data, header) if one[0] != batches.IDEMPOTENCY]
     return found[1:] if is_replicated(data) and has_origin_extension(data, header) else found
 
 

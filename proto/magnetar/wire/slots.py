@@ -58,9 +58,14 @@ def slots_of(keys: Sequence[bytes]) -> array[int]:
     return array("H", found)  # type: ignore[arg-type]  # the check above is one call where a loop would be many
 
 
+def slot_of_rare(key: bytes) -> int:
+    """Like `slot_of`, for a key that would only displace others from the cache."""
+    hashed: int = murmurhash2(key, SEED)
+    return _REVERSED[hashed & 0xFF] << 8 | _REVERSED[hashed >> 8 & 0xFF]
+
+
 def _remembered(key: bytes) -> int:
-    hashed = murmur2(key)
-    slot = _REVERSED[hashed & 0xFF] << 8 | _REVERSED[hashed >> 8 & 0xFF]
+    slot = slot_of_rare(key)
     if len(key) <= CACHED_KEY_BYTES_MAX:
         if len(_recent) >= CACHED_KEYS_MAX:
             _recent.clear()

@@ -51,12 +51,14 @@ from magnetar.broker.tier.restore_task import RestoreParts
 from magnetar.broker.tier.service import TierService
 from magnetar.broker.topics.delay_limit import DelayLimit
 from magnetar.broker.topics.deletion import TopicDeletions
+from magnetar.broker.topics.inherited_keys import InheritedKeys
 from magnetar.broker.topics.lookup import Resolver
 from magnetar.broker.topics.schedules import Schedules
 from magnetar.broker.topics.watches import TopicWatches
 from magnetar.broker_api.api import Administration, BrokerApi, ProtocolHandler
 from magnetar.broker_api.consuming import Consuming
 from magnetar.broker_api.groups import GroupHooks, GroupServices
+from magnetar.broker_api.idempotency import IdempotencyKeys
 from magnetar.broker_api.lookup import Lookup
 from magnetar.broker_api.publishing import Publishing
 from magnetar.catalog.errors import is_operational
@@ -495,8 +497,10 @@ class Broker:
             lambda: self.address,
             lambda: self.is_cut_off,
         )
+        self._inherited_keys = InheritedKeys(self._owners)
+        keys = IdempotencyKeys(self.topics, self.features, self.metrics.idempotency, self._inherited_keys.ask_parent)
         publishing = Publishing(
-            lookup, self.topics, self.access, self.features, self.budget, self.settings.max_message_bytes
+            lookup, self.topics, self.access, self.features, self.budget, self.settings.max_message_bytes, keys
         )
         limits, geo = LimitAdmin(self.topics.limits, store, keyspace), self.geo
         return BrokerApi(
@@ -556,6 +560,7 @@ class Broker:
             self.geo.subscriptions,
             self.lag_task,
             self.policy_notices,
+            self.api.publishing.idempotency,
         )
         self.changes.subscribe()
         await self.ports.open(self._services(), self.authorizer)
@@ -693,7 +698,7 @@ class Broker:
         components = (
             *(self._native, self._resolver, self._topic_watches, self.transactions, SchemaCalls(self.registries)),
             *(*self._admin, self._archive_admin, self.access_admin, *self.geo.rpc_components()),
-            *(placement.balance_task, placement.hand_off_task, placement.expected_shards),
+            *(placement.balance_task, placement.hand_off_task, placement.expected_shards, self._inherited_keys),
             *(*self._compaction.handlers, self.lag_task, self._rate_shares, self.detector, self.fitness),
         )
         files = geo_pb2, geo_admin_pb2, transactions_pb2, schemas_pb2, broker_pb2, admin_pb2, access_pb2, detection_pb2

@@ -12,6 +12,7 @@ import itertools
 from collections.abc import Container, Iterable
 
 from magnetar.auth.authorizer import AccessView
+from magnetar.broker_api.idempotency import IdempotencyKeys
 from magnetar.broker_api.lookup import Client, Lookup
 from magnetar.catalog.errors import checked_name, topic_name
 from magnetar.catalog.producer_names import named_producer_id
@@ -39,6 +40,7 @@ class Publishing:
     """Follows the steps in the module docstring.
 
     Attributes:
+        idempotency: Admits a new batch that has idempotency keys, after `admit` and directly before it is appended.
         next_opening: Returns a number that orders the requests to open producers and consumers on this broker.
         share: Records that a tenant publishes, and returns its fair share, or None if no other tenant publishes.
         window_bytes: Returns the bytes that each producer may have in flight, between a minimum and a maximum.
@@ -52,7 +54,9 @@ class Publishing:
         features: Container[str],
         budget: ByteBudget,
         max_message_bytes: int,
+        idempotency: IdempotencyKeys,
     ) -> None:
+        self.idempotency = idempotency
         self._lookup, self._topics, self._access, self._features = lookup, topics, access, features
         self._budget = budget
         self.max_message_bytes = max_message_bytes

@@ -49,6 +49,7 @@ DEFAULT = Policy(
         compaction_ratio=CompactionRules().ratio,
         tombstone_retention_us=CompactionRules().tombstone_retention_us,
         compare_keys=None,  # This means on. An older peer reports the same, so the clusters' policies stay equal.
+        idempotency_window_us=None,  # For the same reason, this stands for WINDOW_DEFAULT_US.
     ),
     placement=PlacementPolicy(racks=RackMode.PREFER),
     tiering=TieringPolicy(NEVER_OFFLOAD, LOCAL_RETENTION_US, local_bytes=0),
@@ -77,6 +78,7 @@ CACHED_MAX = 4096
 
 DAY_US = 24 * 3600 * 1_000_000
 TIME_MAX_US = 36_500 * DAY_US
+IDEMPOTENCY_WINDOW_US_MIN = 1_000_000
 
 
 class InvalidPolicy(ValueError):
@@ -155,9 +157,11 @@ def check(applied: Policy, before: Policy = DEFAULT) -> None:
             f"the minimum number of shards ({scaling.min_shards}) would exceed the maximum ({scaling.max_shards}): "
             "change both settings together"
         )
+    if (window_us := applied.keeping.idempotency_window_us) is not None and window_us < IDEMPOTENCY_WINDOW_US_MIN:
+        raise InvalidPolicy("idempotency_window must be at least a second")
     for name, (_, field) in FIELDS.items():
         least = NEVER_OFFLOAD if name == "offload_after" else 0
-        if field.endswith("_us") and not least <= _value(applied, name) <= TIME_MAX_US:
+        if field.endswith("_us") and not least <= (_value(applied, name) or 0) <= TIME_MAX_US:
             raise InvalidPolicy(f"{name} must be a duration from 0 to 100 years")
     if not 0 <= (applied.keeping.compaction_ratio or 0) <= 1:
         raise InvalidPolicy("compaction_ratio must be a number from 0 to 1")

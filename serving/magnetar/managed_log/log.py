@@ -659,6 +659,10 @@ class ManagedLog:
         self._cursors.producer_snapshot = snapshot
         self.producer_chunks = []
 
+    async def store_producers(self) -> None:
+        """Stores a snapshot of the producer table as it is now. Durable on return. Raises LogReleased."""
+        await shield(self._cursors.store_snapshot())
+
     def _unchanged_producers(self) -> tuple[list[bytes], int]:
         return self.producer_chunks, self.producers_covered_offset
 

@@ -16,11 +16,14 @@ Rules:
 3. Reading stops while the broker, or a shard that this stream writes to, is at its limit of bytes not yet stored.
 4. Reading also stops while the next batch's tenant has used up its fair share (`shard/limits/fair_share.py`). A rate
    limit delays responses instead (`shard/limits/held_responses.py`).
+5. A batch that may repeat an idempotency key is rejected too. Its error waits until the repeats are known, and lists
+   them (`broker_api/idempotency.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from functools import partial
@@ -58,6 +61,7 @@ from magnetar.wire.batch import (
     parse_header,
 )
 from magnetar.wire.framing import Pieces, message_field
+from magnetar.wire.idempotency import fingerprints_in
 from magnetar.wire.replicated import is_replicated
 
 HANDLES_MAX = 10_000
@@ -78,6 +82,8 @@ DRAIN_S = 10.0
 
 _STORED_FIELD = 3
 """The number of the field in ProduceResponse."""
+
+_RETRIED = common_pb2.ERROR_REASON_QUOTA_EXCEEDED, common_pb2.ERROR_REASON_REPEATED
 
 log = structlog.get_logger("magnetar.produce")
 
@@ -107,6 +113,7 @@ class OpenProducer:
         resent: The first sequence, last sequence and size of each batch that was received again while in flight, in
             order.
         held: The responses that a rate limit delays, or None if no rate limit has applied to this handle.
+        repeats: The messages of the rejected batch whose idempotency keys belong to durable messages.
     """
 
     __slots__ = (
@@ -120,6 +127,7 @@ class OpenProducer:
         "opening",
         "outstanding_bytes",
         "producer_id",
+        "repeats",
         "resent",
         "session",
         "shard",
@@ -143,6 +151,7 @@ class OpenProducer:
         self.resent: list[tuple[int, int, int]] = []
         self.failure: RpcError | None = None
         self.failure_sequence = NO_SEQUENCE
+        self.repeats: Sequence[common_pb2.RepeatedMessage] = ()
         self.tenant = ""
         self.is_scheduler = False
         self.throttle = UNLIMITED
@@ -200,12 +209,12 @@ class OpenProducer:
     def end_if_failed(self) -> None:
         """Sends the handle's error, if it has one, once all earlier batches are stored.
 
-        A quota error also waits for the responses that a rate limit delays. The client retries after that error, so
-        releasing those responses early would let it publish as fast as its consumers acknowledge.
+        A quota error or a repeat also waits for the responses that a rate limit delays. The client retries after such
+        an error, so releasing those responses early would let it exceed the limit.
         """
         if self.failure is None or self.in_flight:
             return
-        if not (self.held and self.failure.reason == common_pb2.ERROR_REASON_QUOTA_EXCEEDED):
+        if not (self.held and self.failure.reason in _RETRIED):
             self.end(self.failure)
 
     def close(self) -> None:
@@ -274,6 +283,7 @@ class ProduceSession:
         # None marks a handle that an error has closed, but that the client has not closed yet.
         self._producers: dict[int, OpenProducer | None] = {}
         self._opening = TaskSet()
+        self._finding_repeats = TaskSet()
         self._wake = Wakeup()
         self._responded = Wakeup()
         self._written = Wakeup()
@@ -414,14 +424,20 @@ class ProduceSession:
         if verdict is _APPEND:
             publishing = self._publishing
             refused = publishing.check_batch(shard, header, data) or publishing.admit(shard, header.producer_id, tag)
+            try:
+                fingerprints = fingerprints_in(data, header)
+            except MalformedBatch as error:
+                fingerprints, refused = None, malformed(str(error))
+            if fingerprints and refused is None:
+                refused = publishing.idempotency.admit(shard, fingerprints, tag)
             if refused is not None:
-                self._refuse(producer, refused, header)
+                self._refuse(producer, refused, header, fingerprints)
                 return
             if SchedulerTask in shard.work and SCHEDULE_SENDERS in self._broker.features:
                 data = with_sender(data, self._stream.caller.principal)
             producer.in_flight += 1
             producer.outstanding_bytes += len(data)
-            shard.push(producer, header, data, tag, share)
+            shard.push(producer, header, data, tag, share, fingerprints)
             if shard.pending.exhausted:
                 self._crowded[shard] = None
         elif verdict is Verdict.DUPLICATE:
@@ -435,8 +451,33 @@ class ProduceSession:
         else:
             self._refuse(producer, _sequence_error(verdict, header), header)
 
-    def _refuse(self, producer: OpenProducer, refused: RpcError, header: BatchHeader | None = None) -> None:
-        producer.fail(refused, NO_SEQUENCE if header is None else header.first_sequence)
+    def _refuse(
+        self,
+        producer: OpenProducer,
+        refused: RpcError,
+        header: BatchHeader | None = None,
+        fingerprints: Mapping[bytes, int] | None = None,
+    ) -> None:
+        sequence = NO_SEQUENCE if header is None else header.first_sequence
+        if fingerprints and refused.reason == common_pb2.ERROR_REASON_REPEATED:
+            producer.state = OpenProducerState.FAILING
+            finding = self._fail_with_repeats(producer, refused, sequence, fingerprints)
+            self._finding_repeats.spawn(finding, name=f"find repeats {producer.handle}")
+        else:
+            producer.fail(refused, sequence)
+
+    async def _fail_with_repeats(
+        self, producer: OpenProducer, refused: RpcError, sequence: int, fingerprints: Mapping[bytes, int]
+    ) -> None:
+        assert producer.shard is not None
+        try:
+            producer.repeats = await self._publishing.idempotency.repeats(producer.shard, fingerprints)
+        except Exception as error:
+            refused = _error_for_client(
+                error, "looking up idempotency keys failed", producer.shard.topic, producer.shard.shard_id
+            )
+        if producer.state is OpenProducerState.FAILING and producer.failure is None:
+            producer.fail(refused, sequence)
 
     # --- opening and closing ---
 
@@ -497,11 +538,7 @@ class ProduceSession:
             # The scheduler would take PRODUCER_FENCED to mean that it was replaced, and would retry without a pause.
             producer.end(operation_refused(excluded.message) if producer.is_scheduler else excluded)
         except Exception as error:
-            refused = rpc_error_of(error)
-            if refused is None:
-                log.exception("opening a producer failed", topic=request.topic, shard=request.shard_id)
-                refused = RpcError(common_pb2.ERROR_REASON_INTERNAL, "internal error: the broker's log has the details")
-            producer.end(refused)
+            producer.end(_error_for_client(error, "opening a producer failed", request.topic, request.shard_id))
 
     def _close(self, handle: int) -> None:
         if handle not in self._producers:
@@ -511,7 +548,7 @@ class ProduceSession:
             producer.close()
 
     def _close_handles(self) -> None:
-        for task in self._opening:
+        for task in (*self._opening, *self._finding_repeats):
             task.cancel()
         for producer in self._producers.values():
             if producer is not None:
@@ -545,6 +582,7 @@ class ProduceSession:
                     for part in stored.inherited
                 ],
                 stored_epoch=stored.epoch,
+                checks_idempotency_keys=True,
                 gaps_above=producer.shard.producers.gaps_above(producer.producer_id) if producer.epoch else None,
             )
         )
@@ -560,10 +598,13 @@ class ProduceSession:
         self._wake.notify()
 
     def report_failed(self, producer: OpenProducer, refused: RpcError) -> None:
-        self._broker.metrics.refused(refused.reason)
         if producer.handle in self._producers:
             self._producers[producer.handle] = None
         error = self._stream.for_caller(refused).to_error()
+        if refused.reason == common_pb2.ERROR_REASON_REPEATED:
+            error.repeats.extend(producer.repeats)
+        else:
+            self._broker.metrics.refused(refused.reason)
         self._errors.append(
             broker_pb2.ProducerError(handle=producer.handle, error=error, sequence=producer.failure_sequence)
         )
@@ -619,6 +660,14 @@ class ProduceSession:
                 await writer
         except TimeoutError:
             log.warning("a client is not reading its responses", peer=self._stream.peer)
+
+
+def _error_for_client(error: Exception, event: str, topic: str, shard_id: int) -> RpcError:
+    """Translates the exception that is being handled, and logs it if it is a bug."""
+    if (refused := rpc_error_of(error)) is None:
+        log.exception(event, topic=topic, shard=shard_id)
+        return RpcError(common_pb2.ERROR_REASON_INTERNAL, "internal error: the broker's log has the details")
+    return refused
 
 
 def _sequence_error(verdict: Verdict, header: BatchHeader) -> RpcError:

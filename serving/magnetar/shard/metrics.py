@@ -169,6 +169,23 @@ class ScheduleMetrics:
         self._late.set_function(late_s)
 
 
+class IdempotencyMetrics:
+    """Metrics for idempotency keys."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self.keys = Gauge("magnetar_broker_idempotency_keys", "Idempotency keys in memory", registry=registry)
+        self.repeats = Counter(
+            "magnetar_broker_repeated_messages",
+            "Messages that were not stored because an earlier message had their idempotency key",
+            registry=registry,
+        )
+        self.refusals = Counter(
+            "magnetar_broker_idempotency_refusals",
+            "Batches rejected because a shard or the broker remembers too many idempotency keys",
+            registry=registry,
+        )
+
+
 class TaskMetrics:
     """The failures of a broker's background tasks."""
 
@@ -320,6 +337,7 @@ class BrokerMetrics:
     def _add_groups(self, registry: CollectorRegistry) -> None:
         self.detection = DetectionMetrics(registry)
         self.cuts = ReshardMetrics(registry)
+        self.idempotency = IdempotencyMetrics(registry)
         self.limits = LimitMetrics(registry)
         self.lag = LagMetrics(registry)
         self.returned = RedeliveryMetrics(registry)

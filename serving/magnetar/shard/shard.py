@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import NamedTuple, Protocol
@@ -37,12 +37,20 @@ from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import ChainLink, LastStored, PersistedBatch, ProducerTable, StaleOpening
+from magnetar.shard.producers.idempotency import KeyTable
 from magnetar.shard.producers.slot_sample import SlotSample
-from magnetar.shard.producers.snapshot import decode_frontiers, decode_states, encode_frontiers, encoded_chunks
+from magnetar.shard.producers.snapshot import (
+    decode_frontiers,
+    decode_states,
+    encode_frontiers,
+    encoded_chunks,
+    restore_keys,
+)
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.shard.work import AttachedWork
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import only_subscription, parse_header, slots
+from magnetar.wire.idempotency import fingerprints_in
 from magnetar.wire.names import LINK
 from magnetar.wire.replicated import PERIODIC, Source, is_replicated, source_of
 from magnetar.wire.tags import is_tag
@@ -262,6 +270,10 @@ class ServedShard(SubscribedShard):
             await self.gate.prepare()
         await self._takes_openings.wait()
 
+    async def wait_for_reshard(self) -> None:
+        """Waits until a split or merge that has paused the producers is decided."""
+        await self._takes_openings.wait()
+
     async def geo_stop_producers(self) -> None:
         """Stops the producers that the namespace's current record excludes, and waits until their batches are stored.
 
@@ -288,13 +300,22 @@ class ServedShard(SubscribedShard):
         self.producers.close(producer.producer_id, producer.opening)
 
     def push(
-        self, producer: ProducerPort, header: NewBatch, data: bytes, tag: bytes = b"", share: TenantShare | None = None
+        self,
+        producer: ProducerPort,
+        header: NewBatch,
+        data: bytes,
+        tag: bytes = b"",
+        share: TenantShare | None = None,
+        fingerprints: Mapping[bytes, int] | None = None,
     ) -> None:
         """Appends a batch for which the producer table decided APPEND. With a tag, call `check_transaction` first."""
         self.producers.push(header)
         self.pending.take(len(data))
         self._budget.take(len(data))
         pushed = Pushed(producer, header.first_sequence, header.last)
+        if fingerprints:
+            assert self.producers.keys is not None
+            self.producers.keys.push(pushed, fingerprints)
         if tag:
             self.log.append_tagged(TaggedBatch(data, header.count, pushed, tag))
         else:
@@ -314,7 +335,8 @@ class ServedShard(SubscribedShard):
         """
         producers, self._open_producers = self._open_producers, {}
         self._waiting_openings.clear()
-        self.producers = ProducerTable(self.log.end_offset)
+        keys, self.producers = self.producers.keys, ProducerTable(self.log.end_offset)
+        self.producers.keys = keys  # The children fetch them.
         for producer in producers:
             self._budget.leave()
             producer.end(shard_sealed(self.shard_id))
@@ -342,6 +364,9 @@ class ServedShard(SubscribedShard):
         end_offset = group[-1].first_offset + group[-1].count
         now_us = self._now_us()
         ready = self.producers.persisted(persisted, end_offset, now_us)
+        if (keys := self.producers.keys) is not None and keys.in_flight:
+            for batch in produced:
+                keys.persisted(batch.context, batch.first_offset, now_us)
         if self.slot_sample.stored(now_us, len(group), size_bytes):
             self._sample_slots(group[-1].data, now_us)
         self.pending.release(size_bytes)
@@ -369,7 +394,8 @@ class ServedShard(SubscribedShard):
 
     def _producer_snapshot(self) -> tuple[Iterable[bytes], int]:
         table = self.producers
-        return chain(encode_frontiers(table.frontiers.steps()), encoded_chunks(table.states())), table.covered_offset
+        chunks = chain(encode_frontiers(table.frontiers.steps()), encoded_chunks(table.states()))
+        return chunks if table.keys is None else chain(chunks, table.keys.encoded()), table.covered_offset
 
     # --- geo-replication ---
 
@@ -412,7 +438,7 @@ class ServedShard(SubscribedShard):
                 self.pending.take(len(batch.data))
                 self._budget.take(len(batch.data))
                 self.log.append(batch)
-        await self._wait_for_pending()
+        await self.wait_for_pending()
         return plan.is_complete
 
     def _piece_stored(self, batch: PendingBatch, source: Source) -> None:
@@ -420,7 +446,7 @@ class ServedShard(SubscribedShard):
         if source.flags & PERIODIC and (sequence := periodic_sequence(self.topic, batch.data)):
             self.producers.stored_elsewhere(*sequence, self._now_us())
 
-    async def _wait_for_pending(self) -> None:
+    async def wait_for_pending(self) -> None:
         """Waits until the accepted batches are durable. Raises RpcError(NOT_OWNER) if the shard is released first."""
         is_durable: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.pending.when_released(lambda: is_durable.set_result(not self.released.is_set()))
@@ -585,20 +611,23 @@ async def rebuild_producers(shard_log: ManagedLog) -> ProducerTable:
     """Rebuilds the producer table from its last snapshot and the batches stored since then.
 
     The same pass over the log completes the log's unsettled transactions. A sealed shard has no producers, and its
-    snapshot has all its transactions.
+    snapshot has all its transactions and idempotency keys.
     """
     is_sealed = shard_log.record.state is ShardState.SEALED
-    table = ProducerTable(shard_log.end_offset) if is_sealed else await _replay(shard_log)
+    covered_offset = max(shard_log.producers_covered_offset, shard_log.record.start_offset)
+    table = ProducerTable(shard_log.end_offset if is_sealed else covered_offset)
+    for chunk in shard_log.producer_chunks:
+        table.keys = restore_keys(table.keys, chunk, shard_log.shard_id, table.covered_offset)
+        if not is_sealed:
+            table.restore(decode_states([chunk]))
+            table.frontiers.restore(decode_frontiers([chunk]))
+        await asyncio.sleep(0)  # With many producers, decoding all the chunks takes seconds.
+    await _replay(shard_log, table)
     await shard_log.transactions_replayed()
     return table
 
 
-async def _replay(shard_log: ManagedLog) -> ProducerTable:
-    table = ProducerTable(max(shard_log.producers_covered_offset, shard_log.record.start_offset))
-    for chunk in shard_log.producer_chunks:
-        table.restore(decode_states([chunk]))
-        table.frontiers.restore(decode_frontiers([chunk]))
-        await asyncio.sleep(0)  # With many producers, decoding all the chunks takes seconds.
+async def _replay(shard_log: ManagedLog, table: ProducerTable) -> None:
     while table.covered_offset < shard_log.end_offset:
         entries = await shard_log.read(table.covered_offset, uncommitted=True)
         for entry in entries:
@@ -619,9 +648,12 @@ async def _replay(shard_log: ManagedLog) -> ProducerTable:
                 stored = PersistedBatch(
                     header.producer_id, header.epoch, header.first_sequence, header.last, batch.first_offset
                 )
+                if batch.first_offset >= table.covered_offset and (found := fingerprints_in(batch.batch, header)):
+                    if table.keys is None:
+                        table.keys = KeyTable(shard_log.shard_id)
+                    table.keys.remember(found, batch.first_offset, entry.publish_time_us)
                 table.replay(stored, batch.first_offset + header.count, entry.publish_time_us)
             table.covered_offset = max(table.covered_offset, entry.end_offset)
-    return table
 
 
 def check_tag(tag: bytes, features: Container[str]) -> RpcError | None:

@@ -76,7 +76,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff HandOffShards ReportLoads ReportUnattended
         InspectShard ReportPorts ReportGeo MoveGroupCursor DrainGroups
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
-        TrimAncestor ListKeys SupersedeValues
+        TrimAncestor ListKeys InheritKeys SupersedeValues
         OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard
         DrainShard Heartbeat ProbeBroker ProbeBookies
         """,

@@ -144,6 +144,7 @@ VALUES = {
     ),
     "tombstone_retention": _period("How long a tombstone is kept after it was first compacted.", "none"),
     "compare_keys": Value(OnOff, {"help": "off: delete messages without searching other partitions for their keys."}),
+    "idempotency_window": _period("How long a repeated idempotency key is recognized.", "none"),
     "geo": Value(OnOff, {"help": "off: do not copy a topic to the peer of its geo-replicated namespace."}),
     "geo_subscriptions": Value(
         str,

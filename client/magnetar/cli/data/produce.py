@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import codecs
 import enum
+import itertools
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -74,6 +75,10 @@ MessageOption = Annotated[
 DeleteOption = Annotated[
     list[str] | None, typer.Option("--delete", metavar="KEY", help="Send a tombstone for this key instead. Repeatable.")
 ]
+IdempotencyOption = Annotated[
+    str | None,
+    typer.Option(metavar="KEY", help="Store nothing if a recent command had this key. Message 2 gets KEY/2."),
+]
 AfterOption = Annotated[
     float | None,
     typer.Option("--after", parser=parse_period, metavar="PERIOD", help="Deliver after this delay, such as 90s or 3d."),
@@ -96,6 +101,7 @@ def produce(
     count: CountOption = None,
     at: AtOption = None,
     after: AfterOption = None,
+    idempotency_key: IdempotencyOption = None,
     compression: CompressionOption = Compression.none,
     progress: Annotated[bool, typer.Option("--progress", help="Show a progress bar.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Read and check the input, send nothing.")] = False,
@@ -106,7 +112,7 @@ def produce(
     """Sends each line, CSV row or JSON object as one message, and waits until all of them are stored."""
     due = _due_time(at, after)
     if delete:
-        others = message, file != "-", key is not None, key_column, count, due
+        others = message, file != "-", key is not None, key_column, count, due, idempotency_key
         return _delete(topic, delete, others, output, server, timeout, dry_run=dry_run)
     _check_usage(file, message, key, key_column, format, sent_as, delimiter, header, schema)
     reading = Reading(format, key_column, sent_as, _codec(encoding), _separator(delimiter), header)
@@ -127,10 +133,10 @@ def produce(
             if not schema:
                 await warn_if_schema_is_unused(client, topic, first[0][0])
             async with producer:
-                await _send(producer, first, groups, stored.add, due)
+                await _send(producer, first, groups, stored.add, due, idempotency_key)
 
     async def check(groups: AsyncIterator[Group]) -> None:
-        _check_destination(topic, due)
+        _check_destination(topic, due, idempotency_key)
         async for payloads, _ in groups:
             stored.add(len(payloads))
 
@@ -173,7 +179,8 @@ def _delete(
     """Sends tombstones. `others` has the values of the options that --delete excludes."""
     if any(others):
         raise CommandFailed(
-            "--delete cannot be combined with a file, --message, --key, --key-column, --count, --at or --after",
+            "--delete cannot be combined with a file, --message, --key, --key-column, --count, --at, --after or "
+            "--idempotency-key",
             EXIT_USAGE,
         )
 
@@ -186,12 +193,15 @@ def _delete(
     _show(topic, len(keys), None, output, dry_run=dry_run)
 
 
-def _check_destination(topic: str, due: datetime | None) -> None:
-    """Validates the topic and the delivery time as sending would. Raises InvalidArgument."""
+def _check_destination(topic: str, due: datetime | None, idempotency_key: str | None) -> None:
+    """Validates the topic, the delivery time and the idempotency key as sending would. Raises InvalidArgument."""
     from magnetar.client._core.names import full_topic
     from magnetar.client._producer.scheduled import due_time_us
+    from magnetar.client._producer.validation import checked_idempotency_key
 
     full_topic(topic)
+    if idempotency_key is not None:
+        checked_idempotency_key(idempotency_key)
     if due is not None:
         due_time_us(due, None)
 
@@ -273,6 +283,7 @@ async def _send(
     groups: AsyncIterator[Group],
     on_stored: Callable[[int], None],
     due: datetime | None = None,
+    idempotency_key: str | None = None,
 ) -> None:
     """Sends the groups in order, several at a time.
 
@@ -280,17 +291,22 @@ async def _send(
         ExceptionGroup: Contains the error of the first group that failed.
         CommandFailed: The input cannot be read. Raised after the preceding messages are stored.
     """
+    from magnetar.wire.idempotency import key_at
+
     unreadable: CommandFailed | None = None
+    own_keys = (None if idempotency_key is None else key_at(idempotency_key, index) for index in itertools.count())
     capacity = asyncio.Semaphore(GROUPS_IN_FLIGHT_MAX)
 
     async def send_group(
         before: asyncio.Task[None] | None, payloads: list[bytes], keys: list[bytes | None] | None
     ) -> None:
-        if due is None:
+        if due is None and idempotency_key is None:
             await producer.send_many(payloads, keys=keys)
         else:
-            pairs = zip(payloads, keys or [None] * len(payloads), strict=True)
-            await asyncio.gather(*(producer.send(payload, key=key, deliver_at=due) for payload, key in pairs))
+            rows = zip(payloads, keys or [None] * len(payloads), own_keys, strict=False)
+            await asyncio.gather(
+                *(producer.send(payload, key=key, deliver_at=due, idempotency_key=own) for payload, key, own in rows)
+            )
         if before is not None:
             await before  # Count only a contiguous prefix of the input, so that the user can resume after it.
         on_stored(len(payloads))

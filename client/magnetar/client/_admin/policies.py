@@ -18,6 +18,7 @@ from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument, OrderRefused
 from magnetar.runtime.sizes import parse_size, parse_traffic
 from magnetar.v1 import admin_pb2, metadata_pb2
+from magnetar.wire.idempotency import WINDOW_DEFAULT_US
 
 AUTO_SCALING = {
     "on": metadata_pb2.AUTO_SCALING_ON,
@@ -68,6 +69,7 @@ class PolicyValues(TypedDict, total=False):
     geo: str | None
     geo_subscriptions: str | Sequence[str] | None
     compare_keys: str | None
+    idempotency_window: float | timedelta | str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +208,7 @@ class PolicyDescription:
             active-active mode.
         compare_keys: Whether a partition looks for older values of its keys in the other partitions before it deletes
             messages: `on` or `off`. Only tables need this. A compacted topic ignores the setting, and always looks.
+        idempotency_window: How long after a message was stored a send with the same idempotency key is a repeat.
     """
 
     auto: str = field(metadata=_choice("scaling", "auto", AUTO_SCALING))
@@ -232,6 +235,9 @@ class PolicyDescription:
     geo: str = field(default="on", metadata=_choice("geo", "replicated", {"on": True, "off": False}))
     geo_subscriptions: str | None = field(default=None, metadata=_names("geo", "subscriptions"))
     compare_keys: str = field(default="on", metadata=_choice("keeping", "compare_keys", {"on": True, "off": False}))
+    idempotency_window: timedelta = field(
+        default=timedelta(microseconds=WINDOW_DEFAULT_US), metadata=_time("keeping", "idempotency_window_us")
+    )
 
 
 _SENT: Mapping[str, _Sent] = {one.name: one.metadata["sent"] for one in fields(PolicyDescription) if one.metadata}
@@ -272,6 +278,10 @@ class PolicyCalls(AdminCalls):
             if request.keeping.HasField("compare_keys"):
                 raise OrderRefused("the broker runs an older version, which always compares keys: upgrade it")
             response.keeping.compare_keys = True
+        if not response.keeping.HasField("idempotency_window_us"):
+            if request.keeping.HasField("idempotency_window_us"):
+                raise OrderRefused("the broker runs an older version, which has no idempotency keys: upgrade it")
+            response.keeping.idempotency_window_us = WINDOW_DEFAULT_US
         if request.HasField("placement") and not response.HasField("placement"):
             raise OrderRefused("the broker runs an older version, which cannot set replicas or racks: upgrade it")
         if request.HasField("geo") and not response.HasField("geo"):

@@ -37,6 +37,7 @@ from magnetar.client.errors import (
 )
 from magnetar.client.message import Message
 from magnetar.client.producer import Producer
+from magnetar.wire.idempotency import with_idempotency_key
 from magnetar.wire.names import REDRIVE
 from magnetar.wire.original_id import with_original_id
 
@@ -225,7 +226,8 @@ class Redriving:
 
 def _send(producer: Producer, message: Message) -> Receipt:
     """Sends the message in its original form, without the dead letter properties."""
-    own = {name: value for name, value in message.properties.items() if name not in PROPERTIES}
+    properties = with_idempotency_key(message.properties, message.idempotency_key)
+    own = {name: value for name, value in properties.items() if name not in PROPERTIES}
     key = message.key.encode() if isinstance(message.key, str) else message.key
     size_bytes = len(message.payload) + len(key or b"")
     return producer.send_nowait(

@@ -52,6 +52,7 @@ from magnetar.client.positions import EARLIEST, start_position
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import admin_pb2, metadata_pb2
 from magnetar.wire.compression import Codec
+from magnetar.wire.idempotency import with_idempotency_key
 from magnetar.wire.names import REDRIVE
 from magnetar.wire.original_id import with_original_id
 from magnetar.wire.slots import slot_of
@@ -342,7 +343,7 @@ def _decoded(batch: MessageBatch, index: int) -> Letter:
     return Letter(
         message.id,
         TOMBSTONE if message.deleted else message.payload,
-        message.properties,
+        with_idempotency_key(message.properties, message.idempotency_key),
         key,
         event_time_us,
         message.original_id,

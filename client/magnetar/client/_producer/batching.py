@@ -28,6 +28,7 @@ from magnetar.wire import selection
 from magnetar.wire.batch import TOMBSTONES, Columns, decode_batch, encode_batch, parse_header, restamp
 from magnetar.wire.batch import slots as slots_of_batch
 from magnetar.wire.columns import property_bytes
+from magnetar.wire.idempotency import extension_of
 
 BATCH_MESSAGES_MAX = 100_000
 BATCH_BYTES_MAX = 1 << 20
@@ -109,6 +110,8 @@ class Batch(Completion):
         offsets: The offset of each message, if the offsets are not consecutive.
         moved: After the batch was divided, each message's new batch and its index in that batch.
         tombstones: The indices of the messages that delete their keys, or None if there are none.
+        fingerprints: The fingerprints of the messages' idempotency keys, each with its message's index, in the order of
+            the messages. None if there are none.
         tag: The tag of the transaction to which all messages of the batch belong, or empty bytes.
     """
 
@@ -117,6 +120,7 @@ class Batch(Completion):
         "data",
         "due",
         "event_times",
+        "fingerprints",
         "first",
         "keys",
         "last",
@@ -159,6 +163,7 @@ class Batch(Completion):
         self.offsets: Sequence[int | None] | None = None
         self.moved: list[tuple[Batch, int]] | None = None
         self.tombstones: list[int] | None = None
+        self.fingerprints: dict[bytes, int] | None = None
         self.tag = b""
 
     # --- adding messages ---
@@ -191,6 +196,16 @@ class Batch(Completion):
             self.event_times.append(event_time_us)
         return index
 
+    def add_fingerprint(self, fingerprint: bytes, index: int, slot: int) -> None:
+        """Gives the message that was just appended its fingerprint, and its own slot even if it has no key."""
+        if self.fingerprints is None:
+            self.fingerprints = {}
+        self.fingerprints[fingerprint] = index
+        if len(self.keys) <= index:
+            self.pad_keys(index)
+            self.keys.append(None)
+            self.slots.append(slot)
+
     def pad_keys(self, index: int) -> None:
         """Pads the keys with None, and the slots with the batch's slot, up to this index."""
         missing = index - len(self.keys)
@@ -222,6 +237,8 @@ class Batch(Completion):
         columns, slots = self._columns()
         if self.tombstones:
             extensions = [(TOMBSTONES, selection.from_indices(self.count, self.tombstones)), *extensions]
+        if self.fingerprints:
+            extensions = [extension_of(self.fingerprints, self.count), *extensions]
         self.data = encode_batch(
             columns,
             producer_id=producer_id,
@@ -308,6 +325,7 @@ class Batch(Completion):
         columns = decode_batch(self.data) if self.data else self._columns()[0]
         for index in self.tombstones or ():
             columns.payloads[index] = TOMBSTONE
+        fingerprints = {index: one for one, index in (self.fingerprints or {}).items()}
         moved: list[tuple[Batch, int]] = [(self, 0)] * self.count
         parts: list[Batch] = []
         for shard, indices in groups:
@@ -319,6 +337,8 @@ class Batch(Completion):
                 part.first = self.first + indices[0]
             for place, index in enumerate(indices):
                 part.append(*_message(columns, index, slots[index]))
+                if index in fingerprints:
+                    part.add_fingerprint(fingerprints[index], place, slots[index])
                 moved[index] = (part, place)
             own_slots = array("H", [slots[index] for index in indices])
             if part.keys or any(slot != part.slot for slot in own_slots):
@@ -410,6 +430,12 @@ class PendingBatches:
         if count >= self._batching.max_messages or size >= batch.limit:
             batch.due = True
             self._begun(batch)
+
+    def idempotent_batch_for(self, cost: int, fingerprint: bytes, slot: int) -> Batch:
+        """Returns the batch for a message with an idempotency key. A broker finds repeats only of earlier batches."""
+        if fingerprint in (self.open.fingerprints or ()):
+            self.seal()
+        return self.batch_for(cost, slot)
 
     def numbered_batch_for(self, cost: int, sequence: int, slot: int) -> Batch:
         """Returns the batch for a message whose sequence number the application supplied."""

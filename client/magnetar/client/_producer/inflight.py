@@ -238,14 +238,18 @@ class ProducerChain:
         return []
 
     def replace(self, sequence: int, divide: Callable[[Batch], list[Batch]]) -> bool:
-        """Replaces the rejected batch that starts at `sequence` with its encoded parts, unless there are none."""
+        """Replaces the rejected batch that starts at `sequence` with its parts, unless there are none.
+
+        Each part is either encoded, and is resent, or has ended.
+        """
         for batches in (self._in_flight, self._resend):
             for place, batch in enumerate(batches):
                 size = len(batch.data)
                 if batch.first == sequence and (parts := divide(batch)):
                     del batches[place]
                     for part in reversed(parts):
-                        batches.insert(place, part)
+                        if not part.ended:
+                            batches.insert(place, part)
                     if batches is self._in_flight:
                         self.unanswered += sum(len(part.data) for part in parts) - size
                     return True

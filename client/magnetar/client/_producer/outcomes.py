@@ -9,6 +9,7 @@ from typing import TypeAlias
 from magnetar.client._producer.batching import Batch
 from magnetar.client._producer.receipts import MessageIds, wait_for_end
 from magnetar.client.errors import InvalidArgument, MagnetarError, MessageTooLarge, PartlyStored
+from magnetar.client.message_id import MessageId
 
 Span: TypeAlias = tuple[Batch, int, int]
 """The location of messages that were sent together: batch, first index and count."""
@@ -73,7 +74,14 @@ def failure_of_call(first: MagnetarError, ids: MessageIds, count: int, *, is_num
     """Returns the error of a call with `count` messages, of which those in `ids` were sent and have ended."""
     unsent = count - len(ids)
     errors = [_error_of(ids, index) for index in range(len(ids))] + [first] * unsent
-    refused = [error for error in errors if isinstance(error, REFUSALS)]
+    return failure_among(first, ids.confirmed() + [None] * unsent, errors, is_numbered=is_numbered)
+
+
+def failure_among(
+    first: MagnetarError, ids: list[MessageId | None], errors: list[MagnetarError | None], *, is_numbered: bool
+) -> MagnetarError:
+    """Returns the error of a call, given the id or the error of each of its messages."""
+    count, refused = len(errors), [error for error in errors if isinstance(error, REFUSALS)]
     failure = first.again()
     if 0 < len(refused) < count:
         # A corrected key may belong to a shard that has stored higher numbers, and would discard the message.
@@ -82,7 +90,7 @@ def failure_of_call(first: MagnetarError, ids: MessageIds, count: int, *, is_num
             f"{len(refused)} of {count} messages were refused, and {errors.count(None)} were confirmed: correct the "
             f"refused messages and send them without the confirmed ones{numbers} (cause=`{refused[0]}`)"
         )
-    failure.ids, failure.errors = ids.confirmed() + [None] * unsent, errors
+    failure.ids, failure.errors = ids, errors
     return failure
 
 

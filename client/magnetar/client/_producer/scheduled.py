@@ -56,6 +56,7 @@ class ScheduleProducer(Protocol):
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
         sequence: int | None,
+        idempotency_key: str | None,
     ) -> MessageId: ...
     async def close(self) -> None: ...
     async def _drain(self) -> None: ...
@@ -144,15 +145,27 @@ class ScheduledSends:
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
         sequence: int | None,
+        idempotency_key: str | None,
     ) -> MessageId:
         """Sends a message to the schedule and waits until it is durable.
 
         Raises the same errors as `Producer.send`, and OrderRefused while the cluster's feature level is too low.
         """
         own = scheduled_properties(payload, properties, due_us)
+
+        def send_to(schedule: ScheduleProducer) -> Awaitable[MessageId]:
+            return schedule.send(
+                payload,
+                key=key,
+                properties=own,
+                event_time=event_time,
+                sequence=sequence,
+                idempotency_key=idempotency_key,
+            )
+
         producer = await self._ready(sequence)
         try:
-            return await producer.send(payload, key=key, properties=own, event_time=event_time, sequence=sequence)
+            return await send_to(producer)
         except TopicNotFound:
             # The schedule was deleted in order to cancel all scheduled messages. This message creates it again.
             if self._producer is producer:
@@ -160,8 +173,7 @@ class ScheduledSends:
             if sequence is not None:
                 self._numbering.cancelled(sequence)  # No higher sequence number may be sent until this one is resent.
         try:
-            again = await self._ready(sequence)
-            return await again.send(payload, key=key, properties=own, event_time=event_time, sequence=sequence)
+            return await send_to(await self._ready(sequence))
         finally:
             with suppress(MagnetarError):
                 await producer.close()

@@ -8,15 +8,23 @@ other shard producers. Batches are encoded when the connection is ready to send 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from magnetar.client._core.stored_sequences import StoredSequences
 from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import Known, ParentRange, ProducerChain, covered_by_parents
+from magnetar.client._producer.repeats import without_idempotency_keys, without_repeats
 from magnetar.client._producer.sequences import left_out
 from magnetar.client._producer.topic_rules import without_mixed_keys
-from magnetar.client._transport.broker_error import OF_ONE_BATCH, QUOTA_EXCEEDED, BrokerError, unavailable
+from magnetar.client._transport.broker_error import (
+    IDEMPOTENCY_UNSUPPORTED,
+    OF_ONE_BATCH,
+    QUOTA_EXCEEDED,
+    REPEATED,
+    BrokerError,
+    unavailable,
+)
 from magnetar.client._transport.connection import ProduceStream
 from magnetar.client._transport.lookup import ShardLocation
 from magnetar.client._transport.reconnect import LinkContext, ShardLink
@@ -91,6 +99,7 @@ class ShardProducer(ShardLink[ProduceStream]):
         """The quota error for which the broker is holding producers back, or None if none is known."""
         self.sent_tag = b""
         self._producer = owner
+        self._checks_idempotency_keys = False
 
     @property
     def serves(self) -> bool:
@@ -141,16 +150,25 @@ class ShardProducer(ShardLink[ProduceStream]):
 
     def next_batch(self) -> bytes | None:
         if self.chain.resend_size():
-            resent = self.chain.resend()
-            self.sent_tag = resent.tag
-            return resent.data
+            return self._sending(self.chain.resend())
         while self.outbox.next_size():
             batch = self._new_part(self.outbox.take())
             if batch is not None and self._encoded(batch):
                 self.chain.sent(batch)
-                self.sent_tag = batch.tag
-                return batch.data
+                return self._sending(batch)
         return None
+
+    def _sending(self, batch: Batch) -> bytes | None:
+        """Returns the data of the chain's newest batch, unless the broker would ignore its idempotency keys."""
+        if batch.fingerprints and not self._checks_idempotency_keys:
+            words = "the broker runs an older version, which does not support idempotency keys: upgrade it"
+            refused = BrokerError(IDEMPOTENCY_UNSUPPORTED, words)
+            if self._stream is not None:
+                self._close(self._stream, opens_again=True)
+            self.ended(refused, batch.first)
+            return None
+        self.sent_tag = batch.tag
+        return batch.data
 
     def _encoded(self, batch: Batch) -> bool:
         producer = self._producer
@@ -215,6 +233,7 @@ class ShardProducer(ShardLink[ProduceStream]):
             # first sequence number from a former owner of the shard, which did not know of those messages. Both
             # producers would then use the same numbers, so renumber this producer's batches.
             producer.next_sequence = self.chain.renumber(opened.last_sequence, producer.next_sequence)
+        self._checks_idempotency_keys = opened.checks_idempotency_keys
         self.chain.gaps_above = opened.gaps_above if opened.HasField("gaps_above") else None
         ended = self.chain.opened(opened.last_sequence, recent, opened.window_bytes, parents)
         ended += self._end_covered(opened, parents)
@@ -262,7 +281,14 @@ class ShardProducer(ShardLink[ProduceStream]):
 
     def ended(self, refused: BrokerError, sequence: int = -1) -> None:
         rejected: list[Batch] = []
-        if refused.reason == ERROR_REASON_INVALID_ARGUMENT and self.chain.replace(sequence, self._separated):
+        if refused.reason == REPEATED:
+            refused.one_batch = True
+            if refused.repeats:
+                rejected = self._replace(sequence, lambda batch: without_repeats(batch, refused.repeats))
+        elif refused.reason == IDEMPOTENCY_UNSUPPORTED:
+            refused.one_batch = True
+            rejected = self._replace(sequence, lambda batch: without_idempotency_keys(batch, refused.public()))
+        elif refused.reason == ERROR_REASON_INVALID_ARGUMENT and self.chain.replace(sequence, self._separated):
             refused.one_batch = True
         elif sequence >= 0 and refused.reason in OF_ONE_BATCH:
             rejected = self.chain.reject(sequence, refused.public())
@@ -273,6 +299,20 @@ class ShardProducer(ShardLink[ProduceStream]):
         if rejected:
             self._progressed()
             self._producer.batches_ended(rejected)
+
+    def _replace(self, sequence: int, divide: Callable[[Batch], list[Batch]]) -> list[Batch]:
+        """Divides the rejected batch that starts at `sequence`, and returns the parts that are not resent."""
+        parts: list[Batch] = []
+
+        def encoded(batch: Batch) -> list[Batch]:
+            parts.extend(divide(batch))
+            if not parts[-1].ended:
+                self._encode(parts[-1], parts[-1].first - 1)
+            self._producer.replaced(batch, parts)
+            return parts
+
+        self.chain.replace(sequence, encoded)
+        return [part for part in parts if part.ended]
 
     def _separated(self, batch: Batch) -> list[Batch]:
         """Returns the parts in which to resend a rejected batch, so that a keyless message fails no other message."""

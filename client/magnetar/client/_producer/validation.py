@@ -7,6 +7,7 @@ from typing import cast
 
 from magnetar.client.errors import InvalidArgument, MessageTooLarge
 from magnetar.wire.columns import property_bytes
+from magnetar.wire.idempotency import KEY_BYTES_MAX
 
 MESSAGE_BYTES_MAX = 5 << 20
 """Maximum total size of one message's payload, key and properties."""
@@ -37,6 +38,17 @@ def key_to_bytes(key: object) -> bytes:
     if isinstance(key, bytes | bytearray | memoryview):
         return bytes(key)
     raise InvalidArgument(f"a key must be str or bytes (type=`{type(key).__name__}`)")
+
+
+def checked_idempotency_key(idempotency_key: object, sequence: int | None = None) -> bytes:
+    """Returns the encoded idempotency key of a message with this sequence. Raises InvalidArgument."""
+    if not isinstance(idempotency_key, str):
+        raise InvalidArgument(f"an idempotency key must be a str: use str() (type=`{type(idempotency_key).__name__}`)")
+    if sequence is not None:
+        raise InvalidArgument("a message cannot have both a sequence and an idempotency key: pass one of them")
+    if not 0 < len(encoded := key_to_bytes(idempotency_key)) <= KEY_BYTES_MAX:
+        raise InvalidArgument(f"an idempotency key must have 1 to {KEY_BYTES_MAX} bytes (bytes=`{len(encoded)}`)")
+    return encoded
 
 
 def checked_properties(properties: Mapping[str, str]) -> dict[str, str]:

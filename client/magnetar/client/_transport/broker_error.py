@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from magnetar.client.errors import (
     AlreadyExists,
@@ -40,6 +40,8 @@ UNAUTHENTICATED = common_pb2.ERROR_REASON_UNAUTHENTICATED
 QUOTA_EXCEEDED = common_pb2.ERROR_REASON_QUOTA_EXCEEDED
 CONNECTION_LIMIT = common_pb2.ERROR_REASON_CONNECTION_LIMIT
 PROTOCOL_VIOLATION = common_pb2.ERROR_REASON_PROTOCOL_VIOLATION
+REPEATED = common_pb2.ERROR_REASON_REPEATED
+IDEMPOTENCY_UNSUPPORTED = common_pb2.ERROR_REASON_IDEMPOTENCY_UNSUPPORTED
 
 _PUBLIC: Mapping[int, type[MagnetarError]] = {
     common_pb2.ERROR_REASON_MALFORMED: InvalidArgument,
@@ -85,6 +87,7 @@ class BrokerError(Exception):
         hung_up: Whether the server closed the connection before responding, or could not prove its identity.
         one_batch: Whether the error rejects only one identified batch.
         primary: The addresses of the primary cluster, if the broker belongs to a standby.
+        repeats: The messages of the rejected batch whose idempotency keys belong to durable messages.
     """
 
     def __init__(
@@ -108,11 +111,12 @@ class BrokerError(Exception):
         self.hung_up = hung_up
         self.one_batch = False
         self.primary = ""
+        self.repeats: Sequence[common_pb2.RepeatedMessage] = ()
 
     @classmethod
     def of(cls, error: common_pb2.Error) -> BrokerError:
         refused = cls(error.reason, error.message, owner=error.owner, retry_after_s=error.retry_after_ms / 1000.0)
-        refused.primary = error.primary
+        refused.primary, refused.repeats = error.primary, error.repeats[:]
         return refused
 
     def copy(self) -> BrokerError:
@@ -133,7 +137,7 @@ class BrokerError(Exception):
             return NotPrimary(self.message, self.primary)
         if kind is not None:
             return kind(self.message)
-        if self.reason == CONNECTION_LIMIT:
+        if self.reason in (CONNECTION_LIMIT, IDEMPOTENCY_UNSUPPORTED):
             return OrderRefused(self.message)
         if self.reason == QUOTA_EXCEEDED:
             return QuotaExceeded(self.message)

@@ -699,6 +699,7 @@ def retention_policy_to_message(policy: RetentionPolicy) -> pb.KeepingPolicy:
         compaction_ratio=policy.compaction_ratio,
         tombstone_retention_us=policy.tombstone_retention_us,
         compare_keys=cast("bool", policy.compare_keys),  # None leaves the field unset.
+        idempotency_window_us=policy.idempotency_window_us,
     )
 
 
@@ -719,6 +720,7 @@ def retention_policy_from_message(message: pb.KeepingPolicy) -> RetentionPolicy:
         compaction_ratio=given("compaction_ratio"),
         tombstone_retention_us=given("tombstone_retention_us"),
         compare_keys=message.compare_keys if message.HasField("compare_keys") else None,
+        idempotency_window_us=given("idempotency_window_us"),
     )
 
 

@@ -539,6 +539,7 @@ class RetentionPolicy:
         compaction_ratio: The share of a shard's bytes that must be uncompacted before the shard is compacted.
         tombstone_retention_us: How long a tombstone is retained after it was first compacted.
         compare_keys: False stops the partitions of an uncompacted topic from comparing keys before they delete.
+        idempotency_window_us: How long the idempotency key of a message is remembered. It is never 0.
     """
 
     retention_us: int | None = None
@@ -553,6 +554,7 @@ class RetentionPolicy:
     compaction_ratio: float | None = None
     tombstone_retention_us: int | None = None
     compare_keys: bool | None = None
+    idempotency_window_us: int | None = None
 
     @property
     def compacts(self) -> bool:

@@ -22,7 +22,7 @@ SUBSCRIPTION_TYPE_KEY_ORDERED_QUEUE: SubscriptionType
 SUBSCRIPTION_TYPE_STREAM: SubscriptionType
 
 class NewMessage(_message.Message):
-    __slots__ = ("payload", "key", "properties", "event_time", "binary_properties")
+    __slots__ = ("payload", "key", "properties", "event_time", "binary_properties", "idempotency_key")
     class PropertiesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -42,15 +42,17 @@ class NewMessage(_message.Message):
     PROPERTIES_FIELD_NUMBER: _ClassVar[int]
     EVENT_TIME_FIELD_NUMBER: _ClassVar[int]
     BINARY_PROPERTIES_FIELD_NUMBER: _ClassVar[int]
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
     payload: bytes
     key: bytes
     properties: _containers.ScalarMap[str, str]
     event_time: _timestamp_pb2.Timestamp
     binary_properties: _containers.ScalarMap[str, bytes]
-    def __init__(self, payload: _Optional[bytes] = ..., key: _Optional[bytes] = ..., properties: _Optional[_Mapping[str, str]] = ..., event_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., binary_properties: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
+    idempotency_key: str
+    def __init__(self, payload: _Optional[bytes] = ..., key: _Optional[bytes] = ..., properties: _Optional[_Mapping[str, str]] = ..., event_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., binary_properties: _Optional[_Mapping[str, bytes]] = ..., idempotency_key: _Optional[str] = ...) -> None: ...
 
 class Message(_message.Message):
-    __slots__ = ("id", "payload", "key", "properties", "event_time", "publish_time", "redelivery_count", "receipt", "deleted", "binary_properties", "original_id")
+    __slots__ = ("id", "payload", "key", "properties", "event_time", "publish_time", "redelivery_count", "receipt", "deleted", "binary_properties", "original_id", "idempotency_key")
     class PropertiesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -76,6 +78,7 @@ class Message(_message.Message):
     DELETED_FIELD_NUMBER: _ClassVar[int]
     BINARY_PROPERTIES_FIELD_NUMBER: _ClassVar[int]
     ORIGINAL_ID_FIELD_NUMBER: _ClassVar[int]
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
     id: str
     payload: bytes
     key: bytes
@@ -87,19 +90,22 @@ class Message(_message.Message):
     deleted: bool
     binary_properties: _containers.ScalarMap[str, bytes]
     original_id: str
-    def __init__(self, id: _Optional[str] = ..., payload: _Optional[bytes] = ..., key: _Optional[bytes] = ..., properties: _Optional[_Mapping[str, str]] = ..., event_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., publish_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., redelivery_count: _Optional[int] = ..., receipt: _Optional[str] = ..., deleted: bool = ..., binary_properties: _Optional[_Mapping[str, bytes]] = ..., original_id: _Optional[str] = ...) -> None: ...
+    idempotency_key: str
+    def __init__(self, id: _Optional[str] = ..., payload: _Optional[bytes] = ..., key: _Optional[bytes] = ..., properties: _Optional[_Mapping[str, str]] = ..., event_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., publish_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., redelivery_count: _Optional[int] = ..., receipt: _Optional[str] = ..., deleted: bool = ..., binary_properties: _Optional[_Mapping[str, bytes]] = ..., original_id: _Optional[str] = ..., idempotency_key: _Optional[str] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
-    __slots__ = ("topic", "messages", "producer", "sequence")
+    __slots__ = ("topic", "messages", "producer", "sequence", "deliver_after_seconds")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     PRODUCER_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    DELIVER_AFTER_SECONDS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     messages: _containers.RepeatedCompositeFieldContainer[NewMessage]
     producer: str
     sequence: int
-    def __init__(self, topic: _Optional[str] = ..., messages: _Optional[_Iterable[_Union[NewMessage, _Mapping]]] = ..., producer: _Optional[str] = ..., sequence: _Optional[int] = ...) -> None: ...
+    deliver_after_seconds: float
+    def __init__(self, topic: _Optional[str] = ..., messages: _Optional[_Iterable[_Union[NewMessage, _Mapping]]] = ..., producer: _Optional[str] = ..., sequence: _Optional[int] = ..., deliver_after_seconds: _Optional[float] = ...) -> None: ...
 
 class PublishResponse(_message.Message):
     __slots__ = ("ids",)

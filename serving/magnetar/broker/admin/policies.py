@@ -31,7 +31,7 @@ from magnetar.metadata.model.codec import (
     tiering_policy_to_message,
 )
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import COMPACTION, COMPARE_KEYS, DELIVERY, GEO, PLACEMENT
+from magnetar.metadata.model.levels import COMPACTION, COMPARE_KEYS, DELIVERY, GEO, IDEMPOTENCY, PLACEMENT
 from magnetar.metadata.model.records import (
     NEVER_OFFLOAD,
     AutoScaling,
@@ -160,6 +160,8 @@ class PolicyAdmin:
             await self._check_compaction(record, after, values.keeping, applied.keeping)
         if before.keeping.compare_keys != after.keeping.compare_keys:
             await self._check_compare_keys()
+        if before.keeping.idempotency_window_us != after.keeping.idempotency_window_us:
+            await self._check_idempotency()
         if before.tiering != after.tiering:
             await self._check_tiering(
                 values.tiering, None if record is None else replace(record, policy=after), dry_run
@@ -187,6 +189,10 @@ class PolicyAdmin:
     async def _check_compare_keys(self) -> None:
         if blocker := await feature_blocker(self._store, self._keyspace, COMPARE_KEYS):
             raise operation_refused(f"compare_keys cannot be set yet: {blocker}")
+
+    async def _check_idempotency(self) -> None:
+        if blocker := await feature_blocker(self._store, self._keyspace, IDEMPOTENCY):
+            raise operation_refused(f"idempotency_window cannot be set yet: {blocker}")
 
     async def _check_geo(self) -> None:
         if blocker := await feature_blocker(self._store, self._keyspace, GEO):

@@ -55,6 +55,7 @@ OwnerRequest = (
     | pb.SkipMessagesRequest
     | pb.LocateMessageRequest
     | pb.SeekSubscriptionRequest
+    | pb.InheritKeysRequest
     | tier_pb2.OffloadShardRequest
     | compaction_pb2.CompactShardRequest
     | compaction_pb2.DropKeysRequest

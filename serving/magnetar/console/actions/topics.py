@@ -72,10 +72,13 @@ _POLICY = (
         choices=("", "on", "off"),
         hint="off: retention does not search other partitions for older values",
     ),
+    FormField("idempotency_window", "idempotency window", hint="how long repeats are recognized, such as 10m"),
 )
 _PARSERS: Mapping[str, Callable[[str], object]] = {
     **dict.fromkeys(("auto", "quota_action", "replicas", "racks", "cleanup", "compare_keys"), str.strip),
-    **dict.fromkeys(("compaction_lag", "compaction_max_lag", "tombstone_retention"), parse_period),
+    **dict.fromkeys(
+        ("compaction_lag", "compaction_max_lag", "tombstone_retention", "idempotency_window"), parse_period
+    ),
     "compaction_ratio": lambda text: _ratio(text.strip()),
     "offload_after": lambda text: "never" if text.strip() == "never" else parse_period(text),
     "local_retention": parse_period,

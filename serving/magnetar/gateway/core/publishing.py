@@ -13,13 +13,16 @@ from magnetar.client import (
     ClientClosed,
     InvalidArgument,
     MagnetarError,
+    MessageId,
     MessageTooLarge,
     PartlyStored,
     Producer,
     ProducerFenced,
     TopicNotFound,
 )
-from magnetar.client._producer.outcomes import REFUSALS
+from magnetar.client._producer.outcomes import REFUSALS, failure_among
+from magnetar.client._producer.scheduled import due_time_us, scheduled_properties
+from magnetar.client.message import from_microseconds
 from magnetar.client.producer import SEQUENCE_MAX
 from magnetar.gateway.core.callers import Callers
 from magnetar.gateway.core.pool import Pool
@@ -41,6 +44,8 @@ class NewMessages:
     keys: Sequence[bytes | None] | None = None
     properties: Sequence[Mapping[str, str]] | None = None
     event_times: Sequence[datetime | None] | None = None
+    idempotency_keys: Sequence[str | None] | None = None
+    deliver_after_s: float | None = None
 
     def traced(self, headers: Mapping[str, str]) -> NewMessages:
         """Adds the request's W3C trace context to each message that has no trace context of its own."""
@@ -103,7 +108,37 @@ def _is_broken(error: Exception) -> bool:
 
 
 async def _stored(producer: Producer, new: NewMessages, sequence: int | None) -> list[str]:
+    if new.idempotency_keys or new.deliver_after_s is not None:
+        return await _stored_singly(producer, new, sequence)
     return (await producer._send_many(new.payloads, new.keys, new.properties, new.event_times, sequence)).texts()
+
+
+async def _stored_singly(producer: Producer, new: NewMessages, sequence: int | None) -> list[str]:
+    """Validates all messages, and then sends each with options that `send_many` does not have."""
+    due_us = None if new.deliver_after_s is None else due_time_us(None, new.deliver_after_s)
+    due = None if due_us is None else from_microseconds(max(0, due_us))
+    none = [None] * len(new.payloads)
+    numbers = none if sequence is None else range(sequence, sequence + len(none))
+    columns = new.keys or none, new.properties or none, new.event_times or none, numbers, new.idempotency_keys or none
+    rows = list(zip(new.payloads, *columns, strict=True))
+    checked = [producer._checked(*row)[0] for row in rows]
+    for payload in () if due_us is None else new.payloads:
+        scheduled_properties(payload, None, 0)
+    await producer._check_rules([(payload, key, pairs) for payload, key, _, pairs, _, _ in checked])
+    sends = (
+        producer.send(
+            payload, key=key, properties=pairs, event_time=time, sequence=number, idempotency_key=own, deliver_at=due
+        )
+        for payload, key, pairs, time, number, own in rows
+    )
+    results = await asyncio.gather(*sends, return_exceptions=True)
+    ids = [one if isinstance(one, MessageId) else None for one in results]
+    errors = [one if isinstance(one, MagnetarError) else None for one in results]
+    if bug := next((one for one in results if not isinstance(one, MessageId | MagnetarError)), None):
+        raise bug
+    if first := next(filter(None, errors), None):
+        raise failure_among(first, ids, errors, is_numbered=sequence is not None)
+    return list(map(str, ids))
 
 
 def _check(new: NewMessages, name: str, sequence: int | None) -> None:
@@ -115,6 +150,8 @@ def _check(new: NewMessages, name: str, sequence: int | None) -> None:
         raise MessageTooLarge(f"a request may have at most {PUBLISHED_MAX} messages: split it (messages=`{count}`)")
     if bool(name) != (sequence is not None):
         raise InvalidArgument("detecting duplicates needs both `producer` and `sequence`: set both or neither")
+    if name and new.idempotency_keys:
+        raise InvalidArgument("`producer` and idempotency keys both detect duplicates: set only one of them")
     if sequence is not None and sequence + count - 1 > SEQUENCE_MAX:
         raise InvalidArgument(f"a sequence must be 0 to {SEQUENCE_MAX} (sequence=`{sequence}`)")
 

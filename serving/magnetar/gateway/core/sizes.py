@@ -19,7 +19,7 @@ def size_of(message: Message) -> int:
     """Returns the approximate size of a message's payload, key and properties."""
     properties = message.properties
     extra = sum(len(name) + len(value) for name, value in properties.items()) if properties else 0
-    return len(message.payload) + len(message.key or "") + extra
+    return len(message.payload) + len(message.key or "") + len(message.idempotency_key or "") + extra
 
 
 def parts_of(messages: Sequence[Message]) -> Iterator[slice]:

@@ -31,7 +31,7 @@ def parse(kind: type[P], data: bytes | None) -> P:
         raise InvalidArgument(f"the request is not a valid {kind.DESCRIPTOR.full_name}") from None
 
 
-def new_messages(given: Sequence[pb.NewMessage]) -> NewMessages:
+def new_messages(given: Sequence[pb.NewMessage], deliver_after_s: float | None = None) -> NewMessages:
     listed = list(given)
     # Merging all messages is the fastest way to learn which optional fields any of them has.
     merged = pb.NewMessage()
@@ -44,7 +44,8 @@ def new_messages(given: Sequence[pb.NewMessage]) -> NewMessages:
         times = [_event_time(one) if one.HasField("event_time") else None for one in listed]
     if merged.properties or merged.binary_properties:
         properties = [combined(one.properties, one.binary_properties) for one in listed]
-    return NewMessages([one.payload for one in listed], keys, properties, times)
+    idempotency_keys = [one.idempotency_key or None for one in listed] if merged.idempotency_key else None
+    return NewMessages([one.payload for one in listed], keys, properties, times, idempotency_keys, deliver_after_s)
 
 
 def _event_time(message: pb.NewMessage) -> datetime:
@@ -60,6 +61,7 @@ def converted(message: Message, receipt: str = "") -> pb.Message:
     result = pb.Message(
         id=str(message.id),
         original_id=str(message.original_id),
+        idempotency_key=message.idempotency_key,
         payload=message.payload,
         key=key.encode() if isinstance(key, str) else key,
         properties=properties,

@@ -76,7 +76,8 @@ class _Service:
         async with self._call("publish", context) as (token, metadata):
             with self._gateway.reserved(len(data)):
                 request = parse(pb.PublishRequest, data)
-                new = new_messages(request.messages).traced(metadata)
+                delay_s = request.deliver_after_seconds if request.HasField("deliver_after_seconds") else None
+                new = new_messages(request.messages, delay_s).traced(metadata)
                 sequence = request.sequence if request.HasField("sequence") else None
                 ids = await self._gateway.publish(token, full_topic(request.topic), new, request.producer, sequence)
         return pb.PublishResponse(ids=ids).SerializeToString()

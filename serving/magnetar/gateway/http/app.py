@@ -25,7 +25,9 @@ TEXT = "text/plain; charset=utf-8"
 PROBES = ("/livez", "/readyz")
 PREFLIGHT = {
     "access-control-allow-methods": "GET, POST",
-    "access-control-allow-headers": "authorization,cache-control,content-type,last-event-id,traceparent,tracestate",
+    "access-control-allow-headers": (
+        "authorization,cache-control,content-type,idempotency-key,last-event-id,traceparent,tracestate"
+    ),
     "access-control-max-age": "600",
 }
 

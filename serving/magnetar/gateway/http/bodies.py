@@ -9,17 +9,20 @@ import base64
 import json
 from codecs import BOM_UTF8
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from itertools import repeat
 from operator import itemgetter
 from typing import Any, NoReturn, TypeVar
 
 from magnetar.client import InvalidArgument, MessageTooLarge
+from magnetar.client._producer.validation import checked_idempotency_key
 from magnetar.gateway.core.errors import shown
 from magnetar.gateway.core.properties import combined
 from magnetar.gateway.core.publishing import NewMessages
 from magnetar.gateway.settings import PUBLISHED_MAX
 from magnetar.text.position import parse_time
+from magnetar.wire.idempotency import key_at, with_idempotency_key
 
 T = TypeVar("T")
 
@@ -27,7 +30,16 @@ JSON_LINES = frozenset(
     f"application/{prefix}{name}" for prefix in ("", "x-") for name in ("jsonl", "ndjson", "jsonlines", "json-lines")
 )
 """JSON Lines has no registered media type, so programs use all of these."""
-ENVELOPE_FIELDS = ("payload", "payload_base64", "key", "key_base64", "properties", "properties_base64", "event_time")
+ENVELOPE_FIELDS = (
+    "payload",
+    "payload_base64",
+    "key",
+    "key_base64",
+    "properties",
+    "properties_base64",
+    "event_time",
+    "idempotency_key",
+)
 _KNOWN_FIELDS = frozenset((*ENVELOPE_FIELDS, "id", "original_id", "publish_time", "redelivery_count", "receipt"))
 """The additional fields are ignored, so that a message that was read can be published again."""
 
@@ -60,8 +72,9 @@ def messages_in(body: bytes, content_type: str, query: Mapping[str, Any]) -> New
     elif query["envelope"]:
         if key is not None or field is not None or properties or time:
             raise InvalidArgument("with `envelope`, each line has its own key, properties and event time")
-        payloads, keys, own, times = map(list, zip(*_parsed_lines(body, _envelope)[1], strict=True))
-        return NewMessages(payloads, keys, own if any(own) else None, times if any(times) else None)
+        payloads, keys, *others = map(list, zip(*_parsed_lines(body, _envelope)[1], strict=True))
+        own, times, idempotency_keys = (column if any(column) else None for column in others)
+        return NewMessages(payloads, keys, own, times, idempotency_keys)
     elif field is None:
         payloads, keys = _parsed_lines(body, None)[0], None
     elif key is None:
@@ -75,6 +88,19 @@ def messages_in(body: bytes, content_type: str, query: Mapping[str, Any]) -> New
         [properties] * count if properties else None,
         [time] * count if time else None,
     )
+
+
+def with_idempotency_header(new: NewMessages, values: Sequence[str]) -> NewMessages:
+    """Applies the request's Idempotency-Key header, whose value may be in quotes. Raises InvalidArgument."""
+    if not values:
+        return new
+    if len(values) > 1 or new.idempotency_keys:
+        raise InvalidArgument("set either one Idempotency-Key header, or `idempotency_key` in the envelopes")
+    [text] = values
+    if not text.isascii():
+        raise InvalidArgument(f"the header Idempotency-Key must be ASCII, such as a UUID (key=`{shown(text)}`)")
+    text = text[1:-1] if len(text) > 1 and text[0] == text[-1] == '"' else text
+    return replace(new, idempotency_keys=[key_at(text, index) for index in range(len(new.payloads))])
 
 
 def receipts_in(body: bytes) -> list[str]:
@@ -147,7 +173,7 @@ def _key_in(value: Any, field: str) -> bytes | None:
 
 
 def _envelope(value: Any) -> tuple[Any, ...]:
-    """Returns the payload, key, properties and event time in an envelope."""
+    """Returns the payload, key, properties, event time and idempotency key in an envelope."""
     if not isinstance(value, dict) or not _KNOWN_FIELDS.issuperset(value):
         if isinstance(value, dict) and value.get("deleted") is True:
             raise InvalidArgument("the gateway cannot publish a tombstone: use the Python client or a Kafka client")
@@ -161,7 +187,11 @@ def _envelope(value: Any) -> tuple[Any, ...]:
         raise InvalidArgument("`properties` must be an object whose values are strings")
     if (encoded := value.get("properties_base64")) is not None:
         properties = combined(properties, _decoded_values(encoded))
-    return payload, _bytes_in(value, "key"), properties, _time(value.get("event_time"))
+    if (idempotency_key := value.get("idempotency_key")) is not None:
+        checked_idempotency_key(idempotency_key)
+        if "id" in value:  # A message that was read and is published again is a copy, and never a repeat.
+            properties, idempotency_key = with_idempotency_key(properties, idempotency_key), None
+    return payload, _bytes_in(value, "key"), properties, _time(value.get("event_time")), idempotency_key
 
 
 def _decoded_values(encoded: Any) -> dict[str, bytes]:

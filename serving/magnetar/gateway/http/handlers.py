@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from magnetar.client import EndOfTopic, InvalidArgument, MagnetarError, Message, Start
@@ -16,7 +17,7 @@ from magnetar.gateway.core.positions import position_text, positions_after, star
 from magnetar.gateway.core.properties import separated
 from magnetar.gateway.core.receipts import Subscription
 from magnetar.gateway.core.sizes import parts_of, size_of
-from magnetar.gateway.http.bodies import messages_in, receipts_in
+from magnetar.gateway.http.bodies import messages_in, receipts_in, with_idempotency_header
 from magnetar.gateway.http.exchange import Exchange, error_body, json_text
 from magnetar.gateway.settings import REQUEST_BYTES_MAX
 from magnetar.text.message_json import described
@@ -34,6 +35,9 @@ Values = Mapping[str, Any]
 async def publish(exchange: Exchange, values: Values) -> None:
     new = messages_in(await exchange.body(), exchange.headers.get("content-type", ""), values).traced(exchange.headers)
     name = "" if values["producer"] is None else checked_name("producer", values["producer"])
+    if not name:  # Some HTTP libraries add the header to every request, and a sequence already prevents duplicates.
+        new = with_idempotency_header(new, exchange.headers.getlist("idempotency-key"))
+    new = replace(new, deliver_after_s=values["deliver_after"])
     ids = await exchange.gateway.publish(exchange.token, _topic(values), new, name, values["sequence"])
     await exchange.respond_json({"ids": ids})
 

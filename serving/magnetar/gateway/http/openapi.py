@@ -62,6 +62,7 @@ _CONTENT = {
         "additionalProperties": {"type": "string", "format": "byte"},
     },
     "event_time": _text("The time that the producer set.", nullable=True, format="date-time"),
+    "idempotency_key": _text("The idempotency key, if there is one."),
 }
 _RECEIPT = _text("Identifies one delivery of a queue message.", pattern=f"^{receipts.PATTERN}$")
 
@@ -120,6 +121,7 @@ BODIES: dict[str, Json] = {
 }
 HEADERS = {
     "publish": {
+        "Idempotency-Key": "Identifies the request. A repeat within the topic's window returns the first ids.",
         "traceparent": "The W3C trace context. It becomes a property of each message that has none of its own.",
         "tracestate": "Becomes a property together with `traceparent`.",
     },

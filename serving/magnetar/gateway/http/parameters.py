@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 from urllib.parse import parse_qsl
 
 from magnetar.client import InvalidArgument
+from magnetar.client._producer.scheduled import AHEAD_MAX
 from magnetar.client.producer import SEQUENCE_MAX
 from magnetar.gateway.core.errors import shown
 from magnetar.gateway.settings import DELIVERIES_MAX, DURATION_S_MAX, RECEIVED_MAX, VISIBILITY_S, VISIBILITY_S_MIN
@@ -46,6 +47,9 @@ PUBLISH = (
     Parameter("envelope", "boolean", "For JSON Lines: each line is an `Envelope` instead of a payload.", False),
     Parameter("producer", "string", "A producer name. Together with `sequence`, it makes retries safe."),
     Parameter("sequence", "integer", "The sequence number of the first message.", None, 0, SEQUENCE_MAX),
+    Parameter(
+        "deliver_after", "number", "Seconds until consumers receive the messages.", None, 0, AHEAD_MAX.total_seconds()
+    ),
 )
 READ = (
     Parameter("start", "string", f"Where to start: {_STARTS}.", "earliest"),

@@ -47,6 +47,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.txns.layouts import NewShard
 from magnetar.shard.producers.frontier import steps_within
+from magnetar.shard.producers.idempotency import AWAITS_PARENTS
 from magnetar.shard.producers.inherited import ParentProducers, child_producers
 from magnetar.shard.producers.snapshot import TooManyProducers, encode_frontiers, encode_within
 
@@ -169,6 +170,8 @@ def inherited_state(
                 f"deduplication state of only about {many.fitting}: split the shard into fewer parts, or close "
                 "producers"
             ) from None
+        if any(parent.producers.has_idempotency_keys for parent in parents):
+            chunks.append(AWAITS_PARENTS)
         states.append(encode_part(SnapshotPart(1, 0, 1, cursors, tuple(chunks), start_offset)))
     return InheritedState(start_offset, max(parent.last_time_us for parent in parents), tuple(states))
 

@@ -453,7 +453,7 @@ class ReshardTask:
             shard.pause_producers()
         try:
             async with asyncio.timeout(ACCEPTED_S):
-                await asyncio.gather(*(shard.log.ownership.finish_appends() for shard in prepared.parents))
+                await asyncio.gather(*map(_finish_appends, prepared.parents))
         except TimeoutError:
             raise _TooSlow(f"bookies took more than {ACCEPTED_S:g} s to store the messages in flight") from None
         async with asyncio.timeout(PAUSE_S) as limit:
@@ -596,6 +596,8 @@ def _check_usable(order: ReshardRequest, parents: Sequence[ServedShard]) -> None
         shard.check_served()
         if problem := shard.log.stalled_because():
             raise _try_again(f"shard {shard.shard_id} cannot store messages: {problem}")
+        if shard.producers.keys is not None and shard.producers.keys.awaits_parents:
+            raise _try_again(f"shard {shard.shard_id} is fetching idempotency keys from the shards that it replaced")
         if client := shard.older_client(OLDER_S if order.is_automatic else 0.0):
             raise CannotReshard(
                 f"a producer of shard {shard.shard_id} has an older version: upgrade that client first "
@@ -618,6 +620,13 @@ async def _store_large_states(parents: Sequence[ServedShard]) -> None:
         raise _try_again("the state of a shard could not be stored in time") from None
 
 
+async def _finish_appends(shard: ServedShard) -> None:
+    await shard.log.ownership.finish_appends()
+    if shard.producers.keys is not None:
+        # The log of a sealed shard is not replayed, so the children find the idempotency keys only in a snapshot.
+        await shard.log.store_producers()
+
+
 async def _seal(shard: ServedShard, part: ShardTxn, revision: int) -> None:
     """Marks the shard as sealed. It continues to be served, without producers."""
     # If another broker has claimed the shard since, that broker finds it sealed in the record.
@@ -629,7 +638,8 @@ async def _seal(shard: ServedShard, part: ShardTxn, revision: int) -> None:
 async def _ended(shard: ServedShard) -> EndedParent:
     """Returns the state that the shard's children would inherit if it were sealed now. Raises ReadFailed."""
     table = shard.producers
-    producers = ParentProducers(shard.first_slot, shard.last_slot, tuple(table.states()), table.frontiers.steps())
+    slots = shard.first_slot, shard.last_slot
+    producers = ParentProducers(*slots, tuple(table.states()), table.frontiers.steps(), bool(table.keys))
     last_time_us = await shard.log.last_time_us()
     seeks = {cursor.subscription_id: cursor.seeks for cursor in shard.log.cursors.values()}
     return EndedParent(shard.log.end_offset, last_time_us, producers, seeks)

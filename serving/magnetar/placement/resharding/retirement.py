@@ -3,8 +3,9 @@
 A shard is sealed when a split or merge replaces it with other shards. It is then consumed and trimmed, and is retired
 when:
 
-1. all of its messages have been deleted, as subscriptions and retention allow; and
-2. none of its parents is in the layout. Parents are retired first because consumers find a shard's ancestors by
+1. all of its messages have been deleted, as subscriptions and retention allow;
+2. it has no idempotency keys that a child may still need; and
+3. none of its parents is in the layout. Parents are retired first because consumers find a shard's ancestors by
    following parent links in the layout. Retiring a child first would break that chain, and consumers would skip an
    ancestor that still has messages.
 
@@ -53,7 +54,7 @@ class Retirement:
 
     async def retire_empty(self) -> None:
         """Retires every eligible shard that is open on this broker. Call this after each round of trimming."""
-        empty = [shard for shard in self._served if shard.is_sealed and shard.log.is_empty]
+        empty = [shard for shard in self._served if shard.is_sealed and shard.log.is_empty and not shard.producers.keys]
         # Retire the shards one at a time, because each retirement changes the topic's record, and a shard may be the
         # parent of the next one.
         for shard in sorted(empty, key=lambda shard: shard.shard_id):

@@ -38,6 +38,7 @@ from itertools import pairwise
 from typing import NamedTuple, Protocol
 
 from magnetar.shard.producers.frontier import Frontiers
+from magnetar.shard.producers.idempotency import KeyTable
 
 NO_SEQUENCE = -1
 NO_OFFSET = -1
@@ -260,6 +261,8 @@ class ProducerTable:
         """`states` includes every batch below this offset, and none above it."""
         self.frontiers = Frontiers()
         """The deduplication state of the replicated batches below `covered_offset`."""
+        self.keys: KeyTable | None = None
+        """The idempotency keys, if the shard has seen any."""
 
     def __len__(self) -> int:
         return len(self._producers)

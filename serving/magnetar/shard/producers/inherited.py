@@ -31,6 +31,7 @@ class ParentProducers(NamedTuple):
     last_slot: int
     states: Sequence[ProducerState]
     frontiers: Sequence[OriginStep] = ()
+    has_idempotency_keys: bool = False
 
 
 def child_producers(parents: Iterable[ParentProducers], first_slot: int, last_slot: int) -> list[ProducerState]:

@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 
 from magnetar.shard.producers.dedup import NO_SEQUENCE, InheritedSequence, ProducerState, StoredBatch
 from magnetar.shard.producers.frontier import OriginStep, Step
+from magnetar.shard.producers.idempotency import KeyChunk, KeyTable
 from magnetar.v1 import cursor_pb2
 
 CHUNK_BYTES_MAX = 64 * 1024
@@ -114,6 +115,24 @@ def decode_frontiers(chunks: Iterable[bytes]) -> Iterator[OriginStep]:
     """Decodes the steps of frontiers from all chunks. Raises DamagedProducerTable."""
     for data in chunks:
         yield from map(step_from_message, _parsed(data).frontiers)
+
+
+def restore_keys(keys: KeyTable | None, data: bytes, shard_id: int, covered_offset: int) -> KeyTable | None:
+    """Adds the idempotency keys of one chunk to a table, which is created if needed. Raises DamagedProducerTable."""
+    stored = _parsed(data)
+    if not (stored.awaits_idempotency_keys or stored.HasField("idempotency_keys")):
+        return keys
+    if keys is None:
+        keys = KeyTable(shard_id)
+    keys.awaits_parents |= stored.awaits_idempotency_keys
+    try:
+        chunk = KeyChunk.from_message(stored.idempotency_keys)
+    except ValueError as error:
+        raise DamagedProducerTable(f"a stored chunk of the producer table is invalid: {error}") from error
+    if chunk.shard_id == shard_id:
+        chunk.truncate(covered_offset)  # Later messages are replayed, unless an operator has accepted their loss.
+    keys.add_chunk(chunk)
+    return keys
 
 
 def step_to_message(step: OriginStep) -> cursor_pb2.FrontierStep:

@@ -136,6 +136,7 @@ POLICY_KEYS: Mapping[str, Key] = {
     "compaction_ratio": Key(PLAIN),
     "tombstone_retention": Key(PERIOD, _uncompacted_for("tombstone_retention")),
     "compare_keys": Key(PLAIN),
+    "idempotency_window": Key(PERIOD),
     "geo": Key(PLAIN),
     "geo_subscriptions": Key(PLAIN),
 }
