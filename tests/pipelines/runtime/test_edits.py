@@ -6,6 +6,8 @@ import asyncio
 import json
 import os
 import random
+import subprocess
+import sys
 from collections import Counter
 from contextlib import suppress
 from itertools import count
@@ -24,6 +26,7 @@ from magnetar.pipelines._state.changelog import PipelineLog, read_state
 from magnetar.pipelines._tools.admin import reset_pipeline
 from magnetar.pipelines._tools.preview import preview_pipeline
 from testing.forked_standalone import standalone
+from testing.released_version import released_environment
 from testing.running_queries import comparable, final_rows, payload_of
 
 pytestmark = pytest.mark.slow
@@ -346,3 +349,30 @@ async def test_a_key_in_another_form_replaces_its_row_after_a_reset(shop):
         {"copy": "SELECT price::DECIMAL(9, 1) AS id, count(*) AS price FROM orders WHERE price > 2 GROUP BY 1"}
     )
     assert await shop.rows("copy") == {(3, 1): 1, (7, 1): 1, (8, 1): 1}
+
+
+@pytest.mark.system
+async def test_the_state_of_a_released_version_continues_and_can_be_edited(shop, server, tmp_path):
+    first = {"totals": TOTALS, "copy": VERSIONS["copy"][0]}
+    program = f"""if True:
+        from magnetar.pipelines import DuckDB, Pipeline
+        pipeline = Pipeline({shop.name!r})
+        pipeline.stream({shop.orders!r}, name="orders")
+        pipeline.sql({TOTALS!r}, to="{shop.name}_totals", name="totals")
+        pipeline.sql({first["copy"]!r}, to=DuckDB({str(shop.file)!r}, "copy", key="id"), name="copy")"""
+    (tmp_path / "steps.py").write_text(program)
+    (folder := tmp_path / "released").mkdir()
+    command = [sys.executable, "-m", "magnetar", "run", tmp_path / "steps.py", "--no-wait", "--server", server]
+    environment = os.environ | released_environment(folder, "93672703")
+    await shop.client.admin.topics.policy(shop.orders, retention=3600)
+    await shop.client.admin.topics.split(shop.orders)
+    await shop.order(("d", 4), ("d", 9))
+    await asyncio.to_thread(subprocess.run, command, env=environment, check=True)
+    assert "steps" not in (await shop.snapshot())[0]
+    assert await shop.actions(first | {"totals": LARGE}) == {"totals": "is rebuilt", "copy": "continues"}
+    await shop.order(("a", 1))
+    await shop.run(first)
+    assert shop.reports == [f"{shop.name} is running and reads public/default/{shop.orders}"]
+    await shop.check(first)
+    await shop.run(second := {"totals": LARGE, "copy": VERSIONS["copy"][1]})
+    await shop.check(second)

@@ -40,11 +40,11 @@ def show_preview(pipeline: Pipeline, found: Preview, output: Output) -> None:
     """Prints a preview. Raises CommandFailed afterwards if a step cannot start."""
     former, plan, columns = found
     plans = {name: {"action": str(one.action), "reason": one.reason} for name, one in plan.steps.items()}
-    steps = [
+    steps: list[dict[str, str | None]] = [
         {"step": step.name, "reads": ", ".join(step.topics), "writes": step.target, **plans.pop(step.name)}
         for step in pipeline.steps
     ]
-    removed = [{"step": name, **one} for name, one in plans.items()]
+    removed: list[dict[str, str | None]] = [{"step": name, **one} for name, one in plans.items()]
     if output is Output.json:
         facts = {"steps": steps, "removed": removed, "columns": plain(columns), "former": plain(former)}
         emit_json({"pipeline": pipeline.name, **facts})

@@ -113,11 +113,11 @@ def swept(state: PipelineState, target: str, columns: Sequence[str] | None) -> W
             remove_former_key(state, target, key)
             yield ROW_BYTES
     for known in state.keys(space):
-        key = state.rows(space)[known].value
-        if columns is None or object_of(key).keys() == {*columns}:
-            add_results(state, target, [StepResult(b"", key, None)])
+        deleted = state.rows(space)[known].value
+        if columns is None or object_of(deleted).keys() == {*columns}:
+            add_results(state, target, [StepResult(b"", deleted, None)])
         state.put(space, known, None)
-        yield 2 * ROW_BYTES + len(key)
+        yield 2 * ROW_BYTES + len(deleted)
     set_targets(state, SWEEPS, {*topics_in(state, SWEEPS)} - {target})
 
 

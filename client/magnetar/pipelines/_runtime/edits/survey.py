@@ -163,7 +163,7 @@ class Surveyor:
         """Returns why the stored state of some running queries does not fit them."""
         from magnetar.pipelines._sql.running.definition import changed_part
 
-        current, found = queries.definitions(), {}
+        current, found = queries.definitions(), dict[str, str]()
         for name in (step.name for step in self._running):
             if name not in current:
                 found |= {name: changes[name]} if name in changes else {}
