@@ -100,5 +100,8 @@ bench-sinks: $(VENV)/.dev ## Compare the speed of writes to plain PostgreSQL and
 bench-backlog: $(VENV)/.dev ## Measure the CPU time that a pipeline needs to process a backlog; AGAINST=path compares with another checkout
 	$(BIN)/python tests/performance/backlog.py $(if $(AGAINST),--against $(AGAINST))
 
+bench-filters: $(VENV)/.dev ## Compare a subscription's filter with discarding messages in the consumer
+	$(BIN)/python tests/performance/filters.py --data-dir $(or $(DATA_DIR),.)
+
 bench-definitions: $(VENV)/.dev ## Measure applying and exporting a definitions file with 100 and 1,000 topics; TOPICS='n m' sets other numbers
 	$(BIN)/python tests/performance/definitions.py $(if $(TOPICS),--topics $(TOPICS)) --data-dir $(or $(DATA_DIR),.)

@@ -261,6 +261,20 @@ async def test_shards_are_kept_and_partitions_are_added(client):
     assert [one.get("shards") or one["partitions"] for one in found] == [1, 3, 2, 2]
 
 
+async def test_a_filter_is_exported_and_cannot_change(client):
+    def file(where):
+        return {"topics": {"orders": {"subscriptions": {"mail": {"where": where}}}}}
+
+    await client.admin.definitions.apply(file({"type": ["shipped", "paid"], "a b": "c"}))
+    text = (await client.admin.definitions.export()).to_toml()
+    assert 'where = { "a b" = ["c"], type = ["paid", "shipped"] }' in text
+    await client.admin.definitions.apply(ClusterDefinitions.parse(text))
+    with pytest.raises(OrderRefused, match=r"mail\.where: the subscription's filter is"):
+        await client.admin.definitions.apply(file({"type": "paid"}))
+    with pytest.raises(InvalidArgument, match=r"mail\.where: properties are strings"):
+        await client.admin.definitions.apply(file({"type": 1}))
+
+
 @pytest.mark.slow
 async def test_subscriptions_start_where_the_file_says(client):
     await publish(client, "t")
