@@ -160,7 +160,7 @@ SchemaOf: TypeAlias = type[ValueT] | Adapter[ValueT] | _Union[ValueT] | Schema
 """A `schema=` argument from which a type checker infers the type of the values."""
 
 UNSUPPORTED = (
-    "schema= takes a Pydantic model, a dataclass, a Protobuf class, a union of these, a TypeAdapter, "
+    "schema= takes a Pydantic model, a dataclass, a Protobuf class, a union of these, a TypeAdapter, dict, "
     "Schema.avro(text) or Schema.json(text)"
 )
 
@@ -226,16 +226,16 @@ def protobuf_schema(file: Any) -> Schema:
 
 
 def adapter_of(schema: Any) -> Any:
-    """Returns a `TypeAdapter` for a dataclass, a union or an adapter. Raises InvalidArgument for other types."""
+    """Returns a `TypeAdapter` for a dataclass, `dict`, a union or an adapter. Raises InvalidArgument otherwise."""
     if hasattr(schema, "validate_json") and hasattr(schema, "json_schema"):
         return schema
     classes = [get_origin(one) or one for one in _classes(schema)]
-    if not all(isinstance(one, type) and (is_model(one) or is_dataclass(one)) for one in classes):
+    if not all(isinstance(one, type) and (one is dict or is_model(one) or is_dataclass(one)) for one in classes):
         raise InvalidArgument(UNSUPPORTED)
     try:
         return import_module("pydantic").TypeAdapter(schema)
     except ImportError:
-        raise InvalidArgument("a dataclass as a schema needs Pydantic: pip install pydantic") from None
+        raise InvalidArgument("a dataclass or dict as a schema needs Pydantic: pip install pydantic") from None
     except Exception as error:
         raise InvalidArgument(f"Pydantic does not support this type: {_first_line(error)}") from None
 

@@ -416,9 +416,9 @@ class _UnknownReference(SchemaProblem):
 def _incompatible(subject: str, found: Sequence[str]) -> SchemaProblem:
     return SchemaProblem(
         RegistryCode.INCOMPATIBLE,
-        f"the schema is incompatible with earlier versions: {'; '.join(found)}; change the schema or, if the earlier "
-        "messages are gone (for example with their topic), run `magnetar schemas delete SUBJECT` "
-        f"(subject=`{subject}`)",
+        f"the schema is incompatible with earlier versions: {'; '.join(found)}; for several types of message, use "
+        "their union; otherwise change the schema or, if the earlier messages are gone (for example with their "
+        f"topic), run `magnetar schemas delete SUBJECT` (subject=`{subject}`)",
     )
 
 

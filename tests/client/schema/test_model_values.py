@@ -130,7 +130,7 @@ def test_unions_and_dataclasses_reject_other_values(schema, value, message):
         Codec(schema).write(value)
 
 
-@pytest.mark.parametrize("schema", [dict, "Order", Order(id=1), Point(1), Order | None])
+@pytest.mark.parametrize("schema", [list, "Order", Order(id=1), Point(1), Order | None])
 def test_other_objects_are_not_schemas(schema):
     with pytest.raises(InvalidArgument, match="schema= takes"):
         Codec(schema)

@@ -11,6 +11,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from decimal import Decimal
+from functools import cached_property
 from importlib import import_module
 from io import BytesIO
 from typing import Any
@@ -98,6 +100,9 @@ class WriterSchema:
 class Values(ABC):
     """Encodes and decodes values with the schema that the application supplied."""
 
+    reads_plain_json = True
+    """Whether the schema says what a payload without a schema id must contain."""
+
     def __init__(self, schema: Schema) -> None:
         self.schema = schema
 
@@ -116,6 +121,10 @@ class Values(ABC):
         raise SchemaMismatch(
             f"this client cannot decode this type of schema: upgrade the client (type=`{writer.type}`)"
         )
+
+    def from_plain_json(self, data: bytes) -> Any:
+        """Decodes and validates JSON that no producer has checked, such as an HTTP body. Raises SchemaMismatch."""
+        return self._from_json(data)
 
     def _from_json(self, data: bytes) -> Any:
         try:
@@ -246,6 +255,7 @@ class AvroValues(Values):
         except Exception as error:  # The library has no common exception class for invalid schemas.
             raise InvalidArgument(f"this is not a valid Avro schema: {_short(error)}") from None
         self._own = WriterSchema(schema, named or {})
+        self._named = named
         try:
             self._may_exceed_limits = is_deep(parsed, types)
         except ValueError:
@@ -262,6 +272,20 @@ class AvroValues(Values):
 
     def _from_avro(self, writer: WriterSchema, data: bytes, reader: Any = None) -> Any:
         return super()._from_avro(writer, data, self._reader)
+
+    def from_plain_json(self, data: bytes) -> Any:
+        return self._from_avro(self._own, self._of_json.encoded(_exact_json(data)))
+
+    @cached_property
+    def _of_json(self) -> AvroValues:
+        return AvroValues(self.schema, self._named, from_json=True)
+
+
+def _exact_json(data: bytes) -> Any:
+    try:
+        return json.loads(data, parse_float=Decimal)
+    except (ValueError, ArithmeticError, RecursionError) as error:
+        raise _mismatch("a payload is not JSON", error) from None
 
 
 class JsonValues(Values):
@@ -295,6 +319,10 @@ class JsonValues(Values):
         if found is not None:
             raise _mismatch("a value does not fit the schema", f"{found.json_path}: {found.message}")
         return data
+
+    def from_plain_json(self, data: bytes) -> Any:
+        self.encoded(value := self._from_json(data))
+        return value
 
 
 def _parsed_json_schema(schema: Schema) -> Any:
@@ -337,6 +365,21 @@ class ProtobufValues(Values):
         self._classes = {one.DESCRIPTOR.full_name: one for one in classes}
         self._prefixes = {one: _message_indexes(one.DESCRIPTOR) for one in classes}
         self._names = " or ".join(self._classes)
+        self.reads_plain_json = len(classes) == 1  # Protobuf's JSON does not name the message type.
+
+    def from_plain_json(self, data: bytes) -> Any:
+        from google.protobuf import json_format
+
+        from magnetar.client._schema.protobuf_json import check_message
+
+        [generated] = self._classes.values()
+        pool = generated.DESCRIPTOR.file.pool
+        try:
+            value = json_format.Parse(data, generated(), descriptor_pool=pool)
+            check_message(_exact_json(data), generated.DESCRIPTOR, pool)
+        except (json_format.Error, ValueError, ArithmeticError, BadValue) as error:
+            raise _mismatch(f"a payload is not a {self._names}", error) from None
+        return value
 
     def encoded(self, value: Any) -> bytes:
         prefix = self._prefixes.get(type(value))
@@ -379,6 +422,8 @@ def _message_indexes(descriptor: Any) -> bytes:
 
 class AnyValues(Values):
     """Decodes each payload to a dict, using its writer's schema."""
+
+    reads_plain_json = False
 
     def encoded(self, value: Any) -> bytes:
         raise AssertionError("producers reject Schema.any()")

@@ -6,6 +6,8 @@ Schemas never change, so each is fetched once. A schema that does not exist yet 
 from __future__ import annotations
 
 import asyncio
+import json
+from codecs import BOM_UTF8
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -23,14 +25,32 @@ MISSING_S = 10.0
 
 
 def decoded_payload(values: Values, writers: Mapping[int, WriterSchema | None], payload: bytes) -> Any:
-    """Decodes a payload with its writer's schema. Raises SchemaMismatch if that fails."""
+    """Decodes a payload with its writer's schema, or as plain JSON if it has none. Raises SchemaMismatch."""
     schema_id = schema_id_of(payload)
     writer = writers.get(schema_id)
     if writer is None:
         if schema_id:
             raise SchemaMismatch(f"the payload's schema is unknown: use message.payload (schema_id=`{schema_id}`)")
-        raise SchemaMismatch("the payload was written without a schema: use message.payload")
+        return _plain_value(values, payload.removeprefix(BOM_UTF8))
     return values.decoded(writer, payload[PREFIX_BYTES:])
+
+
+def _plain_value(values: Values, data: bytes) -> Any:
+    if values.reads_plain_json:
+        try:
+            return values.from_plain_json(data)
+        except SchemaMismatch:
+            if _is_json(data):
+                raise
+    raise SchemaMismatch("the payload was written without a schema: use message.payload")
+
+
+def _is_json(data: bytes) -> bool:
+    try:
+        json.loads(data)
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 class SchemaReader:

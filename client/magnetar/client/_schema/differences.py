@@ -84,6 +84,8 @@ def check_unchanged(sent: Any, received: Any, distinct_classes: Container[str] =
         parts = zip(range(len(sent)), sent, received, strict=True)
     elif is_equal(sent, received) or is_same_instant(sent, received) or (_is_nan(sent) and _is_nan(received)):
         return
+    elif isinstance(received, str) and not isinstance(sent, str):
+        raise changed(sent, received, f"send a str, or declare the field as {type(sent).__name__} in a model")
     else:
         raise changed(sent, received)
     for name, one, other in parts:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from magnetar.client._schema.codecs import values_of
 from magnetar.client._schema.registry import VALUE_SUFFIX, Schemas
-from magnetar.client.errors import InvalidArgument
+from magnetar.client._schema.unions import is_part_of_union
+from magnetar.client.errors import InvalidArgument, NotAuthorized, SchemaMismatch
 from magnetar.client.schema import ANY, SchemaLike, prefix_of
 
 
@@ -30,8 +32,23 @@ class SchemaWriter:
 
     async def register(self, topic: str) -> None:
         """Registers the schema for the topic. Raises SchemaMismatch, InvalidArgument or RetriableError."""
-        registered = await self._schemas.register(f"{topic}{VALUE_SUFFIX}", self._schema)
-        self._prefix = prefix_of(registered.id)
+        subject = f"{topic}{VALUE_SUFFIX}"
+        try:
+            schema_id = (await self._schemas.register(subject, self._schema)).id
+        except SchemaMismatch:
+            if not (schema_id := await self._enclosing_union(subject)):
+                raise
+        self._prefix = prefix_of(schema_id)
+
+    async def _enclosing_union(self, subject: str) -> int:
+        """Returns the id of the subject's newest version if that is a union with this schema's classes, or else 0."""
+        own = self._values.schema
+        if own.type == "JSON":
+            with suppress(InvalidArgument, NotAuthorized):
+                newest = await self._schemas.describe(subject)
+                if newest.schema.type == "JSON" and is_part_of_union(own.text, newest.schema.text):
+                    return newest.id
+        return 0
 
     def payload(self, value: Any) -> bytes:
         """Returns the encoded value with the schema id prefix. Raises SchemaMismatch if the value is invalid."""

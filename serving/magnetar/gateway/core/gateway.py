@@ -15,6 +15,7 @@ from magnetar.gateway.core.errors import Overloaded, Stopping
 from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.gateway.core.publishing import NewMessages, Publisher
 from magnetar.gateway.core.queues import Queues
+from magnetar.gateway.core.values import JsonValues
 from magnetar.gateway.settings import RECEIVED_MAX, Settings
 
 T = TypeVar("T")
@@ -36,6 +37,7 @@ class Gateway:
         self.metrics = GatewayMetrics(CollectorRegistry())
         self.callers = Callers(settings)
         self.queues = Queues(self.callers, self.limits, self.metrics)
+        self.values = JsonValues(self.callers)
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._publisher = Publisher(self.callers, self.limits)
         self._streams = 0

@@ -40,7 +40,9 @@ ENVELOPE_FIELDS = (
     "event_time",
     "idempotency_key",
 )
-_KNOWN_FIELDS = frozenset((*ENVELOPE_FIELDS, "id", "original_id", "publish_time", "redelivery_count", "receipt"))
+_KNOWN_FIELDS = frozenset(
+    (*ENVELOPE_FIELDS, "id", "original_id", "publish_time", "redelivery_count", "receipt", "value")
+)
 """The additional fields are ignored, so that a message that was read can be published again."""
 
 
@@ -177,6 +179,8 @@ def _envelope(value: Any) -> tuple[Any, ...]:
     if not isinstance(value, dict) or not _KNOWN_FIELDS.issuperset(value):
         if isinstance(value, dict) and value.get("deleted") is True:
             raise InvalidArgument("the gateway cannot publish a tombstone: use the Python client or a Kafka client")
+        raise InvalidArgument(f"an envelope must be an object with some of the fields {', '.join(ENVELOPE_FIELDS)}")
+    if "value" in value and "id" not in value:
         raise InvalidArgument(f"an envelope must be an object with some of the fields {', '.join(ENVELOPE_FIELDS)}")
     payload, properties = _bytes_in(value, "payload"), value.get("properties")
     if payload is None:

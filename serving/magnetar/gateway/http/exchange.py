@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any, TypeVar
 
@@ -36,7 +36,15 @@ class Disconnected(Exception):
 
 def json_text(value: object) -> str:
     """Returns JSON on one line, even for clients that also split lines at Unicode's line separators."""
-    text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return _on_one_line(json.dumps(value, ensure_ascii=False, separators=(",", ":")))
+
+
+def message_text(fields: Mapping[str, object], value: str | None) -> str:
+    """Like `json_text`, with the field `value`. That is JSON already, because parsing it would round its numbers."""
+    return json_text(fields) if value is None else f'{json_text(fields)[:-1]},"value":{_on_one_line(value)}}}'
+
+
+def _on_one_line(text: str) -> str:
     return text.replace("\x85", r"\u0085").replace("\u2028", r"\u2028").replace("\u2029", r"\u2029")
 
 
@@ -125,6 +133,17 @@ class Exchange:
 
     async def respond_json(self, value: object, status: int = 200) -> None:
         await self.respond(status, f"{json_text(value)}\n".encode(errors="replace"), "application/json")
+
+    async def respond_messages(
+        self, messages: Sequence[Mapping[str, object]], values: Sequence[str | None], **others: object
+    ) -> None:
+        """Responds with the field `messages`, followed by other fields."""
+        if not any(values):
+            await self.respond_json({"messages": messages, **others})
+            return
+        rest = f",{json_text(others)[1:]}" if others else "}"
+        text = f'{{"messages":[{",".join(map(message_text, messages, values))}]{rest}\n'
+        await self.respond(200, text.encode(errors="replace"), "application/json")
 
     async def refuse(self, status: int, code: str, message: str, **details: object) -> None:
         """Responds with an error."""

@@ -18,7 +18,7 @@ from magnetar.gateway.core.properties import separated
 from magnetar.gateway.core.receipts import Subscription
 from magnetar.gateway.core.sizes import parts_of, size_of
 from magnetar.gateway.http.bodies import messages_in, receipts_in, with_idempotency_header
-from magnetar.gateway.http.exchange import Exchange, error_body, json_text
+from magnetar.gateway.http.exchange import Exchange, error_body, json_text, message_text
 from magnetar.gateway.settings import REQUEST_BYTES_MAX
 from magnetar.text.message_json import described
 from magnetar.wire.filters import Filter, InvalidFilter, parse_filter
@@ -43,12 +43,14 @@ async def publish(exchange: Exchange, values: Values) -> None:
 
 
 async def read(exchange: Exchange, values: Values) -> None:
-    page = await exchange.while_connected(_page(exchange, values))
-    exchange.gateway.metrics.delivered.inc(len(page["messages"]))
-    await exchange.respond_json(page)
+    messages, position, is_at_end = await exchange.while_connected(_page(exchange, values))
+    exchange.gateway.metrics.delivered.inc(len(messages))
+    decoded = await exchange.gateway.values.of(exchange.token, messages)
+    await exchange.respond_messages(list(map(_described, messages)), decoded, position=position, at_end=is_at_end)
 
 
-async def _page(exchange: Exchange, values: Values) -> dict[str, Any]:
+async def _page(exchange: Exchange, values: Values) -> tuple[list[Message], str, bool]:
+    """Returns the messages, the position after them, and whether that is the end of the topic."""
     messages: list[Message] = []
     size_bytes, is_at_end = 0, True
     async with exchange.gateway.reader(
@@ -60,7 +62,7 @@ async def _page(exchange: Exchange, values: Values) -> dict[str, Any]:
                 size_bytes += size_of(messages[-1])
             is_at_end = all(position.at_end for position in reader.shards().values())
         position = position_text(offsets_of(reader))
-    return {"messages": list(map(_described, messages)), "position": position, "at_end": is_at_end}
+    return messages, position, is_at_end
 
 
 async def events(exchange: Exchange, values: Values) -> None:
@@ -111,8 +113,9 @@ async def _follow(exchange: Exchange, topic: str, start: Start, position_event: 
             messages = await reader.receive_batch(EVENTS_AT_ONCE, gateway.limits.heartbeat_s)
             positions = positions_after([message.id for message in messages], offsets_of(reader))
             for part in parts_of(messages):
-                events = zip(positions[part], map(_described, messages[part]), strict=True)
-                await exchange.write("".join(f"id: {id}\ndata: {json_text(data)}\n\n" for id, data in events).encode())
+                decoded = await gateway.values.of(exchange.token, messages[part])
+                events = zip(positions[part], map(message_text, map(_described, messages[part]), decoded), strict=True)
+                await exchange.write("".join(f"id: {id}\ndata: {data}\n\n" for id, data in events).encode())
             if not messages:
                 await exchange.write(b":\n\n")
             gateway.metrics.delivered.inc(len(messages))
@@ -128,9 +131,8 @@ async def pull(exchange: Exchange, values: Values) -> None:
         exchange.gateway.queues.pull(_subscription(exchange, values), options, start_of(values["start"]), *amounts)
     )
     exchange.gateway.metrics.delivered.inc(len(deliveries))
-    await exchange.respond_json(
-        {"messages": [{**_described(message), "receipt": receipt} for receipt, message in deliveries]}
-    )
+    decoded = await exchange.gateway.values.of(exchange.token, [message for _, message in deliveries])
+    await exchange.respond_messages([{**_described(one), "receipt": receipt} for receipt, one in deliveries], decoded)
 
 
 def _filter(assignments: list[str]) -> Filter:

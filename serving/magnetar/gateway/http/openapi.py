@@ -73,6 +73,7 @@ SCHEMAS = {
         id=_text("The shard and offset, such as `3:1200`."),
         original_id=_text("The id that the sender got. Scheduled messages and dead letters have another `id`."),
         **_CONTENT,
+        value={"description": "The payload as JSON, if it was written with a schema and can be decoded."},
         publish_time=_text("When the broker accepted the message.", format="date-time"),
         redelivery_count={"type": "integer", "description": "How often the message was delivered before."},
         deleted={"type": "boolean", "description": "True for a tombstone."},
