@@ -46,6 +46,7 @@ from magnetar.client.errors import (
     ProducerFenced,
     QueueFull,
     RetriableError,
+    TopicNotFound,
 )
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
@@ -508,11 +509,37 @@ class Router:
         self.shard_responded()
 
     def shard_failed(self, refused: BrokerError) -> None:
-        error = self._fatal_error = refused.public()
+        error = refused.public()
+        if isinstance(error, TopicNotFound) and self._outlives_topic:
+            self._wait_for_topic(error)
+            return
+        self._fatal_error = error
         unconfirmed = error
         if isinstance(error, NotPrimary) and any(shard_producer.chain for shard_producer in self._row):
             unconfirmed = NotPrimary(f"the messages in flight may or may not be stored, and {error}", error.address)
         self._end(error, unconfirmed=unconfirmed)
+
+    @property
+    def _outlives_topic(self) -> bool:
+        """Whether the producer can continue in a new topic with the same name, which would not know its epochs."""
+        return not (self.name or self.exclusive_epoch or self._schedule_of or self._has_ended) and (
+            self.keyless_slot is None
+        )
+
+    def _wait_for_topic(self, error: TopicNotFound) -> None:
+        """Fails the pending messages of a deleted topic. The next message looks the topic up again."""
+        self._forget_next()
+        deleted = self._row
+        self._row = [
+            ShardProducer(self._cluster, self._topic, location._replace(owner=""), self)
+            for location in self._layout.shards
+            if location.open
+        ]
+        self._router = {shard_producer.shard_id: shard_producer for shard_producer in self._row}
+        self._rerouted()
+        for shard_producer in deleted:
+            shard_producer.fail(error)
+            shard_producer.abandon()
 
     def _end_numbered(self, cause: MagnetarError) -> None:
         """Ends the producer because a message that the application numbered has failed.
