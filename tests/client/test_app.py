@@ -1,5 +1,6 @@
 """The shared client and its workers, against a real server."""
 
+import os
 import signal
 import socket
 import subprocess
@@ -8,11 +9,22 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
 from http.client import HTTPConnection
+from uuid import UUID, uuid4
 
 import pytest
 
-from magnetar.client import ClientClosed, ClusterUnavailable, ConsumerBusy, InvalidArgument
+from magnetar import client as aio
+from magnetar.client import (
+    ClientClosed,
+    ClusterUnavailable,
+    ConsumerBusy,
+    DeadLetter,
+    InvalidArgument,
+    TopicNotFound,
+    testing,
+)
 from magnetar.client.app import shared
 from magnetar.client.sync import connect
 from magnetar.client.testing import StandaloneServer
@@ -258,3 +270,103 @@ def test_the_ack_timeout_ends_the_wait_for_a_thread(app):
     app.run({queue: lambda message: (queue.stop(), released.wait(WAIT_S))}, grace=0)
     released.set()
     assert time.monotonic() - began < WAIT_S
+
+
+def test_producers_continue_in_a_topic_that_is_created_again(server, app):
+    with app.connection() as client, client.producer("again") as plain:
+        producers = [plain, app.producer("again", create=False)]
+        for producer in producers:
+            producer.send(b"before")
+        client.admin.topics.delete("again")
+        for producer in producers * 2:
+            with pytest.raises(TopicNotFound):
+                producer.send(b"lost")
+        client.admin.topics.create("again", shards=2)
+        for key, producer in zip((7, UUID(int=7)), producers, strict=True):
+            producer.send(b"after", key=key)
+        with client.reader("again", stop="latest") as reader:
+            assert sorted(message.key for message in reader) == [str(UUID(int=7)), "7"]
+
+
+def test_a_handler_acknowledges_and_sends_in_one_transaction(server, app):
+    queue, results = app.queue_consumer("steps", subscription="work"), app.producer("steps-results")
+    app.producer("steps").send(b"x")
+
+    def handle(message):
+        with app.transaction() as transaction:
+            transaction.send(results, message.payload)
+            transaction.ack(message)
+
+    assert testing.drain(queue, handle) == 1
+    assert stored(server, "steps-results") == [b"x"]
+
+
+def test_one_signal_stops_all_workers_of_an_ordinary_client(server):
+    handled = threading.Barrier(2, lambda: os.kill(os.getpid(), signal.SIGTERM), WAIT_S)
+    with connect(server.address) as client, client.producer("both") as producer:
+        with client.queue_consumer("both", subscription="a") as a, client.queue_consumer("both", subscription="b") as b:
+            producer.send(b"x")
+            client.run(dict.fromkeys((a, b), lambda message: handled.wait()))
+        assert [client.admin.subscriptions.describe("both", name).backlog_messages for name in "ab"] == [0, 0]
+
+
+async def test_a_stopped_consumer_stops_all_workers_of_an_asyncio_client(server):
+    async def stop(message):
+        a.stop()
+
+    async with (
+        aio.connect(server.address) as client,
+        client.producer("async-a") as producer,
+        client.queue_consumer("async-a", subscription="work") as a,
+        client.queue_consumer("async-b", subscription="work") as b,
+    ):
+        await producer.send(b"x")
+        await client.run({a: stop, b: stop})
+        assert (await client.admin.subscriptions.describe("async-a", "work")).backlog_messages == 0
+
+
+def test_drain_runs_the_handler_in_this_thread_and_raises_its_error(app):
+    jobs, seen = app.producer("drained", schema=dict), []
+    queue = app.queue_consumer("drained", subscription="work", schema=dict, dead_letter=DeadLetter(after=1))
+    jobs.send({"left": 2})
+    with pytest.raises(KeyError):
+        testing.drain(queue, lambda message: message.value["missing"])
+
+    def handle(message):
+        seen.append((message.value["left"], threading.current_thread()))
+        if message.value["left"]:
+            jobs.send({"left": message.value["left"] - 1})
+
+    assert testing.drain(queue, handle) == 3
+    assert seen == [(left, threading.current_thread()) for left in (2, 1, 0)]
+    jobs.send({"left": 0})
+    with pytest.raises(TimeoutError, match="its backlog is 1"):
+        testing.drain(queue, lambda message: queue.postpone(message, "1h"), timeout=0.3)
+
+
+def test_a_message_is_built_from_a_value():
+    @dataclass
+    class Order:
+        id: int
+
+    message = testing.message(Order(7), key="ann", properties={"a": "b"}, redelivery_count=2)
+    message.extend(60)
+    assert (message.value, message.payload, message.key) == (Order(7), b'{"id":7}', "ann")
+    assert (message.properties, message.redelivery_count, message.topic) == ({"a": "b"}, 2, "public/default/test")
+    assert message.original_id != testing.message(b"x").original_id
+
+
+@pytest.mark.parametrize("year", [2001, 2099])
+@pytest.mark.parametrize("library", ["freezegun.freeze_time", "time_machine.travel"])
+def test_calls_and_timeouts_work_under_a_frozen_clock(server, app, library, year):
+    module, function = library.split(".")
+    frozen = getattr(pytest.importorskip(module), function)
+    topic, years = f"frozen-{uuid4().hex}", []
+    with frozen(f"{year}-01-02", tick=False), socket.create_server(("127.0.0.1", 0)) as silent:
+        app.producer(topic).send(b"now")
+        app.producer(topic).send(b"later", deliver_after="1h")
+        testing.drain(app.queue_consumer(topic, subscription="work"), lambda _: years.append(time.gmtime().tm_year))
+        with connect(f"127.0.0.1:{silent.getsockname()[1]}", timeout=0.2) as client, pytest.raises(ClusterUnavailable):
+            client.admin.topics.list()
+        app.close()
+    assert years == [year]

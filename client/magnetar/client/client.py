@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+import signal
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from datetime import timedelta, tzinfo
 from types import TracebackType
 from typing import Any, Self, overload
@@ -13,6 +14,9 @@ from typing import Any, Self, overload
 from magnetar.client import consumer as consumers
 from magnetar.client._admin.periodic import Periodic
 from magnetar.client._admin.results import SubscriptionDescription
+from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
+from magnetar.client._consumer.worker_group import WorkerGroup
+from magnetar.client._consumer.worker_task import Around
 from magnetar.client._core import hooks
 from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync, checked_timeout
@@ -33,6 +37,7 @@ from magnetar.client._transport.rpc import BrokerRpc, GrpcRpc
 from magnetar.client.admin import Admin
 from magnetar.client.consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
+from magnetar.client.message import Message
 from magnetar.client.positions import EARLIEST, LATEST, Edge, Start
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression, Producer
 from magnetar.client.schema import SchemaOf, SentT, ValueT
@@ -501,6 +506,25 @@ class Client(OnlyAsync):
         parts = self._entered()
         timeout_s = min(self._timeout_s, TIMEOUT_S_MAX) if timeout is None else timeout
         return Transaction(parts.coordinator, parts.brokers, self._lifetime, timeout_s)
+
+    async def run(
+        self,
+        handlers: Mapping[QueueConsumer[Any], Callable[[Message[Any]], object]],
+        *,
+        concurrency: int | Mapping[QueueConsumer[Any], int] = 8,
+        grace: float = 30.0,
+        stop_on: Sequence[signal.Signals] = STOP_SIGNALS,
+        around: Around | None = None,
+        health_port: int | None = None,
+        health_host: str = "127.0.0.1",
+    ) -> None:
+        """Runs a worker for each open queue consumer. See `magnetar.client.app.SharedClient.run`."""
+        group = WorkerGroup(QueueConsumer, handlers, concurrency, grace, around)
+        for consumer in handlers:
+            consumer._core.check_usable(outages=False)
+        loop = asyncio.get_running_loop()
+        with calling_on(stop_on, lambda: loop.call_soon_threadsafe(group.signalled)):
+            await group.run(lambda consumer: nullcontext(consumer._core), health_host, health_port)
 
     async def _describe_subscription(self, topic: str, subscription: str) -> SubscriptionDescription:
         return await self.admin.subscriptions.describe(topic, subscription)

@@ -43,6 +43,7 @@ from magnetar.client._producer.sequences import Numbering
 from magnetar.client._producer.throttled_timeout import wait_while_throttled
 from magnetar.client._producer.validation import (
     MESSAGE_BYTES_MAX,
+    Key,
     check_sizes,
     checked_idempotency_key,
     checked_properties,
@@ -212,7 +213,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         self._checks_each = schema is not None
         """Disables the fast path, because messages have more than a payload and a key or must be serialized."""
         self._keyless = sealed_batch()
-        self._routes: dict[str | bytes, Route] = {}
+        self._routes: dict[Key, Route] = {}
 
     # --- lifecycle ---
 
@@ -290,7 +291,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         self,
         payload: ValueT_contra | Mapping[str, Any],
         *,
-        key: str | bytes | None = None,
+        key: Key | None = None,
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         sequence: int | None = None,
@@ -361,7 +362,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         self,
         payload: ValueT_contra | Mapping[str, Any],
         *,
-        key: str | bytes | None = None,
+        key: Key | None = None,
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         sequence: int | None = None,
@@ -379,7 +380,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         Args:
             payload: Bytes, at most 5 MiB together with the key and properties. With a `schema`, a model instance or a
                 dict.
-            key: Messages with the same key are delivered in the order in which they were sent.
+            key: Messages with the same key are delivered in the order in which they were sent. An int or a UUID is sent
+                as its text.
             properties: String key-value pairs to attach to the message.
             event_time: A timezone-aware time to attach to the message.
             sequence: The application's own sequence number for the message. Requires a producer name.
@@ -428,7 +430,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
 
     def _due_in_schedule(
         self,
-        key: str | bytes | None,
+        key: Key | None,
         sequence: int | None,
         idempotency_key: str | None,
         deliver_at: datetime | str | None,
@@ -453,7 +455,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
 
     async def delete(
         self,
-        key: str | bytes,
+        key: Key,
         *,
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
@@ -488,7 +490,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
     async def send_many(
         self,
         payloads: Iterable[ValueT_contra | Mapping[str, Any]],
-        keys: Iterable[str | bytes | None] | None = None,
+        keys: Iterable[Key | None] | None = None,
         *,
         properties: Mapping[str, str] | Iterable[Mapping[str, str] | None] | None = None,
         sequence: int | None = None,
@@ -517,7 +519,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
     async def _send_many(
         self,
         payloads: Iterable[Any],
-        keys: Iterable[str | bytes | None] | None,
+        keys: Iterable[Key | None] | None,
         properties: Mapping[str, str] | Iterable[Mapping[str, str] | None] | None,
         event_times: Sequence[datetime | None] | None,
         sequence: int | None,
@@ -636,7 +638,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
     def _send_checked(
         self,
         payload: Any,
-        key: str | bytes | None,
+        key: Key | None,
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         sequence: int | None = None,
@@ -652,7 +654,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
     def _checked(
         self,
         payload: Any,
-        key: str | bytes | None,
+        key: Key | None,
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
         sequence: int | None,
@@ -888,7 +890,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
 
     # --- routing ---
 
-    def _route(self, key: str | bytes) -> Route:
+    def _route(self, key: Key) -> Route:
         try:
             route = self._routes.get(key)
         except TypeError:
@@ -985,7 +987,7 @@ class TransactionSends:
     def checked(
         self,
         payload: Any,
-        key: str | bytes | None,
+        key: Key | None,
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
         due_us: int,
@@ -1000,7 +1002,7 @@ class TransactionSends:
             len(data), key_bytes, properties_size(pairs), time_us
         )
 
-    def checked_many(self, payloads: Iterable[Any], keys: Iterable[str | bytes | None] | None) -> _Chunk:
+    def checked_many(self, payloads: Iterable[Any], keys: Iterable[Key | None] | None) -> _Chunk:
         """Like `checked`, for the arguments of `send_many`."""
         schema = self._producer._schema
         values = list(payload_column(payloads if schema is None else map(schema.payload, payloads)))

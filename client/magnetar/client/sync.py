@@ -30,7 +30,7 @@ from collections.abc import (
     ValuesView,
 )
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import datetime, timedelta, tzinfo
 from functools import partial, wraps
 from types import TracebackType
@@ -51,7 +51,8 @@ from magnetar.client._admin import tier as aio_tier
 from magnetar.client._admin import transactions as aio_transactions
 from magnetar.client._admin.definitions import api as aio_definitions
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
-from magnetar.client._consumer.worker_task import WorkerTask
+from magnetar.client._consumer.worker_group import WorkerGroup
+from magnetar.client._consumer.worker_task import Around, WorkerTask
 from magnetar.client._core import forks
 from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client._core.portal import Portal, Watched
@@ -60,10 +61,39 @@ from magnetar.client._fetcher.assignment_task import OnShards, in_waiting_thread
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._producer.batching import Batching
 from magnetar.client._producer.receipts import Acknowledgement, Receipt
+from magnetar.client._producer.validation import Key
 from magnetar.client._schema import registry
 from magnetar.client._transport.contexts import PathLike
 from magnetar.client._transport.credentials import TokenLike
-from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError, QueueFull
+from magnetar.client.errors import (
+    AlreadyExists,
+    ArchiveDamaged,
+    ClientClosed,
+    ClusterUnavailable,
+    ConsumerBusy,
+    ConsumerStopped,
+    EndOfTopic,
+    InvalidArgument,
+    LedgerNotFound,
+    MagnetarError,
+    MessageTooLarge,
+    NotAuthenticated,
+    NotAuthorized,
+    NotPrimary,
+    OperationRefused,
+    OrderRefused,
+    PartlyStored,
+    ProducerFenced,
+    QueueFull,
+    QuotaExceeded,
+    RetriableError,
+    SchemaMismatch,
+    SubscriptionNotFound,
+    TopicNotFound,
+    TransactionAborted,
+    TransactionConflict,
+    TransactionUnknown,
+)
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import (
@@ -76,7 +106,7 @@ from magnetar.client.positions import (
     Start,
 )
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression
-from magnetar.client.schema import SchemaOf, SentT, ValueT, ValueT_co, ValueT_contra
+from magnetar.client.schema import Schema, SchemaOf, SentT, ValueT, ValueT_co, ValueT_contra
 from magnetar.wire.filters import Where
 
 __all__ = [
@@ -86,33 +116,61 @@ __all__ = [
     "AccessTokens",
     "Admin",
     "After",
+    "AlreadyExists",
+    "ArchiveDamaged",
     "Backoff",
     "Batching",
     "BookieServers",
     "BrokerServers",
     "Client",
+    "ClientClosed",
     "Cluster",
+    "ClusterUnavailable",
+    "ConsumerBusy",
+    "ConsumerStopped",
     "DeadLetter",
     "Definitions",
+    "EndOfTopic",
     "Geo",
+    "InvalidArgument",
+    "LedgerNotFound",
     "Ledgers",
     "Limits",
+    "MagnetarError",
     "Message",
     "MessageBatch",
     "MessageId",
+    "MessageTooLarge",
     "Namespaces",
+    "NotAuthenticated",
+    "NotAuthorized",
+    "NotPrimary",
+    "OperationRefused",
+    "OrderRefused",
+    "PartlyStored",
     "Periodic",
     "Producer",
+    "ProducerFenced",
     "QueueConsumer",
+    "QueueFull",
+    "QuotaExceeded",
     "Reader",
     "Rebalance",
+    "RetriableError",
+    "Schema",
+    "SchemaMismatch",
     "Schemas",
     "StreamConsumer",
+    "SubscriptionNotFound",
     "Subscriptions",
     "TableView",
     "Tier",
+    "TopicNotFound",
     "Topics",
     "Transaction",
+    "TransactionAborted",
+    "TransactionConflict",
+    "TransactionUnknown",
     "Transactions",
     "connect",
 ]
@@ -479,7 +537,14 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
                 self._failed.append(future)
 
 
-class Producer(_Scoped[aio_producer.Producer], Generic[ValueT_contra]):
+class _Sender(Generic[ValueT_contra]):
+    """Base class of the producers that a blocking transaction accepts."""
+
+    def _async_producer(self) -> aio_producer.Producer[ValueT_contra]:
+        raise NotImplementedError
+
+
+class Producer(_Scoped[aio_producer.Producer], _Sender[ValueT_contra]):
     """Sends messages to one topic. Create it with `Client.producer`, and use it with `with`.
 
     Leaving the block waits up to the client's timeout for all messages to be confirmed. See `magnetar.client.Producer`.
@@ -491,7 +556,7 @@ class Producer(_Scoped[aio_producer.Producer], Generic[ValueT_contra]):
             self,
             payload: ValueT_contra | Mapping[str, Any],
             *,
-            key: str | bytes | None = None,
+            key: Key | None = None,
             properties: Mapping[str, str] | None = None,
             event_time: datetime | None = None,
             sequence: int | None = None,
@@ -503,7 +568,7 @@ class Producer(_Scoped[aio_producer.Producer], Generic[ValueT_contra]):
         def send_many(
             self,
             payloads: Iterable[ValueT_contra | Mapping[str, Any]],
-            keys: Iterable[str | bytes | None] | None = None,
+            keys: Iterable[Key | None] | None = None,
             *,
             properties: Mapping[str, str] | Iterable[Mapping[str, str] | None] | None = None,
             sequence: int | None = None,
@@ -521,6 +586,9 @@ class Producer(_Scoped[aio_producer.Producer], Generic[ValueT_contra]):
         self._handoff = aio_producer.ThreadHandoff(inner)
         self._posted_bytes = 0
         self._posting = threading.Lock()
+
+    def _async_producer(self) -> aio_producer.Producer[ValueT_contra]:
+        return self._inner
 
     def flush(self) -> None:
         """Waits until all messages sent before this call are confirmed.
@@ -550,7 +618,7 @@ class Producer(_Scoped[aio_producer.Producer], Generic[ValueT_contra]):
         self,
         payload: ValueT_contra | Mapping[str, Any],
         *,
-        key: str | bytes | None = None,
+        key: Key | None = None,
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         sequence: int | None = None,
@@ -781,6 +849,9 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
     queue.run(handle)
     """
 
+    _admin: aio_admin.Admin
+    """The client's admin API, with which `testing.drain` finds the backlog."""
+
     def run(
         self,
         handle: Callable[[Message[ValueT_co]], object],
@@ -794,13 +865,16 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
 
         See `magnetar.client.QueueConsumer.run`.
         """
-        self._raise_unseen()
         portal = self._portal()
         worker = WorkerTask(self._core, handle, concurrency, grace, awaits_returned=await_returned)
-        if fetched := self._queue.take_fetched():
-            portal.post(lambda: self._core.release(fetched))
+        self._before_worker()
         with calling_on(stop_on, lambda: portal.post(worker.signalled)):
             portal.run(worker.run())
+
+    def _before_worker(self) -> None:
+        self._raise_unseen()
+        if fetched := self._queue.take_fetched():
+            self._portal().post(lambda: self._core.release(fetched))
 
     def nack(self, messages: Message | MessageBatch, delay: Duration | None = None) -> Future[None]:
         """Nacks messages, so that they are redelivered after the delay. See `magnetar.client.QueueConsumer.nack`.
@@ -902,10 +976,10 @@ class Transaction(_Facade[aio_transaction.Transaction], _OnlyBlocking):
 
     def send(
         self,
-        producer: Producer[SentT],
+        producer: _Sender[SentT],
         payload: SentT | Mapping[str, Any],
         *,
-        key: str | bytes | None = None,
+        key: Key | None = None,
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         deliver_at: datetime | str | None = None,
@@ -924,17 +998,17 @@ class Transaction(_Facade[aio_transaction.Transaction], _OnlyBlocking):
 
     def send_many(
         self,
-        producer: Producer[SentT],
+        producer: _Sender[SentT],
         payloads: Iterable[SentT | Mapping[str, Any]],
-        keys: Iterable[str | bytes | None] | None = None,
+        keys: Iterable[Key | None] | None = None,
     ) -> None:
         """Adds many messages. See `magnetar.client.Transaction.send_many`."""
         self._inner.send_many(_inner_of(producer), payloads, keys)
 
     def delete(
         self,
-        producer: Producer[Any],
-        key: str | bytes,
+        producer: _Sender[Any],
+        key: Key,
         *,
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
@@ -952,10 +1026,10 @@ class Transaction(_Facade[aio_transaction.Transaction], _OnlyBlocking):
         return self._inner.ids
 
 
-def _inner_of(producer: Producer[Any]) -> aio_producer.Producer[Any]:
-    if not isinstance(producer, Producer):
+def _inner_of(producer: _Sender[Any]) -> aio_producer.Producer[Any]:
+    if not isinstance(producer, _Sender):
         raise InvalidArgument("the first argument must be a producer of the transaction's own client")
-    return producer._inner
+    return producer._async_producer()
 
 
 class Client(_OnlyBlocking):
@@ -1118,7 +1192,9 @@ class Client(_OnlyBlocking):
             schema=schema,
             timeout=timeout,
         )
-        return QueueConsumer(self._portal, inner)
+        queue: QueueConsumer[ValueT] = QueueConsumer(self._portal, inner)
+        queue._admin = self._inner.admin
+        return queue
 
     def reader(
         self,
@@ -1163,6 +1239,28 @@ class Client(_OnlyBlocking):
     def transaction(self, *, timeout: float | None = None) -> Transaction:
         """Creates a transaction to use in a `with` block. See `magnetar.client.Client.transaction`."""
         return Transaction(self._portal, self._inner.transaction(timeout=timeout))
+
+    def run(
+        self,
+        handlers: Mapping[QueueConsumer[Any], Callable[[Message[Any]], object]],
+        *,
+        concurrency: int | Mapping[QueueConsumer[Any], int] = 8,
+        grace: float = 30.0,
+        stop_on: Sequence[signal.Signals] = STOP_SIGNALS,
+        around: Around | None = None,
+        health_port: int | None = None,
+        health_host: str = "127.0.0.1",
+    ) -> None:
+        """Runs a worker for each open queue consumer. See `magnetar.client.app.SharedClient.run`."""
+        group = WorkerGroup(QueueConsumer, handlers, concurrency, grace, around)
+        portal = self._portal()
+        for consumer in handlers:
+            if consumer._portal() is not portal:
+                raise InvalidArgument("a consumer belongs to another client: call run() on its own client")
+            consumer._core.lifetime.check_open()
+            consumer._before_worker()
+        with calling_on(stop_on, lambda: portal.post(group.signalled)):
+            portal.run(group.run(lambda consumer: nullcontext(consumer._core), health_host, health_port))
 
     def _portal(self) -> Portal:
         if self._open_portal is None:

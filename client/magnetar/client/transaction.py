@@ -28,7 +28,7 @@ from magnetar.client._fetcher.transaction_acks import TransactionAcks
 from magnetar.client._producer.batching import TOMBSTONE
 from magnetar.client._producer.receipts import EndOf
 from magnetar.client._producer.scheduled import due_time_us
-from magnetar.client._producer.validation import key_to_bytes
+from magnetar.client._producer.validation import Key, key_to_bytes
 from magnetar.client._transactions.coordinator import Coordinator, NextTransaction
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client.errors import (
@@ -100,7 +100,7 @@ class Transaction(OnlyAsync):
         producer: Producer[SentT],
         payload: SentT | Mapping[str, Any],
         *,
-        key: str | bytes | None = None,
+        key: Key | None = None,
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         deliver_at: datetime | str | None = None,
@@ -134,7 +134,7 @@ class Transaction(OnlyAsync):
         self,
         producer: Producer[SentT],
         payloads: Iterable[SentT | Mapping[str, Any]],
-        keys: Iterable[str | bytes | None] | None = None,
+        keys: Iterable[Key | None] | None = None,
     ) -> None:
         """Adds many messages. This is faster than adding them one by one. See `send` and `Producer.send_many`."""
         sends = self._sends_of(producer, is_scheduled=False)
@@ -154,7 +154,7 @@ class Transaction(OnlyAsync):
     def delete(
         self,
         producer: Producer[Any],
-        key: str | bytes,
+        key: Key,
         *,
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,

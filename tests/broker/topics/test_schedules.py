@@ -799,7 +799,7 @@ async def test_a_key_keeps_its_order_when_its_due_time_passes_between_two_messag
     async with client.producer("orders") as producer:
         with monkeypatch.context() as earlier:
             earlier.setattr(
-                "magnetar.client._producer.scheduled.wall_clock_us", lambda: int(due.timestamp() - 9) * 10**6
+                "magnetar.client._producer.scheduled.real_wall_clock_us", lambda: int(due.timestamp() - 9) * 10**6
             )
             first = await producer.send(b"1", key="k", deliver_at=due)
         second = await producer.send(b"2", key="k", deliver_at=due)

@@ -74,7 +74,7 @@ async def test_compressed_batches_are_small_and_read_back(
     [
         ({"payload": "text"}, r"encode\(\)"),
         ({"payload": 7}, "bytes"),
-        ({"payload": b"", "key": 7}, "str or bytes"),
+        ({"payload": b"", "key": 7.0}, "str or bytes"),
         ({"payload": b"", "key": "\ud800"}, "UTF-8"),
         ({"payload": b"", "properties": {"a": 1}}, "str to str"),
         ({"payload": b"", "properties": {1: "a"}}, "str to str"),

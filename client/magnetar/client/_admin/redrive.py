@@ -133,7 +133,8 @@ class Redriving:
 
         A shard whose owner does not respond would otherwise appear to have no dead letters.
         """
-        deadline = time.monotonic() + self._client._timeout_s
+        now = asyncio.get_running_loop().time
+        deadline = now() + self._client._timeout_s
         while True:
             try:
                 described = await self._client._describe_subscription(self._topic, REDRIVE)
@@ -144,7 +145,7 @@ class Redriving:
                 ) from None
             if not described.uncounted_shards:
                 return described
-            if time.monotonic() >= deadline:
+            if now() >= deadline:
                 raise ClusterUnavailable(
                     "the owner of a shard does not respond, so some dead letters may remain: try again "
                     f"(topic=`{self._topic}`)"

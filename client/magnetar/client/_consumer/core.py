@@ -121,8 +121,9 @@ class ConsumerCore(ConsumerStatus, ABC):
         """Warns if a new subscription skipped messages by starting at the end, which may surprise the user."""
         if passed := sum(topic.passed_messages for topic in self.by_topic):
             log.warning(
-                "the new subscription starts at the end of the topic, so %s not delivered: pass start=EARLIEST to "
-                "start at the beginning (topic=`%s` subscription=`%s`)",
+                "the new subscription starts at the end of the topic, so %s not delivered: to get earlier messages, "
+                "call seek(EARLIEST) once, because start= applies only when a subscription is created "
+                "(topic=`%s` subscription=`%s`)",
                 "1 earlier message is" if passed == 1 else f"{passed:,} earlier messages are",
                 self.topic, self.subscription,
             )  # fmt: skip

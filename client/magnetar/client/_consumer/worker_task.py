@@ -311,13 +311,13 @@ class WorkerTask:
         if self._awaits_returned and (isinstance(result, Future | asyncio.Future | Receipt) or work_in(result)):
             await self._wait_for_returned(message, result)
         else:
-            _check_started(result)
+            check_started(result)
 
     async def _wait_for_returned(self, message: Message, result: object) -> None:
         report = asyncio.get_running_loop().call_later(RETURNED_WORK_S, self._report_returned, message)
         try:
             result = await self._final_result(result)
-            _check_started(result)
+            check_started(result)
             if parts := work_in(result):
                 await self._wait_for_all(parts)
         finally:
@@ -337,7 +337,7 @@ class WorkerTask:
         failures: list[BaseException] = []
         for part in parts:
             try:
-                _check_started(await self._final_result(part))
+                check_started(await self._final_result(part))
             except (Exception, asyncio.CancelledError) as error:
                 if isinstance(error, asyncio.CancelledError) and is_cancelled():
                     for other in parts:
@@ -545,7 +545,7 @@ def _is_unstarted(generator: Any) -> bool:
     return bool(opname[frame.f_code.co_code[frame.f_lasti]] != "YIELD_VALUE")
 
 
-def _check_started(result: object) -> None:
+def check_started(result: object) -> None:
     """Raises TypeError if a handler has returned its work instead of doing it, as a wrapped generator function does."""
     if iscoroutine(result) and getcoroutinestate(result) == CORO_CREATED:
         result.close()

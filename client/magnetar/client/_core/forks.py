@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from magnetar.client._core.real_time import monotonic_clock
 from magnetar.client.errors import ClientClosed
 
 POLLER = "_poll_wrapper"
@@ -117,9 +118,10 @@ def _has_poller() -> bool:
 
 def _grpc_ends() -> bool:
     """Returns whether all gRPC threads end. Waits briefly, in case the last gRPC object was only just freed."""
-    deadline = time.monotonic() + ENDS_S
+    now = monotonic_clock()
+    deadline = now() + ENDS_S
     while _has_poller() or _native_threads():
-        if time.monotonic() >= deadline:
+        if now() >= deadline:
             return False
         time.sleep(CHECK_S)
     return True

@@ -15,6 +15,7 @@ from traceback import walk_tb
 from typing import Any, TypeVar
 
 from magnetar.client._core import forks
+from magnetar.client._core.real_time import monotonic_clock
 from magnetar.client.errors import ClientClosed
 
 T = TypeVar("T")
@@ -25,6 +26,8 @@ class Portal:
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
+        if isinstance(self._loop, asyncio.BaseEventLoop):
+            self._loop.time = monotonic_clock()  # type: ignore[method-assign]
         self._loop.set_exception_handler(_report)
         self._pid = os.getpid()
         self._posted: deque[Callable[[], object]] = deque()

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-import time
 from datetime import timedelta
 from typing import NamedTuple
 
+from magnetar.client._core.real_time import real_wall_clock_us
 from magnetar.client.errors import InvalidArgument
 
 RELEASE_TIMEOUT_S_MAX = 86_400
@@ -21,7 +21,7 @@ class StreamMember(NamedTuple):
 
 def stream_member(release_timeout: float | timedelta | None) -> StreamMember:
     """Describes a consumer that starts now. Raises InvalidArgument if the timeout is out of range."""
-    started_us = time.time_ns() // 1000
+    started_us = real_wall_clock_us()
     if release_timeout is None:
         return StreamMember(started_us)
     seconds = release_timeout.total_seconds() if isinstance(release_timeout, timedelta) else release_timeout

@@ -17,9 +17,11 @@ from datetime import datetime, timedelta
 from typing import Any, Protocol, Self
 
 from magnetar.client._core.lifetime import Lifetime
+from magnetar.client._core.real_time import real_wall_clock_us
 from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client._producer.router import Router
 from magnetar.client._producer.sequences import Numbering
+from magnetar.client._producer.validation import Key
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.features import check_delivery
 from magnetar.client._transport.rpc import ADMIN_SERVICE
@@ -33,7 +35,6 @@ from magnetar.client.errors import (
 from magnetar.client.message import to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import parsed_id, start_position
-from magnetar.runtime.clock import wall_clock_us
 from magnetar.v1 import admin_pb2
 from magnetar.wire.names import DUE_PROPERTY, NAME_LENGTH_MAX, SCHEDULE_SUBSCRIPTION, SCHEDULE_SUFFIX, schedule_of
 
@@ -52,7 +53,7 @@ class ScheduleProducer(Protocol):
         self,
         payload: Any,
         *,
-        key: str | bytes | None,
+        key: Key | None,
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
         sequence: int | None,
@@ -68,7 +69,7 @@ def due_time_us(deliver_at: datetime | str | None, deliver_after: Duration | Non
     """Returns the due time in microseconds since the epoch, UTC. Raises InvalidArgument."""
     if deliver_at is not None and deliver_after is not None:
         raise InvalidArgument("deliver_at and deliver_after cannot be combined: pass one of them")
-    now_us = wall_clock_us()
+    now_us = real_wall_clock_us()
     if deliver_at is not None:
         due_us = to_microseconds(deliver_at)
     elif (seconds := seconds_of(deliver_after)) is not None and math.isfinite(seconds * 1e6):
@@ -131,7 +132,7 @@ class ScheduledSends:
             is_ordered: Whether the message has a key and a fixed due time. Even if it is due, it must then not overtake
                 this producer's scheduled messages with that time.
         """
-        is_ahead = due_us > wall_clock_us()
+        is_ahead = due_us > real_wall_clock_us()
         if is_ahead and is_ordered:
             self._first_due_us, self._last_due_us = min(self._first_due_us, due_us), max(self._last_due_us, due_us)
         return is_ahead or (is_ordered and self._first_due_us <= due_us <= self._last_due_us)
@@ -141,7 +142,7 @@ class ScheduledSends:
         payload: bytes,
         due_us: int,
         *,
-        key: str | bytes | None,
+        key: Key | None,
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
         sequence: int | None,

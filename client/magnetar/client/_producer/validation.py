@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import cast
+from typing import TypeAlias, cast
+from uuid import UUID
 
 from magnetar.client.errors import InvalidArgument, MessageTooLarge
 from magnetar.wire.columns import property_bytes
@@ -11,6 +12,9 @@ from magnetar.wire.idempotency import KEY_BYTES_MAX
 
 MESSAGE_BYTES_MAX = 5 << 20
 """Maximum total size of one message's payload, key and properties."""
+
+Key: TypeAlias = str | bytes | int | UUID
+"""A message key. An integer or a UUID is sent as its text."""
 
 _BYTES = {bytes}
 _BYTES_OR_NONE = {bytes, type(None)}
@@ -25,6 +29,8 @@ def payload_bytes(payload: object) -> bytes:
         return bytes(payload)
     if isinstance(payload, str):
         raise InvalidArgument("a payload must be bytes, not str: use text.encode()")
+    if isinstance(payload, Mapping):
+        raise InvalidArgument("a payload must be bytes, not a dict: create the producer with schema=dict or a model")
     raise InvalidArgument(f"a payload must be bytes (type=`{type(payload).__name__}`)")
 
 
@@ -37,7 +43,9 @@ def key_to_bytes(key: object) -> bytes:
             raise InvalidArgument(f"a key cannot be encoded as UTF-8: {error.reason}") from None
     if isinstance(key, bytes | bytearray | memoryview):
         return bytes(key)
-    raise InvalidArgument(f"a key must be str or bytes (type=`{type(key).__name__}`)")
+    if type(key) is int or isinstance(key, UUID):
+        return str(key).encode()
+    raise InvalidArgument(f"a key must be str or bytes, or an int or UUID (type=`{type(key).__name__}`)")
 
 
 def checked_idempotency_key(idempotency_key: object, sequence: int | None = None) -> bytes:
@@ -97,7 +105,7 @@ def payload_column(payloads: Iterable[object]) -> list[bytes]:
     return [payload_bytes(payload) for payload in values]
 
 
-def key_column(keys: Iterable[str | bytes | None], payloads: Sequence[bytes]) -> list[bytes | None]:
+def key_column(keys: Iterable[Key | None], payloads: Sequence[bytes]) -> list[bytes | None]:
     """Converts the keys of these payloads to the bytes that are sent. Raises InvalidArgument."""
     values = list(keys)
     try:
@@ -112,7 +120,7 @@ def key_column(keys: Iterable[str | bytes | None], payloads: Sequence[bytes]) ->
     return column
 
 
-def _encoded_keys(keys: Iterable[str | bytes | None]) -> list[bytes | None]:
+def _encoded_keys(keys: Iterable[Key | None]) -> list[bytes | None]:
     return [None if key is None else key.encode() if type(key) is str else key_to_bytes(key) for key in keys]
 
 

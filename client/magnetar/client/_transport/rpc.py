@@ -13,6 +13,7 @@ import grpc
 import grpc.aio
 
 from magnetar.client._core import forks
+from magnetar.client._core.real_time import is_wall_clock_replaced
 from magnetar.client._transport.broker_error import (
     UNAUTHENTICATED,
     UNAVAILABLE,
@@ -148,6 +149,14 @@ class GrpcRpc:
 
     async def _send(self, address: str, method: str, request: bytes, timeout_s: float, metadata: CallMetadata) -> Any:
         # Do not store gRPC objects in local variables, which a traceback would keep alive (see `_outcome`).
+        if is_wall_clock_replaced():
+            # gRPC would add the timeout to the replaced clock, and compare the sum with the real clock.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    return await _outcome(
+                        self._channel(address).unary_unary(method)(request, metadata=metadata), address
+                    )
+            raise _no_response(f"broker=`{address}`")
         return await _outcome(
             self._channel(address).unary_unary(method)(request, timeout=timeout_s, metadata=metadata), address
         )
@@ -303,6 +312,15 @@ def _broken(address: str) -> BrokerError:
     return unavailable(f"the connection broke (broker=`{address}`)")
 
 
+def _no_response(detail: str) -> BrokerError:
+    return BrokerError(
+        UNAVAILABLE,
+        "no response in time, so the call may or may not have been carried out: `magnetar cluster health` shows "
+        f"whether the broker, bookies or the metadata store are missing ({detail})",
+        silence=True,
+    )
+
+
 def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
     """Returns the error that the broker sent or, if it sent none, an error based on the gRPC status."""
     sent = error_of(error)
@@ -323,12 +341,7 @@ def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
         case grpc.StatusCode.INVALID_ARGUMENT:
             return BrokerError(common_pb2.ERROR_REASON_INVALID_ARGUMENT, detail)
         case grpc.StatusCode.DEADLINE_EXCEEDED:
-            return BrokerError(
-                common_pb2.ERROR_REASON_UNAVAILABLE,
-                "no response in time, so the call may or may not have been carried out: `magnetar cluster health` "
-                f"shows whether the broker, bookies or the metadata store are missing ({detail})",
-                silence=True,
-            )
+            return _no_response(detail)
         case grpc.StatusCode.UNAVAILABLE if spoken := other_protocol(error):
             return BrokerError(
                 UNAVAILABLE,

@@ -15,6 +15,7 @@ from magnetar.client._consumer.worker_group import WorkerGroup
 from magnetar.client._consumer.worker_task import Around
 from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._producer.batching import Batching
 from magnetar.client._transport.contexts import PathLike
 from magnetar.client._transport.credentials import TokenLike
@@ -80,9 +81,12 @@ class SharedClient:
     ) -> SharedQueueConsumer[ValueT]:
         """Declares a queue consumer for `run`. See `magnetar.client.Client.queue_consumer` for the options.
 
-        A new subscription starts at EARLIEST by default, so that its first worker gets the jobs that are stored.
+        Two defaults differ. A new subscription starts at EARLIEST, so that its first worker gets the stored jobs. With
+        `dead_letter`, retries wait 5 s to 10 min, so that a short outage of a database does not use up the attempts.
         """
         inspect.signature(sync.Client.queue_consumer).bind(self, topic, subscription=subscription, **options)
+        if options.get("dead_letter") is not None:
+            options.setdefault("redelivery", Backoff(5, 600))
         options |= {"schema": schema, "start": start}
         return SharedQueueConsumer(self._connection, topic, checked_name("subscription", subscription), options)
 
@@ -128,9 +132,15 @@ class SharedClient:
 
     @contextmanager
     def connection(self) -> Iterator[sync.Client]:
-        """Yields the underlying client, for administration, readers and transactions. Do not close it or keep it."""
+        """Yields the underlying client, for administration and readers. Do not close it or keep it."""
         with self._connection.using(holds=True) as opened:
             yield opened.client
+
+    @contextmanager
+    def transaction(self, *, timeout: float | None = None) -> Iterator[sync.Transaction]:
+        """Yields a transaction, which accepts this client's producers. See `magnetar.client.Client.transaction`."""
+        with self.connection() as client, client.transaction(timeout=timeout) as transaction:
+            yield transaction
 
     def close(self) -> None:
         """Flushes the producers and disconnects. The next call connects again, and reads the environment again."""

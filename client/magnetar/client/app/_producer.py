@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from typing import Any, Generic
+from typing import Any
 
 from magnetar.client import sync
 from magnetar.client._core.names import full_topic
+from magnetar.client._producer.validation import Key
 from magnetar.client.app._connection import Connection
-from magnetar.client.errors import MagnetarError
+from magnetar.client.errors import MagnetarError, TopicNotFound
 from magnetar.client.message_id import MessageId
+from magnetar.client.producer import Producer
 from magnetar.client.schema import ValueT_contra
 
 log = logging.getLogger("magnetar.client")
 
 
-class SharedProducer(Generic[ValueT_contra]):
+class SharedProducer(sync._Sender[ValueT_contra]):
     """Sends messages to one topic, from any thread. Declare it with `SharedClient.producer`.
 
     The methods take the same arguments as those of `magnetar.client.Producer`. During an outage, a call waits for the
@@ -35,6 +38,8 @@ class SharedProducer(Generic[ValueT_contra]):
         self._options = options
         self._failure: MagnetarError | None = None
         """The latest failure of a `send_nowait` message since the last `flush`."""
+        self._stale: weakref.ref[object] | None = None
+        """The attempt whose producer has found that the topic is deleted."""
 
     def send(self, payload: ValueT_contra | Mapping[str, Any], **options: Any) -> MessageId:
         """Sends one message and waits until it is durable. See `magnetar.client.Producer.send`."""
@@ -48,7 +53,7 @@ class SharedProducer(Generic[ValueT_contra]):
     def send_many(
         self,
         payloads: Iterable[ValueT_contra | Mapping[str, Any]],
-        keys: Iterable[str | bytes | None] | None = None,
+        keys: Iterable[Key | None] | None = None,
         **options: Any,
     ) -> Sequence[MessageId]:
         """Sends many messages and waits until all are durable. See `magnetar.client.Producer.send_many`."""
@@ -66,7 +71,7 @@ class SharedProducer(Generic[ValueT_contra]):
             future.add_done_callback(self._note_failure)
             return future
 
-    def delete(self, key: str | bytes, **options: Any) -> MessageId:
+    def delete(self, key: Key, **options: Any) -> MessageId:
         """Sends a tombstone and waits until it is durable. See `magnetar.client.Producer.delete`."""
         with self._opened() as producer:
             return producer.delete(key, **options)
@@ -90,6 +95,10 @@ class SharedProducer(Generic[ValueT_contra]):
         if failure is not None:
             raise failure.again()
 
+    def _async_producer(self) -> Producer[ValueT_contra]:
+        with self._opened() as producer:
+            return producer._inner
+
     def _note_failure(self, future: Future[MessageId]) -> None:
         if not future.cancelled() and isinstance(error := future.exception(), MagnetarError):
             if self._failure is None or self._failure.args != error.args:  # A failed batch has many messages.
@@ -104,7 +113,9 @@ class SharedProducer(Generic[ValueT_contra]):
             with self._connection.lock:
                 attempt = producers.get(self)
                 former = _producer_of(attempt)
-                if attempt is None or (attempt.done() and (former is None or not _is_usable(former))):
+                if attempt is None or (
+                    attempt.done() and (former is None or not _is_usable(former) or self._is_stale(attempt))
+                ):
                     attempt = producers[self] = portal._start(self._open(client, former))
             if not attempt.done():
                 portal._check_thread()
@@ -112,7 +123,15 @@ class SharedProducer(Generic[ValueT_contra]):
                 producer = portal._result(attempt)
             except MagnetarError as error:
                 raise error.again() from None
-            yield producer
+            try:
+                yield producer
+            except TopicNotFound:
+                # A new producer creates the topic again if it may, and registers its schema.
+                self._stale = weakref.ref(attempt)
+                raise
+
+    def _is_stale(self, attempt: object) -> bool:
+        return self._stale is not None and self._stale() is attempt
 
     async def _open(self, client: sync.Client, former: sync.Producer[Any] | None) -> sync.Producer[Any]:
         if former is not None:

@@ -16,7 +16,7 @@ The cluster starts in about a second. Use one cluster for the whole test session
 `StandaloneServer` can also be stopped and restarted. Requires the `server` extra.
 
 `wait_until_empty` waits for the application's workers, and `deliver_scheduled` delivers scheduled messages before they
-are due.
+are due. `message` builds a message for a handler, and `drain` runs a handler in the test's own thread.
 """
 
 from __future__ import annotations
@@ -38,8 +38,17 @@ from magnetar.client import sync
 from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.testing import _waiting
+from magnetar.client.testing._handlers import drain, message
 
-__all__ = ["ServerFailed", "StandaloneServer", "deliver_scheduled", "standalone", "wait_until_empty"]
+__all__ = [
+    "ServerFailed",
+    "StandaloneServer",
+    "deliver_scheduled",
+    "drain",
+    "message",
+    "standalone",
+    "wait_until_empty",
+]
 
 R = TypeVar("R")
 

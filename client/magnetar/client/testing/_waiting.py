@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 from magnetar.client._admin.results import SubscriptionDescription
 from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._core.names import full_topic
+from magnetar.client.admin import Admin
 from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument, SubscriptionNotFound, TopicNotFound
 from magnetar.client.message import Message
@@ -27,14 +27,15 @@ async def until_empty(client: Client, topic: str, subscription: str, scheduled: 
     One check is not enough, because it visits the shards one after another. A handler may send a message to a shard
     that has been visited, and then acknowledge its own message in a shard that has not.
     """
-    deadline = time.monotonic() + checked_timeout(timeout_s)
+    now = asyncio.get_running_loop().time
+    deadline = now() + checked_timeout(timeout_s)
     topic = full_topic(topic)
     before: _Ends | None = None
     while True:
-        problem, ends = await _check(client, topic, subscription, scheduled)
+        problem, ends = await check(client.admin, topic, subscription, scheduled)
         if not problem and ends == before:
             return
-        if (problem or before is not None) and time.monotonic() >= deadline:
+        if (problem or before is not None) and now() >= deadline:
             raise TimeoutError(
                 f"the subscription is not empty after {timeout_s:g} s: {problem or 'messages keep arriving'} "
                 f"(topic=`{topic}` subscription=`{subscription}`)"
@@ -43,10 +44,10 @@ async def until_empty(client: Client, topic: str, subscription: str, scheduled: 
         await asyncio.sleep(POLL_S)
 
 
-async def _check(client: Client, topic: str, subscription: str, scheduled: bool) -> tuple[str, _Ends]:
+async def check(admin: Admin, topic: str, subscription: str, scheduled: bool) -> tuple[str, _Ends]:
     """Returns why the subscription is not empty, or "" if it is, and the end offsets."""
-    schedule = await _described(client, schedule_of(topic), SCHEDULE_SUBSCRIPTION) if scheduled else None
-    own = await _described(client, topic, subscription)
+    schedule = await _described(admin, schedule_of(topic), SCHEDULE_SUBSCRIPTION) if scheduled else None
+    own = await _described(admin, topic, subscription)
     if own is None:
         return "it does not exist, so check the names and that its consumer is running", {}
     if own.backlog_messages:
@@ -59,9 +60,9 @@ async def _check(client: Client, topic: str, subscription: str, scheduled: bool)
     return "", {cursor.shard: cursor.end_offset for one in both for cursor in one.shards}
 
 
-async def _described(client: Client, topic: str, subscription: str) -> SubscriptionDescription | None:
+async def _described(admin: Admin, topic: str, subscription: str) -> SubscriptionDescription | None:
     try:
-        return await client.admin.subscriptions.describe(topic, subscription)
+        return await admin.subscriptions.describe(topic, subscription)
     except (TopicNotFound, SubscriptionNotFound):
         return None
 
