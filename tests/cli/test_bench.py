@@ -15,7 +15,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from magnetar.cli.bench import limits
+from magnetar.cli.bench import limits, topics
 from magnetar.cli.bench.failover import Failover, Fault
 from magnetar.cli.bench.latencies import Latencies
 from magnetar.cli.bench.local_cluster import ClusterProcess
@@ -94,6 +94,27 @@ def test_a_verb_measures_and_leaves_nothing(cluster: Any, tmp_path: Path, argume
     assert [run["messages"] for run in result["runs"]] == [result["messages"]]
     assert json.loads(cluster.call("topics", "list", "--output", "json").out) == []
     assert list(tmp_path.iterdir()) == []
+
+
+async def test_long_preparations_show_their_progress_and_end_at_the_first_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    notes, started, noted = [], [], asyncio.Event()
+    monkeypatch.setattr(topics, "PROGRESS_S", 0.001)
+    monkeypatch.setattr(topics, "note", lambda text: (notes.append(text), noted.set()))
+
+    async def create(number: int) -> None:
+        started.append(number)
+        if number == 1000:
+            await noted.wait()
+            raise CommandFailed("refused")
+        if number > 1000:
+            await asyncio.Event().wait()
+
+    with pytest.raises(CommandFailed):
+        await topics.in_groups(range(10_000), create, "creating topics")
+    assert notes[-1] == "creating topics: 1,000 of 10,000"
+    assert len(started) == 1000 + topics.OPENED_AT_ONCE
 
 
 def test_the_median_of_several_runs_is_shown(cluster: Any, tmp_path: Path) -> None:
