@@ -984,6 +984,7 @@ class Transaction(_Facade[aio_transaction.Transaction], _OnlyBlocking):
         event_time: datetime | None = None,
         deliver_at: datetime | str | None = None,
         deliver_after: Duration | None = None,
+        idempotency_key: None = None,
     ) -> None:
         """Adds a message that is published if the transaction commits. See `magnetar.client.Transaction.send`."""
         self._inner.send(
@@ -994,6 +995,7 @@ class Transaction(_Facade[aio_transaction.Transaction], _OnlyBlocking):
             event_time=event_time,
             deliver_at=deliver_at,
             deliver_after=deliver_after,
+            idempotency_key=idempotency_key,
         )
 
     def send_many(

@@ -8,10 +8,12 @@ import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from typing import Any
+from datetime import datetime
+from typing import Any, TypedDict, Unpack
 
 from magnetar.client import sync
 from magnetar.client._core.names import full_topic
+from magnetar.client._core.text_forms import Duration
 from magnetar.client._producer.validation import Key
 from magnetar.client.app._connection import Connection
 from magnetar.client.errors import MagnetarError, TopicNotFound
@@ -20,6 +22,18 @@ from magnetar.client.producer import Producer
 from magnetar.client.schema import ValueT_contra
 
 log = logging.getLogger("magnetar.client")
+
+
+class _MessageOptions(TypedDict, total=False):
+    key: Key | None
+    properties: Mapping[str, str] | None
+    event_time: datetime | None
+    idempotency_key: str | None
+
+
+class _SendOptions(_MessageOptions, total=False):
+    deliver_at: datetime | str | None
+    deliver_after: Duration | None
 
 
 class SharedProducer(sync._Sender[ValueT_contra]):
@@ -41,12 +55,12 @@ class SharedProducer(sync._Sender[ValueT_contra]):
         self._stale: weakref.ref[object] | None = None
         """The attempt whose producer has found that the topic is deleted."""
 
-    def send(self, payload: ValueT_contra | Mapping[str, Any], **options: Any) -> MessageId:
+    def send(self, payload: ValueT_contra | Mapping[str, Any], **options: Unpack[_SendOptions]) -> MessageId:
         """Sends one message and waits until it is durable. See `magnetar.client.Producer.send`."""
         with self._opened() as producer:
             return producer.send(payload, **options)
 
-    async def asend(self, payload: ValueT_contra | Mapping[str, Any], **options: Any) -> MessageId:
+    async def asend(self, payload: ValueT_contra | Mapping[str, Any], **options: Unpack[_SendOptions]) -> MessageId:
         """Like `send`, for an `async def` in any event loop. Cancelling the call does not withdraw the message."""
         return await asyncio.to_thread(self.send, payload, **options)
 
@@ -60,7 +74,9 @@ class SharedProducer(sync._Sender[ValueT_contra]):
         with self._opened() as producer:
             return producer.send_many(payloads, keys, **options)
 
-    def send_nowait(self, payload: ValueT_contra | Mapping[str, Any], **options: Any) -> Future[MessageId]:
+    def send_nowait(
+        self, payload: ValueT_contra | Mapping[str, Any], **options: Unpack[_MessageOptions]
+    ) -> Future[MessageId]:
         """Sends one message without waiting for its confirmation. See `magnetar.client.Producer.send_nowait`.
 
         The first call waits until the producer is open. A failure is logged, and the future and `flush` raise it.
