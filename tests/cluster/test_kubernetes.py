@@ -26,16 +26,16 @@ from testing.helm import HELM
 
 pytestmark = pytest.mark.long
 
-PAGE = ROOT / "docs/operations/kubernetes.md"
+PAGES = (ROOT / "docs/operations/kubernetes.md", ROOT / "docs/operations/kubernetes-recovery.md")
 
 
 def in_a_sentence(command: str) -> str:
-    assert f"`{command}`" in PAGE.read_text()
+    assert any(f"`{command}`" in page.read_text() for page in PAGES)
     return command
 
 
 INSTALL, HEALTH, PRODUCTION, OUTSIDE, TEAM, TAINT, EMPTY_METADATA, RESTORE, START_SERVERS = (
-    block.text.replace("REGISTRY", "registry.example") for block in blocks_of(PAGE)
+    block.text.replace("REGISTRY", "registry.example") for page in PAGES for block in blocks_of(page)
 )
 IN_THE_CONSOLE = "kubectl exec deploy/magnetar-console --"
 UPGRADE = "helm upgrade magnetar deploy/helm/magnetar --reuse-values"

@@ -150,7 +150,8 @@ def unknown_options(call: list[str]) -> set[str]:
 
 def commands_of_the_manual() -> str:
     """`make kubernetes` runs them. Here Helm renders the chart, and the other commands are compared with that."""
-    return "".join(block.text for block in blocks_of(ROOT / "docs/operations/kubernetes.md")).replace("\\\n", " ")
+    pages = (ROOT / "docs/operations/kubernetes.md", ROOT / "docs/operations/kubernetes-recovery.md")
+    return "".join(block.text for page in pages for block in blocks_of(page)).replace("\\\n", " ")
 
 
 def test_helm_accepts_the_commands_of_the_manual() -> None:

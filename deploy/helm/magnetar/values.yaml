@@ -15,7 +15,8 @@ cluster: magnetar
 metadata:
   # `etcd` runs three etcd members. `external` uses an existing etcd. `single` runs one `magnetar metadata`, for trials.
   kind: etcd
-  # The host:port of each etcd member, if kind is `external`.
+  # The host:port of each etcd member, if kind is `external`. With security.issuer, that etcd's certificate must be
+  # issued by the CA of this release.
   endpoints: []
   # The etcd image, if kind is `etcd`. Older versions can return stale data.
   image: quay.io/coreos/etcd:v3.5.36
@@ -29,6 +30,8 @@ bookies:
   replicas: 3
   volume: {size: 50Gi, storageClass: ""}
   # A second volume for the write-ahead log, such as {size: 10Gi, storageClass: fast}. It needs 2 GB plus memory_bytes.
+  # Add it to a running release with the guide's steps for larger volumes. Never remove it, because a bookie that has
+  # crashed does not start without its log.
   walVolume: {}
   memory: 1Gi
   cpu: 250m
@@ -44,7 +47,7 @@ brokers:
   # If true, Kafka clients can connect to port 9092.
   kafka: false
   # If autoscale.replicas is above `replicas`, brokers are added up to that number while their CPU usage exceeds
-  # `cpuPercent` of `cpu`.
+  # `cpuPercent` of `cpu`. This needs the Kubernetes metrics server.
   autoscale: {replicas: 0, cpuPercent: 80}
 
 # Whether bookies, and likewise etcd members, must run on different nodes. With `preferred`, they share a node if
@@ -83,6 +86,8 @@ console:
   ingress: {className: "", tlsSecret: "", annotations: {}}
 
 # Gateways offer HTTP on port 7630 and gRPC on port 7631 of the Service RELEASE-gateway, for programs in any language.
+# With security.issuer, they require TLS and tokens. They admit the same namespaces as brokers, so give the namespace of
+# an Ingress controller or of Prometheus the label that `helm install` prints.
 gateway:
   replicas: 0
   memory: 1Gi
@@ -107,6 +112,7 @@ jwt:
 # Credentials for the bucket of tiered storage. Brokers get them, and so does the backup job, which a restore copies.
 tier:
   # A secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  # Restart the brokers after you change it.
   credentialsSecret: ""
   # An existing service account to which your cloud grants access to the bucket, as an alternative to keys.
   serviceAccount: ""

@@ -48,7 +48,7 @@ spec:
               envFrom: [{secretRef: {name: {{ . | quote }}}}]
               {{- end }}
               # Each backup is named after its time of day, so it replaces the backup from 24 hours earlier.
-              # RESTORE is the name of the backup to restore, or `newest`: see docs/operations/kubernetes.md.
+              # RESTORE is the name of the backup to restore, or `newest`: see docs/operations/kubernetes-recovery.md.
               command:
                 - sh
                 - -ec
