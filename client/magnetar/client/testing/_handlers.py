@@ -112,7 +112,7 @@ def drain(
         Exception: The handler's own exception. Its message stays in the subscription, and counts no failed attempt.
         TimeoutError: Messages remain. The error says how many, and why they are waiting.
     """
-    check_worker(handle, 1, 0.0)  # type: ignore[arg-type]
+    check_worker(handle, 1, 0.0)
     handler, timeout_s = enclosed(handle, around), checked_timeout(timeout)
     if isinstance(consumer, sync.QueueConsumer):
         return _drain(consumer, handler, timeout_s)
