@@ -376,3 +376,13 @@ async def test_the_state_of_a_released_version_continues_and_can_be_edited(shop,
     await shop.check(first)
     await shop.run(second := {"totals": LARGE, "copy": VERSIONS["copy"][1]})
     await shop.check(second)
+
+
+async def test_the_rows_of_a_former_copy_are_deleted_although_a_reset_came_between(shop):
+    copy, counts = {"copy": "SELECT id + 100 AS id, price FROM orders"}, {"copy": VERSIONS["copy"][-1]}
+    for programs in ([counts], [{"people": VERSIONS["people"][0]}, {"copy": VERSIONS["copy"][0]}]):
+        await shop.run(copy)
+        await reset_pipeline(shop.client, shop.name, EARLIEST)
+        for program in programs:
+            await shop.run(program, drop={"people"} - program.keys())
+        await shop.check(program)

@@ -49,6 +49,9 @@ FORMER, FORMER_KEYS, FORMER_STEPS = "former/", "former/keys/", "former/steps/"
 RESET_FROM = "reset"
 """Key, in the `pipeline` space, that is `earliest` or `later` between a reset and the next start."""
 
+LAST_RESET = "last-reset"
+"""Key, in the `pipeline` space, to which the next start moves the value of RESET_FROM."""
+
 FORGOTTEN_SHARDS = "forgotten-shards/"
 """Followed by a topic, the key in the `pipeline` space of the subscription whose position in a shard was deleted."""
 

@@ -41,6 +41,7 @@ from magnetar.pipelines._state.store import (
     COLUMNS,
     DELETED,
     FORMER_KEYS,
+    LAST_RESET,
     PIPELINE,
     RESET_FROM,
     RUNNING,
@@ -124,8 +125,10 @@ class Edit:
         for name, (action, reason) in plan.steps.items():
             if reason and action is not Action.REMOVE:
                 self._options.report(f"{name} {action}: {reason}")
+        formers = [one for target in sorted(plan.sweeps) for one in former_queries(self._state, target)]
+        formers += [one for one in self._replaced() if one.target in plan.sweeps]
         rebuild = None
-        if (plan.computed or plan.tables) and (rebuild := await self._computed(results)) is None:
+        if (plan.computed or plan.tables or formers) and (rebuild := await self._computed(results, formers)) is None:
             return False
         await self._carry_out(self._installed(rebuild), commit)
         await self._carry_out(self._released(), commit, may_stop=True)
@@ -143,14 +146,13 @@ class Edit:
                 await self._carry_out(self._swept(target), commit)
         former.set_targets(self._state, SWEEPS, ())
 
-    async def _computed(self, results: ResultColumns) -> Rebuild | None:
+    async def _computed(self, results: ResultColumns, formers: list[StepRecord]) -> Rebuild | None:
         from magnetar.pipelines._runtime.edits.rebuild import Interrupted, Rebuild
 
         plan = self._survey.plan
         rebuild = Rebuild(self._client, self._pipeline, self._state, self._survey, self._options, self._waiting)
-        formers = [one for target in sorted(plan.keyed) for one in former_queries(self._state, target)]
         try:
-            await rebuild.compute(results, [*formers, *(one for one in self._replaced() if one.target in plan.keyed)])
+            await rebuild.compute(results, formers)
         except Interrupted:
             return None
         except StepFailed as error:
@@ -207,8 +209,9 @@ class Edit:
         for name in sorted({*rows, *state.rows(STEPS)}):
             if state.rows(STEPS).get(name) != rows.get(name):
                 state.put(STEPS, name, rows.get(name))
-        if RESET_FROM in state.rows(PIPELINE):
+        if (reset := state.rows(PIPELINE).get(RESET_FROM)) is not None:
             state.put(PIPELINE, RESET_FROM, None)
+            state.put(PIPELINE, LAST_RESET, reset)
         note_tables(self._pipeline, state)
 
     def _copied(self, rebuild: Rebuild) -> Work:
@@ -230,7 +233,7 @@ class Edit:
 
     def _complete(self, rebuild: Rebuild) -> None:
         state, built, plan = self._state, rebuild.built, self._survey.plan
-        for target in plan.keyed:
+        for target in plan.sweeps:
             forget_former_queries(state, target)
         if plan.is_after_reset:
             return

@@ -214,7 +214,8 @@ class _Planner:
             )
         if (change := "--drop deletes its state" if is_dropped else change) is None:
             return StepPlan(Action.CONTINUE)
-        if step.name not in self._definitions and not self._read(step.topics):
+        has_former = is_keyed and self.has_former_results(step) and RESET_FROM not in self._state.rows(PIPELINE)
+        if step.name not in self._definitions and not self._read(step.topics) and not has_former:
             return StepPlan(Action.START)
         if step.every_us or not (is_keyed or step.is_running or not last_number(self._state, step.target)):
             return self._without_rebuild(step, change)

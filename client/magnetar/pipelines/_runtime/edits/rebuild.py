@@ -34,7 +34,17 @@ from magnetar.pipelines._state.former_results import add_former_key, stage, stag
 from magnetar.pipelines._state.outbox import is_sink, last_number
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.step_records import StepRecord
-from magnetar.pipelines._state.store import COLUMNS, DELETED, FORMER, RESULT_KEYS, TABLE_KEYS, TABLES, PipelineState
+from magnetar.pipelines._state.store import (
+    COLUMNS,
+    DELETED,
+    FORMER,
+    LAST_RESET,
+    PIPELINE,
+    RESULT_KEYS,
+    TABLE_KEYS,
+    TABLES,
+    PipelineState,
+)
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.sinks import key_columns
 
@@ -167,7 +177,9 @@ class Rebuild:
                 receive(target, some)
 
         await asyncio.to_thread(begin)
-        read = self._input.whole if self._plan.is_after_reset else self._input.processed
+        # Before a reset to the beginning, a former query may have read further than the pipeline has read since.
+        was_reset = is_former and self._state.rows(PIPELINE).get(LAST_RESET) == StateRow(b"earliest")
+        read = self._input.whole if self._plan.is_after_reset or was_reset else self._input.processed
         for topic in dict.fromkeys(one.topic for step in steps for one in step.streams):
             await self._feed(read(topic), lambda rows, topic=topic: handle(topic, rows))  # type: ignore[misc]
         return skipped
