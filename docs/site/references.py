@@ -123,8 +123,8 @@ PAGES: dict[str, tuple[str, Callable[[], str]]] = {
         partial(api, "magnetar.client.sync", "magnetar.client.testing"),
     ),
     "reference/api-integrations.md": (
-        "Tracing and Taskiq API",
-        partial(api, "magnetar.integrations.tracing", "magnetar.integrations.taskiq"),
+        "Integrations API",
+        partial(api, *(f"magnetar.integrations.{name}" for name in ("outbox", "tracing", "taskiq"))),
     ),
     "reference/api-archive.md": ("Archive API", partial(api, "magnetar.archive")),
     "reference/api-pipelines.md": ("Pipelines API", partial(api, "magnetar.pipelines", "magnetar.pipelines.testing")),

@@ -28,6 +28,7 @@ PAGES = {
     "functions": ("pipelines/compose.md",),
     "gateway": ("clients/gateway.md",),
     "opentelemetry": ("clients/tracing.md", "opentelemetry-sdk"),
+    "outbox": ("clients/outbox.md",),
     "pipelines": ("pipelines/querying.md",),
     "schemas": ("clients/schemas.md", "pydantic"),
     "server": ("topics/console.md",),
@@ -85,7 +86,7 @@ def shell(cluster, tmp_path):
 
 
 def test_every_extra_for_users_is_covered():
-    others = {"console", "iceberg", "kafka", "postgres"}
+    others = {"console", "django", "iceberg", "kafka", "postgres"}
     assert {*PAGES, *others, "dev", "docs", "test"} == {"client", *PROJECT["project"]["optional-dependencies"]}
 
 

@@ -31,6 +31,7 @@ MUTATING = {
 WITHOUT_A_CLUSTER = {"standalone", "metadata", "bookie", "broker", "certs"}
 """The first word of verbs that talk to no cluster, most of them because they are one."""
 WITHOUT_A_BROKER = {("cluster", "backup"), ("cluster", "restore"), ("tier", "list"), ("kafka", "compare")}
+WITHOUT_A_BROKER |= {("outbox", "create"), ("outbox", "status")}
 
 
 def leaves(command: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:

@@ -25,7 +25,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 RUN_S = 90.0
 
 SIZE_MB_MAX = {"": 90, "gateway": 100, "pipelines": 350, "postgres": 370, "iceberg": 430, "delta": 500, "dlt": 150}
-SIZE_MB_MAX |= {"cron": 90, "opentelemetry": 95, "taskiq": 130, "kafka": 130}
+SIZE_MB_MAX |= {"cron": 90, "opentelemetry": 95, "taskiq": 130, "kafka": 130, "django": 130}
 """Of the installed files. Without an extra: the client and the command."""
 
 COPY = """
@@ -69,6 +69,19 @@ from magnetar.client.sync import connect
 tracing.instrument()
 with connect() as client, client.producer("traced") as producer:
     producer.send(b"without an SDK")
+""",
+    "django": """
+from magnetar.integrations.django import client
+import django.conf, django.core.management
+
+django.conf.settings.configure(
+    INSTALLED_APPS=["magnetar.integrations.django"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+)
+django.setup()
+import magnetar.integrations.django.tasks
+django.core.management.call_command("migrate")
+django.core.management.call_command("magnetar_relay", "--no-wait", "--http-port", "0")
 """,
     "taskiq": """
 import asyncio

@@ -18,6 +18,9 @@ bench-queues: $(VENV)/.dev ## Compare Python queues and HTTP pulls with an earli
 bench-transactions: $(VENV)/.dev ## Check transactions with real processes; RUN=sum runs them through splits and killed brokers, RUN=ratios compares them with plain sends
 	$(BIN)/python tests/performance/transactions.py $(or $(RUN),sum) --data-dir $(or $(DATA_DIR),.)
 
+bench-outbox: $(VENV)/.dev ## Check that an outbox's relay reaches half the rate at which PostgreSQL commits rows; DURATION=10 sets the seconds; needs root and Debian's postgresql
+	$(BIN)/python tests/performance/outbox.py --seconds $(or $(DURATION),10)
+
 bench-takeover: $(VENV)/.dev ## Measure how long the topics of a killed broker are unavailable; TOPICS=n sets the number of topics
 	$(BIN)/python tests/performance/takeover.py --topics $(or $(TOPICS),2000)
 

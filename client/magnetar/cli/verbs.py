@@ -54,6 +54,7 @@ _GROUPS = {
     "certs": "Create and list TLS certificates.",
     "pipelines": "Manage the stored state of pipelines. `magnetar run` runs a pipeline.",
     "mirror": "Mirror PostgreSQL tables into topics.",
+    "outbox": "Publish messages with the transactions of PostgreSQL or SQLite.",
     "schemas": "Manage message schemas and their compatibility rules.",
     "kafka": "Check a migration from Kafka.",
     "bench": "Benchmark a cluster and compare it with the limits of its machine.",
@@ -63,13 +64,14 @@ _GROUPS = {
 _GROUPS_OUTSIDE_ADMIN = {
     "certs": "servers.certs",
     "mirror": "data.mirror",
+    "outbox": "data.outbox",
     "kafka": "kafka.subcommand",
     "bench": "bench",
 }
 
 _PANELS = {
     "First steps": ("standalone", "produce", "consume", "read", "topics", "console"),
-    "For application developers": ("subscriptions", "why", "schemas", "transactions", "gateway"),
+    "For application developers": ("subscriptions", "why", "schemas", "transactions", "outbox", "gateway"),
     "For data engineers": ("sql", "run", "pipelines", "mirror", "kafka"),
     "For administrators": ("apply", "export", "namespaces", "access", "limits"),
     "For operators: run servers": ("metadata", "bookie", "broker", "certs"),

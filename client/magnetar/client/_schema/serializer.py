@@ -9,7 +9,7 @@ from magnetar.client._schema.codecs import values_of
 from magnetar.client._schema.registry import VALUE_SUFFIX, Schemas
 from magnetar.client._schema.unions import is_part_of_union
 from magnetar.client.errors import InvalidArgument, NotAuthorized, SchemaMismatch
-from magnetar.client.schema import ANY, SchemaLike, prefix_of
+from magnetar.client.schema import ANY, Schema, SchemaLike, prefix_of, schema_of
 
 
 class EncodedValue(bytes):
@@ -32,24 +32,29 @@ class SchemaWriter:
 
     async def register(self, topic: str) -> None:
         """Registers the schema for the topic. Raises SchemaMismatch, InvalidArgument or RetriableError."""
-        subject = f"{topic}{VALUE_SUFFIX}"
-        try:
-            schema_id = (await self._schemas.register(subject, self._schema)).id
-        except SchemaMismatch:
-            if not (schema_id := await self._enclosing_union(subject)):
-                raise
-        self._prefix = prefix_of(schema_id)
-
-    async def _enclosing_union(self, subject: str) -> int:
-        """Returns the id of the subject's newest version if that is a union with this schema's classes, or else 0."""
-        own = self._values.schema
-        if own.type == "JSON":
-            with suppress(InvalidArgument, NotAuthorized):
-                newest = await self._schemas.describe(subject)
-                if newest.schema.type == "JSON" and is_part_of_union(own.text, newest.schema.text):
-                    return newest.id
-        return 0
+        self._prefix = await registered_prefix(self._schemas, topic, self._schema)
 
     def payload(self, value: Any) -> bytes:
         """Returns the encoded value with the schema id prefix. Raises SchemaMismatch if the value is invalid."""
         return value if type(value) is EncodedValue else EncodedValue(self._prefix + self._values.encoded(value))
+
+
+async def registered_prefix(schemas: Schemas, topic: str, schema: SchemaLike) -> bytes:
+    """Registers a schema for the topic, and returns the prefix of its payloads. Raises as `SchemaWriter.register`."""
+    subject = f"{topic}{VALUE_SUFFIX}"
+    try:
+        schema_id = (await schemas.register(subject, schema)).id
+    except SchemaMismatch:
+        if not (schema_id := await _enclosing_union(schemas, subject, schema_of(schema))):
+            raise
+    return prefix_of(schema_id)
+
+
+async def _enclosing_union(schemas: Schemas, subject: str, own: Schema) -> int:
+    """Returns the id of the subject's newest version if that is a union with this schema's classes, or else 0."""
+    if own.type == "JSON":
+        with suppress(InvalidArgument, NotAuthorized):
+            newest = await schemas.describe(subject)
+            if newest.schema.type == "JSON" and is_part_of_union(own.text, newest.schema.text):
+                return newest.id
+    return 0

@@ -1,0 +1,105 @@
+"""`magnetar outbox`: creates a transactional outbox, publishes its rows and shows what is waiting."""
+
+from __future__ import annotations
+
+import logging
+from typing import Annotated
+
+import typer
+
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    EXIT_SOMETHING_TO_DO,
+    CommandFailed,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    ending_with,
+)
+from magnetar.cli.framework.output import emit_json, emit_table, note, number_of, plain, printable
+
+app = typer.Typer(no_args_is_help=True)
+
+DatabaseArgument = Annotated[
+    str,
+    typer.Argument(
+        envvar="MAGNETAR_OUTBOX_DATABASE",
+        help="Address of the database, such as postgresql://ann@db.example/shop or sqlite:///shop.db.",
+    ),
+]
+
+
+@app.command()
+def create(database: DatabaseArgument, dry_run: DryRunOption = False, output: OutputOption = Output.table) -> None:
+    """Creates the outbox table, unless it exists. --dry-run prints the SQL, for use in a migration."""
+    from magnetar.integrations.outbox import create_table, table_sql
+    from magnetar.integrations.outbox._database import database_of
+
+    statements = table_sql(database_of(database).dialect)
+    if not dry_run:
+        create_table(database)
+    if output is Output.json:
+        emit_json({"sql": statements, "applied": not dry_run})
+    else:
+        print("\n".join(f"{one};" for one in statements) if dry_run else "the table magnetar_outbox is ready")
+
+
+@app.command()
+def relay(
+    database: DatabaseArgument,
+    no_wait: Annotated[bool, typer.Option("--no-wait", "-e", help="Exit once no row is left to publish.")] = False,
+    poll_interval: Annotated[float, typer.Option(help="Seconds between reads while the table is empty.")] = 0.1,
+    http_port: Annotated[
+        int | None, typer.Option(min=0, max=65535, help="Serve /metrics on this port. 0 picks a free port.")
+    ] = None,
+    http_host: Annotated[str, typer.Option(help="The address on which --http-port listens.")] = "127.0.0.1",
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Publishes the committed rows of an outbox and deletes them, until Ctrl-C."""
+    from magnetar.client.sync import connect
+    from magnetar.integrations import outbox
+
+    log, notes = logging.getLogger("magnetar.outbox"), _Notes()
+    log.setLevel(logging.INFO)
+    log.addHandler(notes)
+    try:
+        with connect(server, timeout=timeout) as client:
+            running = outbox.Relay(database, client, poll_interval=poll_interval)
+            count = running.run(wait=not no_wait, http_port=http_port, http_host=http_host)
+    finally:
+        log.removeHandler(notes)
+    if output is Output.json:
+        emit_json({"published": count})
+    else:
+        print(f"published {number_of(count, 'message')}")
+    if no_wait and (failed := outbox.status(database).failed_rows):
+        raise CommandFailed(f"{number_of(failed, 'row')} cannot be published: see `magnetar outbox status`")
+
+
+@app.command()
+def status(database: DatabaseArgument, output: OutputOption = Output.table) -> None:
+    """Shows how many rows are waiting, and the rows that cannot be published. Exits with code 3 if there are any."""
+    from magnetar.integrations import outbox
+
+    found = outbox.status(database)
+    with ending_with(EXIT_SOMETHING_TO_DO if found.failed_rows else 0):
+        if output is Output.json:
+            emit_json(plain(found))
+            return
+        age = f", the oldest for {found.oldest_age_s:.0f} s" if found.rows else ""
+        print(f"{number_of(found.rows, 'row')} waiting{age}; {found.failed_rows} failed")
+        if found.failures:
+            rows = [(one.id, one.topic, one.key or "", one.attempts, one.error) for one in found.failures]
+            emit_table(["id", "topic", "key", "attempts", "error"], rows)
+
+
+class _Notes(logging.Handler):
+    """Prints the relay's log on stderr."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        note(printable(record.getMessage()))

@@ -1,0 +1,102 @@
+"""Manages Django's database connections around a handler, as Django does around a request.
+
+1. Before the handler, connections that are too old or no longer work are closed, so that the handler opens new ones.
+2. If the handler fails while a database refuses connections, the message is postponed. An outage would otherwise use up
+   the attempts of valid messages and turn them into dead letters.
+3. After the handler, connections are closed or kept as CONN_MAX_AGE says.
+
+A connection inside a transaction belongs to a test, and is left alone.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from types import TracebackType
+from typing import Any
+
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from django.db import Error, InterfaceError, OperationalError, connections, reset_queries
+
+from magnetar.client.app import SharedQueueConsumer
+from magnetar.client.message import Message
+
+OUTAGE_DELAY_S = 2.0
+
+log = logging.getLogger("magnetar.django")
+
+
+class HandlerConnections:
+    """A context manager for one call of a handler. Without a consumer, the message is never postponed."""
+
+    def __init__(self, consumer: SharedQueueConsumer[Any] | None, message: Message[Any]) -> None:
+        self._consumer, self._message = consumer, message
+
+    def __enter__(self) -> None:
+        reset_queries()
+        for connection in _own_connections():
+            connection.close_if_unusable_or_obsolete()
+            connection.errors_occurred = False
+            if connection.connection is not None and not connection.is_usable():
+                with suppress(Error):
+                    connection.close()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
+        try:
+            if self._consumer is None or not isinstance(error, OperationalError | InterfaceError) or not _is_outage():
+                return False
+            reason = str(error).strip().partition("\n")[0]
+            log.warning("waiting for the database, so a message is postponed (id=`%s`): %s", self._message.id, reason)
+            self._consumer.postpone(self._message, OUTAGE_DELAY_S)
+            return True
+        finally:
+            for connection in _own_connections():
+                connection.close_if_unusable_or_obsolete()
+
+    async def __aenter__(self) -> None:
+        """Gives the handler a thread of its own for its queries, as Django's ASGI handler does for a request."""
+        self._thread = ThreadSensitiveContext()
+        await self._thread.__aenter__()  # type: ignore[no-untyped-call]
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
+        try:
+            return await sync_to_async(self._exit_and_close)(kind, error, traceback)
+        finally:
+            await self._thread.__aexit__(None, None, None)  # type: ignore[no-untyped-call]
+
+    def _exit_and_close(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
+        try:
+            return self.__exit__(kind, error, traceback)
+        finally:
+            for connection in _own_connections():  # Their thread ends with the handler.
+                connection.close()
+
+
+def database_connections(message: Message[Any]) -> HandlerConnections:
+    """Replaces old and broken database connections around a handler. Pass it as `around=` to `SharedClient.run`.
+
+    `manage.py magnetar_worker` does this by itself.
+    """
+    return HandlerConnections(None, message)
+
+
+def _own_connections() -> list[Any]:
+    return [one for one in connections.all(initialized_only=True) if not one.in_atomic_block]
+
+
+def _is_outage() -> bool:
+    """Returns whether a database on which the handler had an error refuses a new connection."""
+    for connection in _own_connections():
+        if connection.errors_occurred:
+            try:
+                connection.close()
+                connection.ensure_connection()
+            except Error:
+                return True
+    return False

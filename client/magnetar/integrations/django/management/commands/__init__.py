@@ -1,0 +1,1 @@
+"""The commands `magnetar_worker` and `magnetar_relay`."""

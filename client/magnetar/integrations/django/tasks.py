@@ -1,0 +1,166 @@
+"""A backend for Django's tasks interface: `django.tasks`, or its backport `django_tasks` before Django 6.
+
+    TASKS = {"default": {"BACKEND": "magnetar.integrations.django.tasks.MagnetarBackend"}}
+
+Each queue is a topic, and `manage.py magnetar_worker` runs the tasks. Results are not stored.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import uuid
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
+from traceback import format_exception
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from magnetar.client import Backoff, DeadLetter, Message
+from magnetar.client.errors import InvalidArgument
+from magnetar.integrations.django._outbox import Outbox
+from magnetar.integrations.django._settings import client
+from magnetar.integrations.django._workers import Worker
+
+if django.VERSION >= (6, 0):
+    from django.tasks import base, signals
+    from django.tasks.backends.base import BaseTaskBackend
+else:
+    from django_tasks import base, signals
+    from django_tasks.backends.base import BaseTaskBackend
+
+__all__ = ["MagnetarBackend"]
+
+SUBSCRIPTION = "tasks"
+OPTIONS = {"TOPIC_PREFIX": "tasks.", "OUTBOX": DEFAULT_DB_ALIAS, "ATTEMPTS": 1, "RETRY_DELAY": 10.0}
+RETRY_DELAY_S_MAX = 3600.0
+
+
+class MagnetarBackend(BaseTaskBackend):  # type: ignore[misc]
+    """Enqueues tasks as messages. A task runs at least once, and a failed task becomes a dead letter.
+
+    The keys of OPTIONS are:
+
+    - OUTBOX: The alias of the database in whose transactions tasks are enqueued. None sends them directly.
+    - TOPIC_PREFIX: The text before a queue's name in the name of its topic.
+    - ATTEMPTS: How often a task that raises an exception is run.
+    - RETRY_DELAY: Seconds before the second attempt. The delay doubles with each attempt, up to an hour.
+    """
+
+    supports_defer = True
+    supports_async_task = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        if unknown := [key for key in self.options if key not in OPTIONS]:
+            raise ImproperlyConfigured(f"TASKS has the unknown option {unknown[0]!r}: use {', '.join(OPTIONS)}")
+        if not self.queues:
+            raise ImproperlyConfigured(
+                "QUEUES in TASKS must not be empty, because workers need the names of the queues"
+            )
+        self._options: dict[str, Any] = OPTIONS | self.options
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """Stores a call of a task, and returns its `TaskResult`, whose status stays READY."""
+        self.validate_task(task)
+        result = self._result(task, str(uuid.uuid4()), timezone.now(), args, kwargs)
+        call = {"id": result.id, "task": task.module_path, "args": result.args, "kwargs": result.kwargs}
+        _check_keys([result.args, result.kwargs])
+        payload, topic = json.dumps(call).encode(), self._topic(task.queue_name)
+        options: dict[str, Any] = {"event_time": _aware(result.enqueued_at), "properties": {"task": task.module_path}}
+        if task.run_after is not None:
+            options["deliver_at"] = _aware(task.run_after)
+        if (database := self._options["OUTBOX"]) is None:
+            client.producer(topic).send(payload, **options)
+        else:
+            Outbox(topic, using=database).send(payload, **options)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def _topic(self, queue: str) -> str:
+        return f"{self._options['TOPIC_PREFIX']}{queue}"
+
+    def _result(self, task: Any, id: str, enqueued_at: datetime | None, args: Any, kwargs: Any) -> Any:
+        return base.TaskResult(
+            task=task,
+            id=id,
+            status=base.TaskResultStatus.READY,
+            enqueued_at=enqueued_at,
+            started_at=None,
+            finished_at=None,
+            last_attempted_at=None,
+            args=args,
+            kwargs=kwargs,
+            backend=self.alias,
+            errors=[],
+            worker_ids=[],
+        )
+
+    def _magnetar_workers(self) -> list[Worker]:
+        delay_s = self._options["RETRY_DELAY"]
+        options: dict[str, Any] = {
+            "dead_letter": DeadLetter(after=self._options["ATTEMPTS"]),
+            "redelivery": Backoff(delay_s, max(delay_s, RETRY_DELAY_S_MAX)),
+        }
+        return [
+            Worker(
+                client.queue_consumer(self._topic(queue), subscription=SUBSCRIPTION, **options),
+                partial(self._run, queue),
+            )
+            for queue in sorted(self.queues)
+        ]
+
+    def _run(self, queue: str, message: Message[Any]) -> None:
+        """Runs the task of a message, and sends Django's signals. Raises the task's exception."""
+        call = json.loads(message.payload)
+        if not isinstance(task := import_string(call["task"]), base.Task):
+            raise InvalidArgument(f"a message names a function that is not a task (task=`{call['task']}`)")
+        task, time = task.using(queue_name=queue, backend=self.alias), message.event_time
+        enqueued_at = time if time is None or settings.USE_TZ else timezone.make_naive(time)
+        now = timezone.now()
+        result = replace(
+            self._result(task, call["id"], enqueued_at, call["args"], call["kwargs"]),
+            status=base.TaskResultStatus.RUNNING,
+            started_at=now,
+            last_attempted_at=now,
+            # Django counts attempts by this list. The workers of earlier deliveries are not known.
+            worker_ids=[*[""] * message.redelivery_count, f"{socket.gethostname()}-{os.getpid()}"],
+        )
+        signals.task_started.send(type(self), task_result=result)
+        context = [base.TaskContext(task_result=result)] if task.takes_context else []
+        try:
+            value = task.call(*context, *result.args, **result.kwargs)
+        except BaseException as error:
+            path = f"{type(error).__module__}.{type(error).__qualname__}"
+            result.errors.append(base.TaskError(exception_class_path=path, traceback="".join(format_exception(error))))
+            self._finished(result, base.TaskResultStatus.FAILED, None)
+            raise
+        self._finished(result, base.TaskResultStatus.SUCCESSFUL, value)
+
+    def _finished(self, result: Any, status: Any, value: object) -> None:
+        finished = replace(result, status=status, finished_at=timezone.now())
+        object.__setattr__(finished, "_return_value", value)  # Django's own backends set it in the same way.
+        signals.task_finished.send_robust(type(self), task_result=finished)
+
+
+def _aware(time: datetime) -> datetime:
+    return time.astimezone(UTC) if timezone.is_aware(time) else timezone.make_aware(time)
+
+
+def _check_keys(value: object) -> None:
+    """Raises TypeError for a dict key that JSON would turn into a string."""
+    if isinstance(value, dict):
+        if odd := [key for key in value if not isinstance(key, str)]:
+            raise TypeError(f"the keys of a dict in a task's arguments must be strings: use str() (key=`{odd[0]!r}`)")
+        value = list(value.values())
+    if isinstance(value, list):
+        for item in value:
+            _check_keys(item)

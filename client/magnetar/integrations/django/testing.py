@@ -1,0 +1,45 @@
+"""Runs a project's relay and workers inside a test, where they see the test's transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from magnetar.client import testing
+from magnetar.client.errors import MagnetarError
+from magnetar.integrations.django._settings import client
+from magnetar.integrations.django._workers import find_workers
+from magnetar.integrations.outbox import Relay, status
+
+__all__ = ["run_workers"]
+
+ROUNDS_MAX = 100
+
+
+def run_workers(*names: str, databases: Sequence[str] = (DEFAULT_DB_ALIAS,), timeout: float = 30.0) -> int:
+    """Publishes the outbox and calls the handlers in this thread, until no message is left. Needs a cluster.
+
+    Args:
+        names: The subscriptions or topics whose workers run. Without names, all workers run.
+        databases: The aliases of the databases whose outboxes are published.
+        timeout: See `magnetar.client.testing.drain`.
+
+    Returns:
+        The number of messages that were handled.
+
+    Raises:
+        Exception: A handler's own exception.
+        MagnetarError: A row of the outbox cannot be published.
+        TimeoutError: Messages remain.
+    """
+    workers, total = find_workers(names), 0
+    for _ in range(ROUNDS_MAX):
+        for alias in databases:
+            Relay(connections[alias], client).run(wait=False)
+            for row in status(connections[alias]).failures:
+                raise MagnetarError(f"a row of the outbox cannot be published: {row.error} (topic=`{row.topic}`)")
+        if not (handled := sum(testing.drain(one.consumer, one.handle, timeout=timeout) for one in workers)):
+            return total
+        total += handled
+    raise TimeoutError(f"the handlers still send messages after {ROUNDS_MAX} rounds: name the workers to run")

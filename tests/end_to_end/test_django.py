@@ -1,0 +1,342 @@
+"""The Django application, through the example shop and its page in the manual."""
+
+import os
+import random
+import shutil
+import signal
+import sqlite3
+import subprocess
+import sys
+import textwrap
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+
+import psycopg
+import pytest
+from docs.manual import ROOT, blocks_of
+
+from magnetar.client import Schema
+from magnetar.client.sync import connect
+from magnetar.client.testing import wait_until_empty
+from magnetar.integrations.outbox import status
+from testing.forked_server import ForkedServer
+from testing.forked_standalone import standalone
+from testing.ports import free_port
+from testing.postgres_server import postgres_server
+
+SHOP = ROOT / "docs/examples/shop"
+PAGE = ROOT / "docs/clients/django.md"
+WAIT_S = 120.0
+
+pytestmark = pytest.mark.timeout(300)
+
+
+class Shop:
+    """A copy of the example, and the processes that a test has started in it."""
+
+    def __init__(self, folder):
+        self.folder = Path(shutil.copytree(SHOP, folder / "shop"))
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith(("PG", "DJANGO"))}
+        self.environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        self.environment["HOME"] = str(folder)
+        self.processes = []
+
+    def use(self, postgres):
+        self.environment |= {"PGHOST": postgres.host, "PGPORT": str(postgres.port), "PGUSER": "postgres"}
+        self.environment["PGDATABASE"] = "postgres"
+
+    def add(self, name, text):
+        with (self.folder / "shop" / name).open("a") as file:
+            file.write(textwrap.dedent(text))
+
+    def start(self, *command):
+        with (self.folder / "log").open("a") as log:
+            process = subprocess.Popen(
+                command, cwd=self.folder, env=self.environment, stdout=log, stderr=log, start_new_session=True
+            )
+        self.processes.append(process)
+        return process
+
+    def command(self, *arguments):
+        return self.start(sys.executable, "manage.py", *arguments)
+
+    def manage(self, *arguments, exit_code=0):
+        assert self.command(*arguments).wait(WAIT_S) == exit_code, self.log
+
+    @property
+    def log(self):
+        return (self.folder / "log").read_text()[-8000:]
+
+    def until(self, condition):
+        deadline = time.monotonic() + WAIT_S
+        while not condition():
+            assert time.monotonic() < deadline, self.log
+            time.sleep(0.05)
+
+    def close(self):
+        for process in self.processes:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+
+
+@pytest.fixture
+def shop(tmp_path):
+    with closing(Shop(tmp_path)) as shop:
+        yield shop
+
+
+@pytest.fixture
+def client(shop):
+    with standalone() as address, connect(address) as client:
+        shop.environment["MAGNETAR_SERVER"] = address
+        yield client
+
+
+@pytest.fixture
+def postgres(shop):
+    with postgres_server(free_port()) as server:
+        shop.use(server)
+        shop.manage("migrate")
+        yield server
+
+
+def rows(postgres, query):
+    with psycopg.connect(postgres.dsn) as connection:
+        return connection.execute(query).fetchall()
+
+
+def stored(client, topic, **options):
+    with client.reader(topic, stop="latest", **options) as reader:
+        return list(reader)
+
+
+def test_the_code_of_the_page_is_that_of_the_example():
+    def lines(text):
+        return "\n".join(line.strip() for line in text.splitlines())
+
+    source = lines("".join(path.read_text() for path in SHOP.rglob("*.py")))
+    assert [one.line for one in blocks_of(PAGE) if one.language == "python" and lines(one.text) not in source] == []
+
+
+def test_the_commands_of_the_page_bill_an_order_and_stop_cleanly(shop, client):
+    [commands] = [block.text.replace("8000", str(free_port())) for block in blocks_of(PAGE) if block.language == "sh"]
+    ending = "touch ordered; until [ -e billed ]; do sleep 0.1; done; for p in $(jobs -p); do kill $p; wait $p; done"
+    session = shop.start("bash", "-ec", commands + ending)
+    shop.until((shop.folder / "ordered").exists)
+    with closing(sqlite3.connect(shop.folder / "shop.db", WAIT_S)) as database:
+        query = "SELECT reference, cents, is_sent FROM shop_invoice"
+        shop.until(lambda: database.execute(query).fetchall() == [("first", 1200, 1)])
+    (shop.folder / "billed").touch()
+    assert session.wait(WAIT_S) == 0, shop.log
+
+
+MORE_TESTS = """
+    import json
+    from datetime import timedelta
+    from io import StringIO
+
+    from django.core import checks
+    from django.core.management import CommandError, call_command
+    from django.db import transaction
+    from django.utils import timezone
+
+    from magnetar.client.testing import deliver_scheduled
+    from magnetar.integrations.django import client
+    from magnetar.integrations.django.models import OutboxRow
+    from magnetar.integrations.django.tasks import signals
+    from shop.tasks import task
+
+    calls = []
+
+
+    @task(takes_context=True)
+    async def note(context, *args, **kwargs):
+        calls.append((context.attempt, context.task_result.id, args, kwargs))
+        return 7
+
+
+    class MoreTests(TestCase):
+        def test_the_migrations_match_the_models(self):
+            call_command("makemigrations", "--check", "--dry-run")
+
+        def test_a_misspelt_setting_fails_the_checks(self):
+            with self.settings(MAGNETAR={"SERVERS": "x"}):
+                assert [one.id for one in checks.run_checks()] == ["magnetar.E001"]
+
+        def test_workers_are_selected_by_name(self):
+            call_command("magnetar_worker", "billing", "--dry-run", stdout=(out := StringIO()))
+            assert out.getvalue() == "billing: orders (8 at once)\\n"
+            with self.assertRaisesMessage(CommandError, "use billing, orders, tasks, tasks.default"):
+                call_command("magnetar_worker", "biling")
+
+        def test_a_task_runs_only_if_its_transaction_commits_and_not_before_its_time(self):
+            finished = []
+            signals.task_finished.connect(note_it := lambda task_result, **_: finished.append(task_result.return_value))
+            self.addCleanup(signals.task_finished.disconnect, note_it)
+            with transaction.atomic():
+                note.enqueue("rolled back")
+                transaction.set_rollback(True)
+            now = note.enqueue(1, text={"a": None})
+            later = note.using(run_after=timezone.now() + timedelta(hours=1)).enqueue()
+            with self.assertRaisesMessage(TypeError, "must be strings"):
+                note.enqueue({1: 2})
+            assert run_workers() == 1
+            with client.connection() as connected:
+                deliver_scheduled(connected, "tasks.default")
+            assert run_workers() == 1
+            assert calls == [(1, now.id, (1,), {"text": {"a": None}}), (1, later.id, (), {})]
+            assert finished == [7, 7]
+
+        def test_a_task_can_be_sent_without_the_outbox(self):
+            backend = "magnetar.integrations.django.tasks.MagnetarBackend"
+            options = {"OUTBOX": None, "TOPIC_PREFIX": "x."}
+            with self.settings(TASKS={"default": {"BACKEND": backend, "OPTIONS": options}}):
+                note.enqueue(5)
+            with client.connection() as connected, connected.reader("x.default") as reader:
+                assert json.loads(reader.receive(30).payload)["args"] == [5]
+            assert not OutboxRow.objects.exists()
+"""
+
+
+def test_the_tests_of_a_project_run_its_workers_and_tasks(shop, client):
+    shop.add("tests.py", MORE_TESTS)
+    shop.manage("test")
+    assert "Ran 6 tests" in shop.log
+
+
+FRAGILE_WORKERS = """
+    from shop.tasks import task
+
+    plain, coroutine = (client.queue_consumer("jobs", subscription=name, dead_letter=DeadLetter(1)) for name in "pc")
+
+
+    @worker(plain, concurrency=1)
+    def store(message):
+        Invoice.objects.create(reference=f"p{message.payload.decode()}", cents=1)
+
+
+    @worker(coroutine)
+    async def store_in_a_coroutine(message):
+        await Invoice.objects.acreate(reference=f"c{message.payload.decode()}", cents=1)
+
+
+    @task(takes_context=True)
+    def fail(context):
+        raise ValueError(f"attempt {context.attempt}")
+"""
+
+
+def test_a_restart_of_the_database_makes_no_dead_letters_but_a_failing_task_does(shop, client, postgres):
+    shop.add("workers.py", FRAGILE_WORKERS)
+    shop.add("settings.py", 'TASKS["default"]["OPTIONS"] = {"ATTEMPTS": 2, "RETRY_DELAY": 0.1, "OUTBOX": None}\n')
+    workers = shop.command("magnetar_worker")
+
+    def handled(count):
+        shop.until(lambda: rows(postgres, "SELECT count(*) FROM shop_invoice") == [(2 * count,)])
+
+    with client.producer("jobs") as jobs:
+        jobs.send(b"1")
+        handled(1)
+        postgres.stop()
+        postgres.start()
+        jobs.send(b"2")  # The handler's thread has a dead connection.
+        handled(2)
+        assert "postponed" not in shop.log
+        postgres.stop()
+        jobs.send(b"3")
+        shop.until(lambda: shop.log.count("postponed") >= 4)
+        postgres.start()
+        handled(3)
+    shop.manage("shell", "-c", "from shop.workers import fail; fail.enqueue()")
+    with client.queue_consumer("tasks.default.tasks.dead", subscription="s", start="earliest") as dead:
+        assert dead.receive(WAIT_S).properties["dead-letter.reason"] == "ValueError: attempt 2"
+    workers.terminate()
+    assert workers.wait(WAIT_S) == 0, shop.log
+
+
+class Broker:
+    """A standalone server that can be killed, and restarts at the same address."""
+
+    def __init__(self, folder):
+        self.address, self._folder = f"127.0.0.1:{free_port()}", folder
+        self.start()
+
+    def start(self):
+        port = self.address.partition(":")[2]
+        command = ("standalone", "--data-dir", self._folder, "--port", port, "--http-port", 0, "--output", "json")
+        self._process = ForkedServer(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        assert self._process.stdout.readline()
+
+    def close(self):
+        with self._process:
+            self._process.kill()
+
+
+def post(port, reference, cents):
+    """Repeats a request until it gets a definite response, as a customer would."""
+    deadline = time.monotonic() + WAIT_S
+    while time.monotonic() < deadline:
+        with suppress(OSError, HTTPException), closing(HTTPConnection("127.0.0.1", port, timeout=WAIT_S)) as connection:
+            headers = {"Content-Type": "application/x-www-form-urlencoded"}
+            connection.request("POST", f"/orders/{reference}", f"customer=c{cents % 20}&cents={cents}", headers)
+            if (code := connection.getresponse().status) != 500:
+                return code
+        time.sleep(0.1)
+    raise TimeoutError(reference)
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(("count", "rounds"), [(120, 1), pytest.param(2000, 3, marks=pytest.mark.long)])
+def test_every_committed_order_is_billed_once_while_each_process_is_killed(shop, postgres, tmp_path, count, rounds):
+    chance, port = random.Random(count), free_port()
+    orders = {f"o{number}": chance.randrange(1, 100_000) + 100_000 * (number % 10 == 3) for number in range(count)}
+    accepted = {reference: cents for reference, cents in orders.items() if cents <= 100_000}
+    requests = [one for one in orders.items() for _ in range(chance.choice([1, 1, 1, 2]))]
+    with ExitStack() as stack:
+        broker = stack.enter_context(closing(Broker(tmp_path / "cluster")))
+        shop.environment["MAGNETAR_SERVER"] = broker.address
+        shop.start("gunicorn", "shop.wsgi", "--bind", f"127.0.0.1:{port}", "--workers", "2", "--threads", "2")
+        running = {name: shop.command(name) for name in ("magnetar_relay", "magnetar_worker")}
+        customers = stack.enter_context(ThreadPoolExecutor(4))
+        victims = ["database", "broker", *running] * rounds
+        share, responses = -(-len(requests) // (len(victims) + 1)), []
+
+        def invoices():
+            return rows(postgres, "SELECT count(*) FROM shop_invoice")[0][0]
+
+        def order_more():
+            """Returns when a new order has passed through all processes, so that the next kill meets busy ones."""
+            before, some = invoices(), requests[len(responses) : len(responses) + share]
+            responses.extend(customers.submit(post, port, *one) for one in some)
+            shop.until(lambda: invoices() > before)
+
+        for victim in victims:
+            order_more()
+            if victim == "database":
+                postgres.stop()
+                postgres.start()
+            elif victim == "broker":
+                broker.close()
+                broker.start()
+            else:
+                assert running[victim].poll() is None, shop.log
+                running[victim].kill()
+                running[victim] = shop.command(victim)
+        order_more()
+        assert [one.result() for one in responses] == [200 if one in accepted else 402 for one, _ in requests]
+        shop.until(lambda: rows(postgres, "SELECT count(*) FROM shop_invoice WHERE is_sent")[0][0] >= len(accepted))
+        shop.until(lambda: not status(postgres.dsn).rows)
+        client = stack.enter_context(connect(broker.address))
+        wait_until_empty(client, "orders", "billing", timeout=WAIT_S)
+        assert dict(rows(postgres, "SELECT reference, cents FROM shop_order")) == accepted
+        assert sorted(rows(postgres, "SELECT reference, cents FROM shop_invoice")) == sorted(accepted.items())
+        # The handler tolerates repeats, so only the topics can show that nothing was published twice.
+        published = Counter(message.value["reference"] for message in stored(client, "orders", schema=Schema.any()))
+        assert published == Counter(list(accepted))
+        assert len(stored(client, "tasks.default")) == len(accepted)
+        assert [process.poll() for process in running.values()] == [None, None]
