@@ -69,9 +69,8 @@ class Reads:
         if len(self._queue) >= READS_QUEUED_MAX:
             future.set_result(unknown_read("too many reads are queued"))
         else:
-            if not self._queue:  # The other reads of the same frame join this one, and share its response frame.
-                future.get_loop().call_soon(self._start_trips)
             self._queue.append((group, future))
+            self._start_trip()
         return future
 
     async def read_lac(self, query: LacQuery) -> LacResult:
@@ -87,12 +86,11 @@ class Reads:
         return result
 
     async def close(self) -> None:
-        self._start_trips()
         while self._trips:
             await asyncio.wait(self._trips)
 
-    def _start_trips(self) -> None:
-        while len(self._trips) < TRIPS_MAX and self._queue:
+    def _start_trip(self) -> None:
+        if len(self._trips) < TRIPS_MAX and self._queue:
             trip = asyncio.create_task(self._run_trip(self._take_queued()), name="bookie reads")
             self._trips.add(trip)
             trip.add_done_callback(self._trip_ended)
@@ -100,7 +98,7 @@ class Reads:
     def _trip_ended(self, trip: asyncio.Task[None]) -> None:
         self._trips.discard(trip)
         if not trip.cancelled():
-            self._start_trips()
+            self._start_trip()
 
     def _take_queued(self) -> list[_Waiting]:
         taken: list[_Waiting] = []
