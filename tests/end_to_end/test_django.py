@@ -299,6 +299,10 @@ def test_every_committed_order_is_billed_once_while_each_process_is_killed(shop,
     requests = [one for one in orders.items() for _ in range(chance.choice([1, 1, 1, 2]))]
     with ExitStack() as stack:
         broker = stack.enter_context(closing(Broker(tmp_path / "cluster")))
+        client = stack.enter_context(connect(broker.address))
+        for topic in ("orders", "tasks.default"):
+            client.admin.topics.create(topic)
+            client.admin.topics.policy(topic, retention="1d")  # The test reads the acknowledged messages at the end.
         shop.environment["MAGNETAR_SERVER"] = broker.address
         shop.start("gunicorn", "shop.wsgi", "--bind", f"127.0.0.1:{port}", "--workers", "2", "--threads", "2")
         running = {name: shop.command(name) for name in ("magnetar_relay", "magnetar_worker")}
@@ -331,7 +335,6 @@ def test_every_committed_order_is_billed_once_while_each_process_is_killed(shop,
         assert [one.result() for one in responses] == [200 if one in accepted else 402 for one, _ in requests]
         shop.until(lambda: rows(postgres, "SELECT count(*) FROM shop_invoice WHERE is_sent")[0][0] >= len(accepted))
         shop.until(lambda: not status(postgres.dsn).rows)
-        client = stack.enter_context(connect(broker.address))
         wait_until_empty(client, "orders", "billing", timeout=WAIT_S)
         assert dict(rows(postgres, "SELECT reference, cents FROM shop_order")) == accepted
         assert sorted(rows(postgres, "SELECT reference, cents FROM shop_invoice")) == sorted(accepted.items())
