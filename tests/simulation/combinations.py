@@ -17,6 +17,7 @@ from simulation.features.detection import Accusations, Detection
 from simulation.features.filters import Filters
 from simulation.features.geo import Failover, Geo, Rejoin, Restore, Switch, Transition
 from simulation.features.geo_drills import GeoDrills
+from simulation.features.idempotency import Idempotency
 from simulation.features.kafka import Kafka
 from simulation.features.leases import Leases
 from simulation.features.quotas import Quotas
@@ -59,6 +60,7 @@ FEATURES: dict[str, type[Feature]] = {
         Seeks,
         Leases,
         Filters,
+        Idempotency,
         Ttl,
         Quotas,
         Recreation,

@@ -19,6 +19,7 @@ RUNS = (
     "rejoin,resting",
     "rejoin,compaction",
     "transactions,drop-oldest",
+    "idempotency,schedules,resharding",
     "restore,schedules,compaction,drop-oldest",
 )
 

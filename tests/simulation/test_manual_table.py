@@ -8,7 +8,12 @@ from pathlib import Path
 from simulation import combinations
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/reference/combinations.md"
-NAMES = {"tiered storage": "tiers", "geo-replication": "geo", "failure detection": "detection"}
+NAMES = {
+    "tiered storage": "tiers",
+    "geo-replication": "geo",
+    "failure detection": "detection",
+    "idempotency keys": "idempotency",
+}
 
 
 def cells_of(line: str) -> list[str]:

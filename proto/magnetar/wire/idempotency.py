@@ -41,7 +41,7 @@ def extension_of(fingerprints: Mapping[bytes, int], count: int) -> tuple[int, by
     return IDEMPOTENCY, b"".join(column)
 
 
-def fingerprints_in(data: bytes, header: BatchHeader) -> dict[bytes, int] | None:
+def fingerprints_in(data: bytes | memoryview, header: BatchHeader) -> dict[bytes, int] | None:
     """Returns the index of each fingerprint's message, or None if the batch has none. Raises MalformedBatch."""
     if header.body_offset < HEADER_SIZE + FINGERPRINT_BYTES * header.count:
         return None
