@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Mapping
-
-from magnetar.v1 import metadata_pb2
+from typing import Any
 
 Filter = tuple[tuple[str, tuple[str, ...]], ...]
 """Pairs of a property name and its accepted values. The empty filter matches every message."""
@@ -80,12 +79,13 @@ def filter_text(conditions: Filter) -> str:
     return json.dumps(dict(conditions), ensure_ascii=False) if conditions else "none"
 
 
-def filter_to_messages(conditions: Filter) -> list[metadata_pb2.FilterCondition]:
-    return [metadata_pb2.FilterCondition(property=name, values=values) for name, values in conditions]
+def filter_to_messages(conditions: Filter) -> list[dict[str, object]]:
+    """Returns the fields of the protocol's `FilterCondition` messages."""
+    return [{"property": name, "values": values} for name, values in conditions]
 
 
-def filter_from_messages(messages: Collection[metadata_pb2.FilterCondition]) -> Filter:
-    """Raises InvalidFilter."""
+def filter_from_messages(messages: Collection[Any]) -> Filter:
+    """Returns the filter with these `FilterCondition` messages. Raises InvalidFilter."""
     if not messages:
         return ()
     where = {message.property: list(message.values) for message in messages}
