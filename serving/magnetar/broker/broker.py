@@ -42,6 +42,7 @@ from magnetar.broker.server.listeners import Listeners
 from magnetar.broker.server.similar_names import KnownTopicNames, SimilarNames
 from magnetar.broker.stats import lag_task, stored_lags
 from magnetar.broker.stats.group_reports import GroupReports
+from magnetar.broker.stats.inherited_keys import InheritedKeys
 from magnetar.broker.stats.lag_task import LagTask
 from magnetar.broker.stats.rate_shares import RateShares
 from magnetar.broker.stats.reports import BrokerReports
@@ -51,7 +52,6 @@ from magnetar.broker.tier.restore_task import RestoreParts
 from magnetar.broker.tier.service import TierService
 from magnetar.broker.topics.delay_limit import DelayLimit
 from magnetar.broker.topics.deletion import TopicDeletions
-from magnetar.broker.topics.inherited_keys import InheritedKeys
 from magnetar.broker.topics.lookup import Resolver
 from magnetar.broker.topics.schedules import Schedules
 from magnetar.broker.topics.watches import TopicWatches
