@@ -291,6 +291,33 @@ def test_rows_that_break_a_rule_of_the_topic_or_are_damaged_do_not_stop_the_othe
     ]
 
 
+def test_a_rule_that_changes_while_the_relay_runs_fails_only_the_rows_that_break_it(sqlite_url, client, topic):
+    with running(Relay(sqlite_url, client)):
+        with transaction(sqlite_url) as connection:
+            Outbox(topic).send(connection, b"0", key="k")
+        until(lambda: not status(sqlite_url).rows)
+        client.admin.topics.policy(topic, cleanup="compact", compaction_lag="1h")
+        with transaction(sqlite_url) as connection:
+            for number, key in enumerate(("k", None, "k"), 1):
+                Outbox(topic).send(connection, b"%d" % number, key=key)
+        until(lambda: (found := status(sqlite_url)).rows == found.failed_rows == 1)
+    assert payloads(client, topic) == [b"0", b"1", b"3"]
+
+
+def test_confirmed_rows_are_not_sent_again_after_an_outage_of_the_database(postgres, postgres_url, client, topic):
+    """If they were, an outage that outlasts the idempotency window would cause duplicates."""
+    with transaction(postgres_url) as connection:
+        Outbox(topic).send(connection, b"x")
+    relay, starts = Relay(postgres_url, client), []
+    start = relay._start
+    relay._start = lambda *arguments: starts.append(postgres.stop()) or start(*arguments)
+    with running(relay):
+        until(lambda: "the database" in relay._problems and all(one.done() for one, _ in relay._busy.values()))
+        postgres.start()
+        until(lambda: not status(postgres_url).rows)
+    assert (len(starts), payloads(client, topic)) == (1, [b"x"])
+
+
 def test_two_relays_keep_the_order_of_each_key_through_a_split(url, client, topic):
     client.admin.topics.create(topic)
     chance, expected = random.Random(1), {}
