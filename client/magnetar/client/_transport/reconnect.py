@@ -78,7 +78,7 @@ TIMEOUTS_MAX = 5
 """While other links keep recovering, a link that has not recovered yet waits up to this multiple of its timeout."""
 
 SPREAD_LINKS_MIN = 100
-SPREAD_S_PER_LINK = 0.02
+SPREAD_S_PER_LINK = 0.05
 SPREAD_S_MAX = 60.0
 """In a client with many links, the idle ones spread their reconnections over a time that grows with the number."""
 
@@ -317,7 +317,7 @@ class ShardLink(ABC, Generic[StreamT]):
         spread_s = min(SPREAD_S_PER_LINK * self._cluster.recoveries.links, SPREAD_S_MAX)
         known_owner, self._needed = self._known_owner, asyncio.Event()
         with suppress(TimeoutError):
-            async with asyncio.timeout(at_least_s + random.random() * spread_s):
+            async with asyncio.timeout(at_least_s + random.uniform(spread_s / 2, spread_s)):
                 await self._needed.wait()
         self._needed = None
         if self._known_owner != known_owner:
