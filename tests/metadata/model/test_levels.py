@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import re
+from pathlib import Path
 
 import pytest
 
@@ -16,7 +18,7 @@ from magnetar.metadata.cluster.feature_level import (
 from magnetar.metadata.cluster.instance import join_cluster
 from magnetar.metadata.model.codec import encode_broker, encode_counter, encode_text
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import ELASTIC, FEATURES, FIRST_LEVEL, NEWEST_LEVEL, Versions
+from magnetar.metadata.model.levels import ELASTIC, FEATURE_LEVELS, FEATURES, FIRST_LEVEL, NEWEST_LEVEL, Versions
 from magnetar.metadata.model.records import BrokerRegistration
 from magnetar.metadata.store import Put
 from testing.memory_store import MemoryStore
@@ -71,3 +73,11 @@ async def test_the_broker_that_has_to_be_upgraded_is_named() -> None:
         await store.txn([], [Put(KEYSPACE.broker(r.broker_id), encode_broker(r)) for r in registrations])
         assert (await read_versions(store, KEYSPACE)).too_old(NEWEST_LEVEL) == ["old"]
         assert "broker old runs an older version" in await feature_blocker(store, KEYSPACE, ELASTIC)
+
+
+def test_the_upgrade_guide_lists_every_feature_at_its_level() -> None:
+    guide = (Path(__file__).parents[3] / "docs/operations/upgrade.md").read_text()
+    rows = re.findall(r"(?m)^\| (\d+) \|.*\|(.*)\|$", guide)
+    listed = [(name, int(level)) for level, names in rows for name in re.findall(r"`(.+?)`", names)]
+    assert sorted(listed) == sorted(FEATURE_LEVELS.items())
+    assert {int(level) for level, _ in rows} == set(range(FIRST_LEVEL, NEWEST_LEVEL + 1))
