@@ -13,9 +13,9 @@ import pytest
 
 import magnetar.client
 from magnetar.bookie.storage import entry_store
-from magnetar.broker.server import handshake
 from magnetar.ledger.transport import bookie_wire
 from magnetar.metadata.backends import sqlite_tables
+from magnetar.native import handshake
 from magnetar.rpc.version import VERSION, too_old
 from magnetar.wire import batch, entry, envelope
 
