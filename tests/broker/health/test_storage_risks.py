@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
+
+import pytest
 
 from magnetar.broker.health.checks import Findings
 from magnetar.broker.health.incidents import incidents_of
 from magnetar.catalog.placement import CLUSTER, ReplicationsInUse
+from magnetar.ledger.ensemble import choose_ensemble
 from magnetar.ledger.replication import Replication
 from magnetar.metadata.model.records import BookieState, Replicas
 from testing.snapshots import bookie, ledger
@@ -39,6 +43,30 @@ def test_shared_hosts_are_reported_unless_the_cluster_has_only_one():
         f"one host alone can confirm messages of {CLUSTER}"
     ]
     assert notices(on_hosts("a1 a2 a3 a4"), ledger(1, ("a1", "a2", "a3"))) == []
+
+
+@pytest.mark.parametrize("trouble", [{"disk_free_bytes": 8 * GIB}, {"unreached_by": ("broker0",)}])
+@pytest.mark.parametrize(
+    ("names", "troubled", "has_racks", "is_crowded"),
+    [
+        ("a1 b1 c1 c2", "a1", False, True),
+        ("a1 a2 b1 b2 c1 c2", "a1 a2", False, True),
+        ("a1 a2 b1 b2 c1 c2", "a1 a2 b1 b2", False, True),
+        ("a1 a2 b1 b2 c1 c2", "a1 b1", False, False),
+        ("a1 a2 b1 b2 c1 c2", "a1 a2", True, False),
+        ("a1 b1 c1", "a1", False, False),
+    ],
+)
+def test_a_host_that_placement_passes_over_is_no_protection(names, troubled, has_racks, is_crowded, trouble):
+    bookies = [
+        replace(one, rack=one.host if has_racks else "", disk_total_bytes=100 * GIB, disk_free_bytes=50 * GIB)
+        for one in on_hosts(names)
+    ]
+    bookies = [replace(one, **trouble) if one.bookie_id in troubled else one for one in bookies]
+    members = choose_ensemble(Replication(REPLICAS).quorum, bookies, 1, random.Random(0))
+    assert (len({name[0] for name in members}) < 3) == is_crowded
+    found = [one.text for one in findings_of(bookies).notices() if one.text.startswith("one host alone")]
+    assert ["90 % full or unreachable" in text for text in found] == [True] * is_crowded
 
 
 def test_data_that_would_not_fit_without_one_bookie_is_reported():

@@ -28,7 +28,7 @@ class Hosts:
     def __init__(self, bookies: Iterable[BookieRegistration], targets: Collection[str] = ()) -> None:
         self.places = places = {bookie.bookie_id: (bookie.rack, bookie.host) for bookie in bookies}
         self.matter = len({host for _, host in places.values()}) > 1 and len(set(places.values())) < len(places)
-        self._targets = targets
+        self.targets = targets
         self._verdicts: dict[tuple[frozenset[str], bool], bool] = {}
 
     def crowding(self, bookie: str, others: Iterable[str]) -> tuple[int, int]:
@@ -56,7 +56,7 @@ class Hosts:
                 is_better(before, self.crowding(target, members - {source}))
                 for source in members
                 if (before := self.crowding(source, members - {source}))[1]
-                for target in self._targets
+                for target in self.targets
                 if target not in members and (self.places[target][0] or not is_strict)
             )
         return self._verdicts[members, is_strict]

@@ -11,7 +11,14 @@ from datetime import UTC, datetime
 
 from magnetar.catalog.placement import ReplicationsInUse
 from magnetar.ledger.ensemble import hosts_of
-from magnetar.metadata.model.records import BookieRegistration, BookieState, LedgerRecord, LedgerState, RepairSettings
+from magnetar.metadata.model.records import (
+    BookieRegistration,
+    BookieState,
+    LedgerRecord,
+    LedgerState,
+    RepairSettings,
+    Replicas,
+)
 from magnetar.node.wording import number_of
 from magnetar.repair.space import shortage_without_one
 
@@ -40,15 +47,26 @@ class StorageRisks:
 
     def _quorums_on_one_host(self) -> list[str]:
         """Nothing is reported for a single host or an ack quorum of 1, where no protection can be expected."""
-        sizes = Counter(one.host for one in self._bookies.values() if one.state is BookieState.WRITABLE)
-        return [
-            f"one host alone can confirm messages of {scope}, so the loss of that host can lose them: add a bookie on "
-            f"another host (replicas=`{replicas}` hosts=`{len(sizes)}`)"
-            for wanted, scope in self._in_use.scopes.items()
-            if len(sizes) > 1 and (replicas := wanted.replicas).ack_quorum > 1
-            if sum(min(size, replicas.ack_quorum - 1) for size in sizes.values())
-            < min(replicas.ensemble_size, sizes.total())
-        ]
+        writable = [one for one in self._bookies.values() if one.state is BookieState.WRITABLE]
+        hosts = len({one.host for one in writable})
+        # Within a rack, placement passes over the bookies that are nearly full or unreachable.
+        racks = {one.rack for one in writable if one.bookie_id in self.hosts.targets}
+        chosen = [one for one in writable if one.bookie_id in self.hosts.targets or one.rack not in racks]
+        found = []
+        for wanted, scope in self._in_use.scopes.items():
+            if hosts < 2 or (replicas := wanted.replicas).ack_quorum < 2:
+                continue
+            if _crowd_a_host(writable, replicas):
+                remedy = "add a bookie on another host"
+            elif _crowd_a_host(chosen, replicas):
+                remedy = "new segments avoid the bookies that are 90 % full or unreachable, see `magnetar bookies list`"
+            else:
+                continue
+            found.append(
+                f"one host alone can confirm messages of {scope}, so the loss of that host can lose them: {remedy} "
+                f"(replicas=`{replicas}` hosts=`{hosts}`)"
+            )
+        return found
 
     def _shortage(self) -> list[str]:
         """Without a spare bookie nothing is repaired, however much space there is, so nothing is reported."""
@@ -60,6 +78,12 @@ class StorageRisks:
             f"the data would not fit without bookie {bookie}: if it is lost, {size} cannot be repaired; add a bookie "
             "or disk space, or shorten the retention"
         ]
+
+
+def _crowd_a_host(bookies: Collection[BookieRegistration], replicas: Replicas) -> bool:
+    """Returns whether a ledger on these bookies must have an ack quorum on one host."""
+    sizes = Counter(one.host for one in bookies).values()
+    return sum(min(size, replicas.ack_quorum - 1) for size in sizes) < min(replicas.ensemble_size, len(bookies))
 
 
 def in_maintenance(settings: RepairSettings, now_us: int) -> list[str]:
