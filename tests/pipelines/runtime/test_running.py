@@ -462,6 +462,18 @@ async def test_commands_read_nothing_that_the_state_topic_may_have_deleted(clien
     assert min(options["start"].offset for options in read_from) == needed.end_offset - 1
 
 
+async def test_an_export_leaves_out_the_subscription_of_a_pipeline(client):
+    """After a reset or in another cluster, nothing would consume it."""
+    await publish(client, "exported/eu/in", 1)
+    await client.admin.subscriptions.create("exported/eu/in", "audit.v1.2", type="stream")
+    pipeline = Pipeline("exported")
+    pipeline.each("exported/eu/in", to="exported/eu/out", name="copy")(lambda row: row)
+    await finish(client, pipeline)
+    assert len(await client.admin.subscriptions.list("exported/eu/in")) == 2
+    topics = (await client.admin.definitions.export("exported")).to_dict()["topics"]
+    assert list(topics["exported/eu/in"]["subscriptions"]) == ["audit.v1.2"]
+
+
 async def test_after_a_reset_windows_are_counted_again(client):
     pipeline = Pipeline("recount")
     pipeline.stream("recount-in", name="clicks", time="n")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 
@@ -22,6 +23,8 @@ from magnetar.wire.names import REDRIVE
 
 PIPELINE_STATES = "public/pipelines"
 """The namespace of the topics in which pipelines keep their state."""
+PIPELINE_SUBSCRIPTION = re.compile(r".+\.[0-9a-f]{8}\.\d+")
+"""Matches the name of a pipeline's subscription: the pipeline, the random id of its state, and its generation."""
 
 
 async def export(admin: AdminApi, prefix: str, with_policy: Iterable[str], progress: Progress) -> ClusterDefinitions:
@@ -68,11 +71,17 @@ async def _topic(admin: AdminApi, name: str) -> TopicDefinition | None:
         if found.subscriptions == (REDRIVE,) and policy == DEAD_LETTER_POLICY:
             return None
         listed = await admin.subscriptions.list(name, open_only=True) if found.subscriptions else ()
-        subscriptions = {one.subscription: _subscription(one) for one in listed if one.type != KAFKA_GROUP}
+        subscriptions = {one.subscription: _subscription(one) for one in listed if _is_exported(one)}
         if found.partitions:
             return TopicDefinition(None, len(found.partitions), policy, subscriptions)
         return TopicDefinition(min(open_shards(found), SHARDS_MAX), None, policy, subscriptions)
     return None
+
+
+def _is_exported(found: SubscriptionSummary) -> bool:
+    """A pipeline uses another name in each cluster and after each reset, so a copy would retain messages forever."""
+    is_of_pipeline = found.type == "stream" and PIPELINE_SUBSCRIPTION.fullmatch(found.subscription)
+    return found.type != KAFKA_GROUP and not is_of_pipeline
 
 
 def _subscription(found: SubscriptionSummary) -> dict[str, object]:
