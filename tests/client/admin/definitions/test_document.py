@@ -88,6 +88,7 @@ def test_a_file_is_read_as_people_save_it(data):
         ('[topics."shop/a"]', 'topics."shop/a": a topic must be a name or tenant/namespace/topic'),
         ("[namespaces.shop]", 'namespaces."shop": a namespace must be tenant/namespace'),
         ("[topics.a]\nretention = 7", 'topics."a".retention: 7 is not a period'),
+        ("[topics.a]\nretention = '6M'", "topics.\"a\".retention: '6M' could mean months or minutes"),
         ("[topics.a]\nretention = 'never'", "topics.\"a\".retention: 'never' is not a period"),
         ("[topics.a]\nretention = '99999d'", "at most 100 years"),
         ("[cluster]\nquota_bytes = '10G'", "cluster.quota_bytes: '10G' is not a size"),

@@ -38,6 +38,8 @@ def _read_period(value: object) -> float:
     seconds = parse_seconds(str(value))
     if seconds is None:
         raise ValueError(f'{value!r} is not a period: use a number with a unit, such as "90s", "36h" or "7d"')
+    if str(value).rstrip().endswith("M"):
+        raise ValueError(f'{value!r} could mean months or minutes: write days as in "30d", or minutes as in "30m"')
     return seconds
 
 
