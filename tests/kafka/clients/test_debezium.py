@@ -106,7 +106,8 @@ async def test_changes_of_a_table_arrive_once_also_past_a_restart(bootstrap, top
 
 
 def block_of_the_manual(word: str) -> str:
-    [block] = [block.text for block in blocks_of(ROOT / "docs/pipelines/debezium.md") if word in block.text]
+    pages = ("docs/pipelines/debezium.md", "docs/reference/debezium.md")
+    [block] = [block.text for page in pages for block in blocks_of(ROOT / page) if word in block.text]
     return block
 
 
@@ -115,8 +116,8 @@ def prepare(database: PostgresServer, topic: str) -> dict[str, object]:
     database.execute("CREATE ROLE shop LOGIN REPLICATION IN ROLE pg_read_all_data")
     commands = block_of_the_manual("debezium.sql").replace("-q shop", '-q "$DSN"')
     subprocess.run(["sh", "-c", commands], check=True, cwd=ROOT, env=os.environ | {"DSN": database.dsn})
-    block = block_of_the_manual("ExtractField").replace('"shop', f'"{topic}')
-    shown = json.loads(block[block.index("{") : block.rindex("}") + 1]) | source(topic)
+    file = ROOT / block_of_the_manual("connectors/items").partition("-d @")[2].strip()
+    shown = json.loads(file.read_text().replace('"shop', f'"{topic}')) | source(topic)
     return shown | {"database.user": "shop", "database.port": database.port, "heartbeat.interval.ms": 1000}
 
 
