@@ -26,7 +26,7 @@ PAGES = {
     "delta": ("pipelines/sinks.md",),
     "dlt": ("pipelines/dlt.md", "dlt[duckdb]"),
     "functions": ("pipelines/compose.md",),
-    "gateway": ("clients/gateway.md",),
+    "gateway": ("operations/gateways.md",),
     "opentelemetry": ("clients/tracing.md", "opentelemetry-sdk"),
     "outbox": ("clients/outbox.md",),
     "pipelines": ("pipelines/querying.md",),

@@ -16,7 +16,7 @@ from testing.programs import run
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(900)]
 
-PAGE = ROOT / "docs/clients/gateway.md"
+PAGE = ROOT / "docs/clients/gateway-grpc.md"
 
 
 async def prepare(server: str, folder: Path, example: str, tool: str) -> None:
