@@ -71,7 +71,9 @@ async def test_the_commands_show_a_bookie_that_is_down_for_maintenance(cluster):
     listed = await run("bookies list")
     assert re.search(r"bookie0 +host0:7660 +LOST, MAINTENANCE for .* r1 ", listed), listed
     assert re.search(r"bookie1 .* \d+ % ", listed), listed
-    assert "maintenance until" in " ".join((await run("cluster health", 10)).split())
+    health = " ".join((await run("cluster health --all", 10)).split())
+    assert "maintenance until" in health
+    assert "wait until repair" not in health
     assert "warning: bookie0 is down" in await run("bookies maintenance bookie1 --dry-run")
     ended = json.loads(await run("bookies maintenance bookie0 --end --output json"))
     assert ended == {"id": "bookie0", "until": None, "warning": "", "dry_run": False}

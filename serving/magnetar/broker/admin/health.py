@@ -142,6 +142,7 @@ class HealthAdmin:
         versions = await read_versions(self._store, self._keyspace)
         repair = await self._records.repair()
         findings = Findings(bookies, brokers.keys(), repair.enabled, versions, replications=in_use)
+        findings.maintained = repair.in_maintenance(self._now_us()).keys()
         # A cluster without TLS is not reported, but a partly encrypted cluster is.
         if any(one.internal_address for one in brokers.values()) or any(b.internal_address for b in bookies.values()):
             findings.plain_links = plain_links(brokers.values(), bookies.values())

@@ -112,6 +112,8 @@ class Findings:
     repairs: bool = True
     """Whether repair is switched on."""
     versions: Versions = UPGRADED
+    maintained: Collection[str] = ()
+    """The bookies in maintenance."""
     under_replicated: set[int] = field(default_factory=set)
     vacant: int = 0
     pending_copies: int = 0
@@ -330,9 +332,14 @@ class Findings:
         )
         return notices
 
+    @property
+    def repairs_lost_bookies(self) -> bool:
+        """Whether repair is on, and does not wait for the end of a lost bookie's maintenance."""
+        return self.repairs and not any(bookie in self.maintained for bookie in self.lost_bookies)
+
     def _bookie_problems(self, ensemble_size: int) -> list[Finding]:
         leave_it = ""
-        if self.repairs:
+        if self.repairs_lost_bookies:
             leave_it = ", or wait until repair has re-replicated its ledgers (see `magnetar cluster repair`)"
         wait = "wait" if self.repairs else "switch repair on and wait"
         problems = _limited(

@@ -54,7 +54,7 @@ def incidents_of(findings: Findings, problems: Iterable[Finding], replicas: Repl
     writable = sum(one.state is BookieState.WRITABLE for one in findings.bookies.values())
     incidents = [
         *_metadata(findings),
-        *_bookies_down(findings, can_repair=findings.repairs and writable >= replicas.ensemble_size),
+        *_bookies_down(findings, can_repair=findings.repairs_lost_bookies and writable >= replicas.ensemble_size),
         *_bookies_read_only(findings),
         *_bookies_unreachable(findings),
         *_brokers_down(findings),
