@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from concurrent import futures
 
 import pytest
 
@@ -132,16 +133,28 @@ async def test_waiting_later_starts_the_write(broker, client, kind, wait):
         assert ack.result() is None
 
 
-async def test_a_future_of_the_blocking_client_is_deferred_until_it_is_asked(broker):
+@pytest.mark.parametrize(
+    "wait",
+    [
+        lambda ack: ack.result(PATIENCE_S),
+        lambda ack: futures.wait([ack], PATIENCE_S),
+        lambda ack: next(futures.as_completed([ack], PATIENCE_S)),
+    ],
+    ids=["result", "wait", "as_completed"],
+)
+async def test_a_future_of_the_blocking_client_is_deferred_until_somebody_waits(broker, wait):
     def work():
         with sync.connect(broker.address) as client, client.queue_consumer("jobs", **QUEUE) as queue:
             with client.producer("jobs") as producer:
                 producer.send(b"job")
             ack = queue.ack(queue.receive())
             asyncio.run(eventually(lambda: floor_in_memory(broker) == 1))
-            return ack.done(), ack.result(PATIENCE_S)
+            assert not ack.done()
+            wait(ack)
+            assert ack.done()
+            return ack.result()
 
-    assert await asyncio.to_thread(work) == (False, None)
+    assert await asyncio.to_thread(work) is None
 
 
 async def test_closing_a_consumer_confirms_its_acknowledgements(broker, client):

@@ -512,7 +512,7 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
                 self._fail(future, error)
             else:
                 if isinstance(started, Acknowledgement):
-                    future.when_seen(started._observe(finish))
+                    future.when_awaited(started._observe(finish))
                 else:
                     started.add_done_callback(finish)
 

@@ -233,24 +233,45 @@ def call_back(function: Callable[[], object]) -> asyncio.Future[None]:
     return ended
 
 
+class _Waiters(list[Any]):
+    """Reports that somebody waits for a future.
+
+    `concurrent.futures.wait` and `as_completed` call no method of a future. They only append to its list `_waiters`.
+    """
+
+    __slots__ = ("is_awaited", "on_awaited")
+
+    def __init__(self) -> None:
+        self.is_awaited = False
+        self.on_awaited: Callable[[], None] | None = None
+
+    def append(self, waiter: Any) -> None:
+        super().append(waiter)
+        self.report()
+
+    def report(self) -> None:
+        self.is_awaited = True
+        if self.on_awaited is not None:
+            self.on_awaited()
+
+
 class Watched(Future[T]):
     """A future that records whether its outcome was used."""
 
     def __init__(self) -> None:
         super().__init__()
         self.seen = False
-        self._on_seen: Callable[[], None] | None = None
+        self._waiters = self._waiting = _Waiters()
 
-    def when_seen(self, callback: Callable[[], None]) -> None:
-        """Calls `callback`, in any thread and possibly more than once, when somebody asks for the outcome."""
-        self._on_seen = callback
-        if self.seen:
+    def when_awaited(self, callback: Callable[[], None]) -> None:
+        """Calls `callback`, in any thread and possibly more than once, when somebody waits for the outcome."""
+        self._waiting.on_awaited = callback
+        if self._waiting.is_awaited:
             callback()
 
     def _see(self) -> None:
         self.seen = True
-        if self._on_seen is not None:
-            self._on_seen()
+        self._waiting.report()
 
     def result(self, timeout: float | None = None) -> T:
         self._see()
