@@ -127,6 +127,23 @@ async def test_of_many_producers_only_those_with_messages_reconnect_at_once(clus
             assert sum(shard.in_use for shard in b.served) == count
 
 
+@pytest.mark.parametrize("kind", ["queue_consumer", "stream_consumer"])
+async def test_waiting_consumers_of_a_large_client_reconnect_at_once(cluster, monkeypatch, kind):
+    monkeypatch.setattr(reconnect, "SPREAD_LINKS_MIN", 1)
+    monkeypatch.setattr(reconnect, "SPREAD_S_PER_LINK", 1e9)
+    monkeypatch.setattr(reconnect, "SPREAD_S_MAX", 1e9)
+    a = await cluster.start_broker("a", **QUIET)
+    async with connect(a.address) as client, getattr(client, kind)(TOPICS[0], subscription="s") as consumer:
+        b = await cluster.start_broker("b", **QUIET)
+        await eventually(lambda: len(a.view.brokers()) == 2)
+        cluster.brokers.remove(a)
+        await a.stop()
+        async with connect(b.address) as other, other.producer(TOPICS[0]) as producer:
+            await producer.send(b"after")
+        async with asyncio.timeout(PATIENCE_S):
+            assert (await consumer.receive()).payload == b"after"
+
+
 @pytest.mark.parametrize("problem", ["none", "old target", "one is slow"])
 async def test_shards_are_handed_off_together_whatever_happens_to_the_batch(cluster, monkeypatch, problem):
     a = await cluster.start_broker("a", **QUIET)

@@ -354,7 +354,7 @@ class ShardProducer(ShardLink[ProduceStream]):
         """Returns whether the shard producer is waiting for the broker. A lingering batch does not count."""
         return bool(self.chain) or self.outbox.next_size() > 0
 
-    def _is_idle(self) -> bool:
+    def _may_reconnect_later(self) -> bool:
         return self.was_opened.is_set() and not (self.chain or self.outbox or self._producer.exclusive_epoch)
 
     def _progressed(self) -> None:

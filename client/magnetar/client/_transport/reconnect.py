@@ -80,7 +80,7 @@ TIMEOUTS_MAX = 5
 SPREAD_LINKS_MIN = 100
 SPREAD_S_PER_LINK = 0.05
 SPREAD_S_MAX = 60.0
-"""In a client with many links, the idle ones spread their reconnections over a time that grows with the number."""
+"""In a client with many links, idle producers spread their reconnections over a time that grows with the number."""
 
 LIMIT_REFUSALS_MAX = 3
 """A new producer or consumer fails after a broker has rejected it this many times because of a connection limit. The
@@ -182,8 +182,11 @@ class ShardLink(ABC, Generic[StreamT]):
     def _timed_out(self, refused: BrokerError) -> None:
         """Called when there was no progress for the whole timeout. `refused` is the last error."""
 
-    def _is_idle(self) -> bool:
-        """Returns whether the link needs no handle until it calls `_expect_progress`."""
+    def _may_reconnect_later(self) -> bool:
+        """Returns whether the link needs no handle until it calls `_expect_progress`.
+
+        A consumer always needs one, because it cannot know when the next message is published.
+        """
         return False
 
     # --- lifecycle ---
@@ -243,7 +246,7 @@ class ShardLink(ABC, Generic[StreamT]):
                     break
                 wait_s = self._delays.next_s(at_least_s=refused.retry_after_s, at_once=self._knows_where(refused))
                 is_one_of_many = self._cluster.recoveries.links >= SPREAD_LINKS_MIN
-                if is_one_of_many and refused.reason in (UNAVAILABLE, NOT_OWNER) and self._is_idle():
+                if is_one_of_many and refused.reason in (UNAVAILABLE, NOT_OWNER) and self._may_reconnect_later():
                     await self._pause_while_idle(wait_s)
                 elif wait_s:
                     await self._pause(wait_s)
