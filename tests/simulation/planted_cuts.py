@@ -188,8 +188,8 @@ def acknowledgement_from_before_a_seek() -> None:
     """It counts, and undoes the seek."""
     ack = Subscription.ack
 
-    def planted(self: Subscription, port: Any, floor: int, ranges: Any, *_seeks: int | None) -> Any:
-        return ack(self, port, floor, ranges)
+    def planted(self: Subscription, port: Any, floor: int, ranges: Any, *_seeks: int | None, **options: Any) -> Any:
+        return ack(self, port, floor, ranges, **options)
 
     Subscription.ack = planted  # type: ignore[method-assign]
 

@@ -67,10 +67,10 @@ def late_by_the_watermark_of_other_shards() -> None:
 def acknowledged_before_the_commit() -> None:
     commit = PipelineInstance._commit
 
-    async def planted(self: PipelineInstance) -> None:
+    async def planted(self: PipelineInstance, **options: bool) -> None:
         self._steps.save()
         self._acknowledge()
-        await commit(self)
+        await commit(self, **options)
 
     PipelineInstance._commit = planted  # type: ignore[method-assign]
 

@@ -43,7 +43,6 @@ class Publishing:
         idempotency: Admits a new batch that has idempotency keys, after `admit` and directly before it is appended.
         next_opening: Returns a number that orders the requests to open producers and consumers on this broker.
         share: Records that a tenant publishes, and returns its fair share, or None if no other tenant publishes.
-        window_bytes: Returns the bytes that each producer may have in flight, between a minimum and a maximum.
     """
 
     def __init__(
@@ -62,7 +61,10 @@ class Publishing:
         self.max_message_bytes = max_message_bytes
         self.next_opening = itertools.count(1).__next__
         self.share = FairShares().publishing
-        self.window_bytes = budget.share
+
+    def window_bytes(self, least_bytes: int, most_bytes: int) -> int:
+        """Returns the bytes that each producer may have in flight, between a minimum and a maximum."""
+        return self._budget.share(least_bytes, most_bytes)
 
     async def prepare(self, client: Client, request: broker_pb2.OpenProducer) -> ServedShard:
         """Returns the shard once the client may open this producer at it. Raises RpcError or MetadataError."""
