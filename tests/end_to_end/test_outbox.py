@@ -291,6 +291,22 @@ def test_rows_that_break_a_rule_of_the_topic_or_are_damaged_do_not_stop_the_othe
     ]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{}, {"deliver_after": 0.01}], ids=["immediate", "scheduled"])
+def test_a_running_relay_creates_a_deleted_topic_again(sqlite_url, client, topic, options):
+    def publish(id):
+        with transaction(sqlite_url) as connection:
+            Outbox(topic, schema=Order).send(connection, Order(id=id), key="k", **options)
+        until(lambda: (found := status(sqlite_url)).rows == found.failed_rows)
+        assert status(sqlite_url).failures == ()
+        until(lambda: [message.value.id for message in stored(client, topic, schema=Order)] == [id])
+
+    with running(Relay(sqlite_url, client)):
+        publish(1)
+        client.admin.topics.delete(topic)
+        publish(2)
+
+
 def test_a_rule_that_changes_while_the_relay_runs_fails_only_the_rows_that_break_it(sqlite_url, client, topic):
     with running(Relay(sqlite_url, client)):
         with transaction(sqlite_url) as connection:

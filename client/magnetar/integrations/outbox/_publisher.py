@@ -5,6 +5,8 @@
 2. After a row has failed, the later rows of its key are not sent.
 3. If a broker rejects a batch, its rows are sent again one by one, to find those that it rejects.
 4. An outage ends the attempt. It is the fault of no row, so all unconfirmed rows stay as they are.
+5. The deletion of the topic ends the attempt too. The next attempt opens a new producer, which creates the topic again
+   if it may, and registers the schemas.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from magnetar.client.errors import (
     NotAuthenticated,
     NotPrimary,
     RetriableError,
+    TopicNotFound,
 )
 from magnetar.integrations.outbox._rows import NewRow, Row, properties_from_text, schema_from_text
 
@@ -92,11 +95,14 @@ class TopicPublisher:
     async def _publish(self, rows: Sequence[Row], outcome: Outcome) -> None:
         if not rows:
             return
+        was_open = self._producer is not None
         try:
             producer = await self._opened(is_scheduled=rows[0].message.due_time_us is not None)
         except OUTAGES:
             raise
         except MagnetarError as error:
+            if was_open and isinstance(error, TopicNotFound):
+                raise
             for row in rows:
                 outcome.fail(row, error)
             return
@@ -163,7 +169,7 @@ class TopicPublisher:
             except MagnetarError as error:
                 refused.append((row, error))
         for _, refusal in refused:
-            if isinstance(refusal, OUTAGES) or producer._lifetime.over is not None:
+            if isinstance(refusal, (*OUTAGES, TopicNotFound)) or producer._lifetime.over is not None:
                 raise refusal
         return refused
 
