@@ -1,5 +1,6 @@
 """The Django application, through the example shop and its page in the manual."""
 
+import json
 import os
 import random
 import shutil
@@ -257,6 +258,43 @@ def test_a_restart_of_the_database_makes_no_dead_letters_but_a_failing_task_does
         assert dead.receive(WAIT_S).properties["dead-letter.reason"] == "ValueError: attempt 2"
     workers.terminate()
     assert workers.wait(WAIT_S) == 0, shop.log
+
+
+def test_the_broken_connections_of_a_pool_fail_no_handler(shop, client, postgres):
+    shop.add("workers.py", FRAGILE_WORKERS)
+    shop.add("settings.py", 'DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": {"min_size": 4}}}\n')
+    others = "FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
+    for subscription in "pc":
+        workers = shop.command("magnetar_worker", subscription)
+        with client.producer("jobs") as jobs:
+            jobs.send(f"{subscription}1".encode())
+            shop.until(lambda: rows(postgres, f"SELECT count(*) {others}")[0][0] >= 4)
+            wait_until_empty(client, "jobs", subscription, timeout=WAIT_S)
+            rows(postgres, f"SELECT pg_terminate_backend(pid, 10000) {others}")
+            jobs.send(f"{subscription}2".encode())
+            wait_until_empty(client, "jobs", subscription, timeout=WAIT_S)
+        assert stored(client, f"jobs.{subscription}.dead") == []
+        workers.terminate()
+        assert workers.wait(WAIT_S) == 0, shop.log
+    assert rows(postgres, "SELECT count(*) FROM shop_invoice") == [(6,)]
+
+
+def test_a_task_that_an_old_worker_does_not_have_waits_for_a_new_worker_but_not_forever(shop, client):
+    shop.add("workers.py", "from magnetar.integrations.django import tasks\ntasks.UNKNOWN_TASK_DELAY_S = 0.1\n")
+    shop.add("settings.py", 'TASKS["default"]["OPTIONS"] = {}\n')
+    old = shop.command("magnetar_worker", "tasks")
+    with client.producer("tasks.default") as queue:
+        for name in ("added", "removed"):
+            queue.send(json.dumps({"id": name, "task": f"shop.tasks.{name}", "args": [], "kwargs": {}}).encode())
+    shop.until(lambda: shop.log.count("waits for a newer worker") >= 4)
+    old.terminate()
+    assert old.wait(WAIT_S) == 0, shop.log
+    shop.add("tasks.py", "@task\ndef added():\n    open('ran', 'x').close()\n")
+    shop.add("workers.py", "tasks.DEPLOYMENT_MAX *= 0\n")
+    shop.command("magnetar_worker", "tasks")
+    wait_until_empty(client, "tasks.default", "tasks", timeout=WAIT_S)
+    assert (shop.folder / "ran").exists()
+    assert [json.loads(one.payload)["id"] for one in stored(client, "tasks.default.tasks.dead")] == ["removed"]
 
 
 class Broker:

@@ -1,6 +1,7 @@
 """Manages Django's database connections around a handler, as Django does around a request.
 
 1. Before the handler, connections that are too old or no longer work are closed, so that the handler opens new ones.
+   That includes the idle connections of a pool.
 2. If the handler fails while a database refuses connections, the message is postponed. An outage would otherwise use up
    the attempts of valid messages and turn them into dead letters.
 3. After the handler, connections are closed or kept as CONN_MAX_AGE says.
@@ -40,6 +41,7 @@ class HandlerConnections:
             if connection.connection is not None and not connection.is_usable():
                 with suppress(Error):
                     connection.close()
+        _check_pools()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -57,6 +59,8 @@ class HandlerConnections:
 
     async def __aenter__(self) -> None:
         """Gives the handler a thread of its own for its queries, as Django's ASGI handler does for a request."""
+        if _pooled_aliases():
+            await sync_to_async(_check_pools, thread_sensitive=False)()
         self._thread = ThreadSensitiveContext()
         await self._thread.__aenter__()  # type: ignore[no-untyped-call]
 
@@ -88,6 +92,20 @@ def database_connections(message: Message[Any]) -> HandlerConnections:
 
 def _own_connections() -> list[Any]:
     return [one for one in connections.all(initialized_only=True) if not one.in_atomic_block]
+
+
+def _pooled_aliases() -> list[str]:
+    return [alias for alias, one in connections.settings.items() if one["OPTIONS"].get("pool")]
+
+
+def _check_pools() -> None:
+    """Replaces the broken connections in PostgreSQL's pools, each of which would otherwise fail one handler.
+
+    CONN_HEALTH_CHECKS is not enough, because a pool then waits twice as long after each broken connection.
+    """
+    for alias in _pooled_aliases():
+        if (connection := connections[alias]).vendor == "postgresql" and not connection.pool.closed:
+            connection.pool.check()
 
 
 def _is_outage() -> bool:

@@ -8,11 +8,12 @@ Each queue is a topic, and `manage.py magnetar_worker` runs the tasks. Results a
 from __future__ import annotations
 
 import json
+import logging
 import os
 import socket
 import uuid
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from traceback import format_exception
 from typing import Any
@@ -25,6 +26,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from magnetar.client import Backoff, DeadLetter, Message
+from magnetar.client.app import SharedQueueConsumer
 from magnetar.client.errors import InvalidArgument
 from magnetar.integrations.django._outbox import Outbox
 from magnetar.integrations.django._settings import client
@@ -42,6 +44,11 @@ __all__ = ["MagnetarBackend"]
 SUBSCRIPTION = "tasks"
 OPTIONS = {"TOPIC_PREFIX": "tasks.", "OUTBOX": DEFAULT_DB_ALIAS, "ATTEMPTS": 1, "RETRY_DELAY": 10.0}
 RETRY_DELAY_S_MAX = 3600.0
+DEPLOYMENT_MAX = timedelta(minutes=15)
+"""How long a task that cannot be imported waits for a worker with newer code, before it fails."""
+UNKNOWN_TASK_DELAY_S = 5.0
+
+log = logging.getLogger("magnetar.django")
 
 
 class MagnetarBackend(BaseTaskBackend):  # type: ignore[misc]
@@ -110,18 +117,25 @@ class MagnetarBackend(BaseTaskBackend):  # type: ignore[misc]
             "dead_letter": DeadLetter(after=self._options["ATTEMPTS"]),
             "redelivery": Backoff(delay_s, max(delay_s, RETRY_DELAY_S_MAX)),
         }
-        return [
-            Worker(
-                client.queue_consumer(self._topic(queue), subscription=SUBSCRIPTION, **options),
-                partial(self._run, queue),
-            )
+        consumers: dict[str, SharedQueueConsumer[Any]] = {
+            queue: client.queue_consumer(self._topic(queue), subscription=SUBSCRIPTION, **options)
             for queue in sorted(self.queues)
-        ]
+        }
+        return [Worker(consumer, partial(self._run, queue, consumer)) for queue, consumer in consumers.items()]
 
-    def _run(self, queue: str, message: Message[Any]) -> None:
+    def _run(self, queue: str, consumer: SharedQueueConsumer[Any], message: Message[Any]) -> None:
         """Runs the task of a message, and sends Django's signals. Raises the task's exception."""
         call = json.loads(message.payload)
-        if not isinstance(task := import_string(call["task"]), base.Task):
+        try:
+            task = import_string(call["task"])
+        except ImportError as error:
+            # During a deployment, a new web server can enqueue a task that this worker does not have yet.
+            if datetime.now(UTC) - message.publish_time >= DEPLOYMENT_MAX:
+                raise
+            log.warning("a task cannot be imported, and waits for a newer worker (task=`%s`): %s", call["task"], error)
+            consumer.postpone(message, UNKNOWN_TASK_DELAY_S)
+            return
+        if not isinstance(task, base.Task):
             raise InvalidArgument(f"a message names a function that is not a task (task=`{call['task']}`)")
         task, time = task.using(queue_name=queue, backend=self.alias), message.event_time
         enqueued_at = time if time is None or settings.USE_TZ else timezone.make_naive(time)
