@@ -21,6 +21,7 @@ from magnetar.ledger.transport.bookie_rpc import LacQuery
 from magnetar.ledger.transport.grpc_bookie import GrpcBookie
 from magnetar.metadata.backends.etcd_channel import STATUS, Connection, NoResponse
 from magnetar.metadata.backends.etcd_codec import StoreIdentity
+from magnetar.metadata.backends.etcd_login import Login
 from magnetar.node.rpc import RpcError
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
 from magnetar.placement.peers import NoResponse as SilentPeer
@@ -70,7 +71,7 @@ async def broker_to_bookie(address: str) -> None:
 
 
 async def server_to_metadata(address: str) -> None:
-    connection = Connection(0, address, StoreIdentity(), None)
+    connection = Connection(0, address, StoreIdentity(), None, Login(None, lambda: 0.0))
     with suppress(NoResponse):
         await connection.ask(STATUS, etcd_pb2.StatusRequest(), 1.0)
     await connection.disconnect(0.0)

@@ -649,7 +649,9 @@ async def test_in_another_event_loop_each_call_fails_at_once_and_the_owner_conti
             for thing in (client, producer, reader, stream, queue)
             for name in dir(thing)
             if not name.startswith("_") and inspect.iscoroutinefunction(getattr(thing, name))
+            if (thing, name) != (client, "run")
         ]
+        calls += [partial(client.run, {queue: print})]
         calls += [partial(anext, one) for one in (reader, stream, queue, stream.batches())]
         calls += [client.admin.topics.list, client.producer("clicks").__aenter__, held.__aenter__]
         calls += [partial(producer.send_nowait, b"x"), partial(stream.ack, message), partial(queue.nack, held)]
