@@ -112,6 +112,14 @@ def test_the_order_is_built_again_when_its_column_widens_and_ties_keep_their_arr
     assert [(row["id"], row["before"]) for _, row in run.take()] == [(0, None), (1, 0), (2, 1), (1, 3), (3, 0)]
 
 
+def test_intervals_are_ordered_by_their_length():
+    query = "SELECT n, lag(n) OVER (PARTITION BY lot ORDER BY if(n % 2, to_days(n), to_hours(25 * n)), n) FROM bids"
+    run, reference = Run(pipeline_of({"q": (query, "n")})), Reference()
+    run.handle(*bids(range(6)))
+    reference.add(*bids(range(6)))
+    assert run.rows("q") == reference.rows(query)
+
+
 def test_a_sorted_list_behaves_like_a_list_and_leaves_no_state(monkeypatch):
     monkeypatch.setattr(sorted_lists, "PAGE_ENTRIES_MAX", 3)
     dice, state, model = random.Random(0), StepState(PipelineState(), "s"), []

@@ -89,10 +89,12 @@ class Neighbours(Partitions):
         super().__init__(context, name, feed, keys, functions, None)
         self._reach, self._lists = reach, context.state.space(f"{name} order")
         rows, terms = decoded(feed.columns, "_partitions"), [expression_text(one["expression"]) for one in reach.orders]
+        types = context.connection.sql(f"SELECT {', '.join(terms) or 0} FROM {rows}").types
+        # A sort key compares the months, days and microseconds of an interval separately, unlike ORDER BY.
+        terms = [f"normalized_interval({one})" if types[at].id == "interval" else one for at, one in enumerate(terms)]
         listed = ", ".join(f"{term}, '{_modifiers(one)}'" for term, one in zip(terms, reach.orders, strict=True))
         sort_key = f"hex(create_sort_key({listed}))" if listed else "''"
         self._sort = f"SELECT {sort_key} FROM {rows} ORDER BY {INDEX}"
-        types = context.connection.sql(f"SELECT {', '.join(terms) or 0} FROM {rows}").types
         self._order = blake2b(f"{duckdb.__version__} {types}".encode(), digest_size=6).hexdigest()
 
     def process(self, event: Event) -> Change | None:
