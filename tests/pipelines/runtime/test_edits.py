@@ -25,6 +25,7 @@ from magnetar.pipelines._state import store
 from magnetar.pipelines._state.changelog import PipelineLog, read_state
 from magnetar.pipelines._tools.admin import reset_pipeline
 from magnetar.pipelines._tools.preview import preview_pipeline
+from magnetar.pipelines.sinks import SinkRejected
 from testing.forked_standalone import standalone
 from testing.released_version import released_environment
 from testing.running_queries import comparable, final_rows, payload_of
@@ -281,6 +282,19 @@ async def test_a_rebuild_that_fails_changes_nothing(shop):
         {("a", 1): 1, ("b", 1): 1, ("c", 1): 1},
         1,
     )
+
+
+@pytest.mark.parametrize("query", ["SELECT id, price FROM orders", "SELECT id, age AS price FROM users"])
+async def test_an_edit_replaces_the_pending_rows_that_a_table_has_rejected(shop, query):
+    with duckdb.connect(shop.file) as database:
+        database.execute("CREATE TABLE copy (id BIGINT PRIMARY KEY, price BIGINT CHECK (price < 10))")
+    await shop.run({"copy": query})
+    await shop.order(("a", 10), ("a", 4))
+    await shop.change({0: ("a", 10), 2: None, 3: ("b", 4)})
+    with pytest.raises(SinkRejected, match="CHECK"):
+        await shop.run({"copy": query})
+    await shop.run(fixed := {"copy": f"FROM ({query}) WHERE price < 10"})
+    await shop.check(fixed)
 
 
 async def test_an_edit_can_add_a_join_and_a_field_that_only_unread_rows_have(shop):

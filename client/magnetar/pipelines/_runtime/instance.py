@@ -139,6 +139,7 @@ class PipelineInstance:
         await edit.survey()
         await edit.finish_earlier(self._store)
         await self._begin(self._options.drop, edit.rebuilt)
+        self._publishing.hold(edit.replaced_sinks)
         tables = self._pipeline.tables
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
         if not await self._open(tables, streams, state_epoch):
@@ -146,6 +147,9 @@ class PipelineInstance:
         with self._waiting.on("the schemas of the topics are fetched"):
             await check_mirrored(self._client, self._pipeline)
         if not await edit.apply(self._publishing.columns, self._commit_and_publish):
+            return
+        self._publishing.hold(())
+        if not await edit.release(self._commit_and_publish):
             return
         self._statistics.rebuilds += len(edit.rebuilt)
         if self._pipeline.queries and not await self._learn_columns():

@@ -110,6 +110,11 @@ class Publishing:
                     f"again, or delete them with --drop '{target}'"
                 )
 
+    def hold(self, sinks: Collection[str]) -> None:
+        """Starts no writes to these sinks until the next call."""
+        for writer in self._sinks:
+            writer.is_held = writer.sink.name in sinks
+
     async def open(self, commit: Callable[[], Awaitable[None]]) -> None:
         """Asks each sink for its last result number. Raises SinkRejected.
 

@@ -27,7 +27,7 @@ from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._model.value_types import NULL, type_name
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.first_results import first_numbers
-from magnetar.pipelines._state.outbox import confirm, last_number, set_last_number
+from magnetar.pipelines._state.outbox import PLACEHOLDER, confirm, last_number, set_last_number
 from magnetar.pipelines._state.result_columns import ResultColumns, to_table
 from magnetar.pipelines._state.store import RESULTS, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
@@ -57,12 +57,6 @@ SINK = "dead-letter.sink"
 
 _T = TypeVar("_T")
 
-_PLACEHOLDER = StateRow(b"")
-"""Takes the place of a result that became a dead letter, so that the result numbers have no gap.
-
-It has an empty payload like a deletion, but no message key.
-"""
-
 
 def dead_letter_topic(pipeline: Pipeline, target: str) -> str | None:
     """Returns the topic for the results that a sink rejects, or None if such a result stops the run.
@@ -85,6 +79,7 @@ class SinkWriter:
     Attributes:
         has: The number of the last result that the target has stored.
         is_unavailable: Whether the last attempt to reach the target failed.
+        is_held: Whether no write may start, because a rebuild is about to replace the pending results.
         task: The write in progress.
         rejected: The reason for each result that the target rejected, by number. No write starts until
             `take_dead_letters` was called.
@@ -110,7 +105,7 @@ class SinkWriter:
         self.rejected: dict[int, str] = {}
         self._rows_max: int | None = None
         self.has = 0
-        self.is_unavailable = False
+        self.is_unavailable = self.is_held = False
         self.pending_bytes = 0
         self._is_ending = is_ending
         self._writer, self._state, self._columns, self._report = writer, state, columns, report
@@ -189,14 +184,16 @@ class SinkWriter:
                 shown = reason[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
                 properties = {SINK: self.sink.name, REASON: shown, TIME: now}
                 letters.append(StepResult(row.value, row.message_key, row.event_time_us, properties))
-                self.pending_bytes -= row.size_bytes - _PLACEHOLDER.size_bytes
-                self._state.put(RESULTS + self.sink.name, str(number), _PLACEHOLDER)
+                self.pending_bytes -= row.size_bytes - PLACEHOLDER.size_bytes
+                self._state.put(RESULTS + self.sink.name, str(number), PLACEHOLDER)
         self.rejected = {}
         self._wrote_at -= self.sink.pause_s  # Write the remaining results without another pause.
         return letters
 
     def start(self, *, at_once: bool = False) -> bool:
         """Starts a write if one is due and none is in progress. All results must be committed."""
+        if self.is_held:
+            return False
         newest = last_number(self._state, self.sink.name)
         rows = self._rows
         for number in range(self._counted + 1, newest + 1):
@@ -294,7 +291,7 @@ class SinkWriter:
 
     def _note_rejected(self, error: RowsRejected, results: list[tuple[int, StateRow]]) -> bool:
         """Records which results the target rejected. If that is unknown, halves the next write and returns False."""
-        numbers = [number for number, row in results if row != _PLACEHOLDER]
+        numbers = [number for number, row in results if row != PLACEHOLDER]
         if error.reasons:
             self.rejected = {numbers[index]: reason for index, reason in error.reasons.items()}
         elif len(numbers) == 1:
@@ -305,7 +302,7 @@ class SinkWriter:
 
     def _write_once(self, types: dict[str, str], has: int, results: list[tuple[int, StateRow]]) -> None:
         """Makes one attempt to write. Raises RowsRejected only if a smaller write or a dead letter may help."""
-        pending = [row for _, row in results if row != _PLACEHOLDER]
+        pending = [row for _, row in results if row != PLACEHOLDER]
         deleted = [not row.value for row in pending]
         try:
             rows = self._table(types, [row.value or row.message_key or b"" for row in pending])

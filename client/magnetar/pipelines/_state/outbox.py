@@ -18,6 +18,12 @@ from magnetar.pipelines._state.first_results import note_fields
 from magnetar.pipelines._state.store import RESULTS, TARGETS, PipelineState
 from magnetar.wire.slots import slot_of
 
+PLACEHOLDER = StateRow(b"")
+"""Takes the place of a result that a sink must not get, so that the result numbers have no gap.
+
+It has an empty payload like a deletion, but no message key.
+"""
+
 
 def is_sink(target: str) -> bool:
     """Returns whether a target is a database or data lake. Topic names never contain a colon."""
@@ -67,6 +73,12 @@ def confirm(state: PipelineState, target: str, numbers: Sequence[int]) -> None:
     """Removes results from the outbox because the target has stored them."""
     for number in numbers:
         state.put(RESULTS + target, str(number), None)
+
+
+def withdraw_rows(state: PipelineState, sink: str) -> None:
+    """Replaces the unconfirmed results of a sink by placeholders, except its deletions."""
+    for number in [number for number, row in state.rows(RESULTS + sink).items() if row.value]:
+        state.put(RESULTS + sink, number, PLACEHOLDER)
 
 
 def dead_letter(row: InputRow, id: MessageId, *, topic: str, subscription: str, reason: str, time: str) -> StepResult:

@@ -26,7 +26,7 @@ from magnetar.pipelines._runtime.removed_steps import note_tables
 from magnetar.pipelines._runtime.run_state import RunOptions
 from magnetar.pipelines._state import former_results as former
 from magnetar.pipelines._state.former_results import STAGED_TARGETS, SWEEPS, Work
-from magnetar.pipelines._state.outbox import last_number
+from magnetar.pipelines._state.outbox import is_sink, last_number, withdraw_rows
 from magnetar.pipelines._state.processed_rows import Loss, find_loss
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.step_records import (
@@ -65,7 +65,7 @@ Commit = Callable[[], Awaitable[None]]
 
 
 class Edit:
-    """The edits that one instance finds. Call `survey`, `finish_earlier`, `apply` and `sweep` in this order."""
+    """The edits that one instance finds. Call `survey`, `finish_earlier`, `apply`, `release` and `sweep` in order."""
 
     def __init__(
         self, client: Client, pipeline: Pipeline, state: PipelineState, options: RunOptions, waiting: OutageMonitor
@@ -91,6 +91,16 @@ class Edit:
     def rebuilt(self) -> set[str]:
         """The names of the steps whose state is replaced."""
         return {name for name, one in self._survey.plan.steps.items() if one.action is Action.REBUILD}
+
+    @property
+    def replaced_sinks(self) -> set[str]:
+        """The sinks that get all their rows again. Nothing may be written to them until `apply` has returned.
+
+        Their pending rows are withdrawn, because the edit may be the remedy for a row that the table has rejected.
+        """
+        plan = self._survey.plan
+        kept = {step.target for step in self._pipeline.steps if plan.is_after_reset or step not in plan.computed}
+        return {*filter(is_sink, plan.keyed)} - kept
 
     @property
     def has_sweeps(self) -> bool:
@@ -131,6 +141,10 @@ class Edit:
         if (plan.computed or plan.tables or formers) and (rebuild := await self._computed(results, formers)) is None:
             return False
         await self._carry_out(self._installed(rebuild), commit)
+        return True
+
+    async def release(self, commit: Commit) -> bool:
+        """Publishes the results of the rebuild. Returns False if the run is stopped."""
         await self._carry_out(self._released(), commit, may_stop=True)
         return not self._options.stopping
 
@@ -241,6 +255,8 @@ class Edit:
             for key, row in built.rows(space).items():
                 if state.rows(space).get(key) != row:
                     state.put(space, key, row)
+        for sink in self.replaced_sinks:
+            withdraw_rows(state, sink)
         former.set_targets(state, STAGED_TARGETS, rebuild.targets)
 
     def _released(self) -> Work:
