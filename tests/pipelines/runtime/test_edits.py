@@ -384,6 +384,7 @@ async def test_the_state_of_a_released_version_continues_and_can_be_edited(shop,
     await asyncio.to_thread(subprocess.run, command, env=environment, check=True)
     assert "steps" not in (await shop.snapshot())[0]
     assert await shop.actions(first | {"totals": LARGE}) == {"totals": "is rebuilt", "copy": "continues"}
+    assert (await shop.actions(first | {"copy": VERSIONS["copy"][-1]}))["copy"] == "cannot start"
     await shop.order(("a", 1))
     await shop.run(first)
     assert shop.reports == [f"{shop.name} is running and reads public/default/{shop.orders}"]

@@ -217,6 +217,12 @@ class _Planner:
         has_former = is_keyed and self.has_former_results(step) and RESET_FROM not in self._state.rows(PIPELINE)
         if step.name not in self._definitions and not self._read(step.topics) and not has_former:
             return StepPlan(Action.START)
+        if has_former and change == NEW and not self._records and not self._former_keys(step.target):
+            return StepPlan(
+                Action.STOP,
+                f"an earlier release wrote to {step.target} without recording its query, so a rebuild could not delete "
+                f"the former results: start the pipeline once without the edit, or pass --no-rebuild {step.name}",
+            )
         if step.every_us or not (is_keyed or step.is_running or not last_number(self._state, step.target)):
             return self._without_rebuild(step, change)
         return self._plan_rebuild(step, change, is_needed=is_keyed or step.name in self._definitions)
