@@ -32,6 +32,7 @@ from magnetar.client import (
     LATEST,
     Batching,
     Client,
+    InvalidArgument,
 )
 from magnetar.placement.resharding.reshard_task import ReshardTask
 from magnetar.shard.producers.budget import ByteBudget
@@ -105,12 +106,15 @@ async def resend_across_merge_and_split(race: Race, client: Client) -> None:
 async def merge_with_batches_in_flight(race: Race, client: Client) -> None:
     """Two shards are merged while messages with alternating sequence numbers are on their way to them."""
     shards, payloads = await create(client, shards=2), [b"0", b"1", b"2", b"3"]
-    async with race.application() as application, application.producer(TOPIC, name=NAME) as producer:
-        race.cut_requests()
-        for number, payload in enumerate(payloads):
-            producer.send_nowait(payload, key=(LOW, HIGH)[number % 2], sequence=number)
-        await client.admin.topics.merge(TOPIC, shards)
-        race.heal()
+    try:
+        async with race.application() as application, application.producer(TOPIC, name=NAME) as producer:
+            race.cut_requests()
+            for number, payload in enumerate(payloads):
+                producer.send_nowait(payload, key=(LOW, HIGH)[number % 2], sequence=number)
+            await client.admin.topics.merge(TOPIC, shards)
+            race.heal()
+    except InvalidArgument as error:
+        race.fail(f"lost: a message was sent after a higher sequence number: {error}")
     race.expect("lost", await read(client), payloads)
 
 
