@@ -34,6 +34,7 @@ FILES = {
         "pipelines/mirror/test_m*",
         "pipelines/mirror/test_selection.py",
         "pipelines/mirror/test_source_database.py",
+        "pipelines/mirror/test_tables_in_queries.py",
     ),
     "process": (
         "broker/server/test_metadata_outage.py",
