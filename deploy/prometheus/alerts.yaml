@@ -82,7 +82,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "bookie {{ $labels.bookie }} may be missing entries that it acknowledged"
-          description: Expected after a disk was replaced. Otherwise its disk has lost the end of its log; check the disk.
+          description: Expected after a disk was replaced. Otherwise the end of its log was lost; check the disk.
       - alert: MagnetarBookieDamage
         expr: increase(magnetar_bookie_damaged_entries_total[1h]) > 0
         labels: {severity: critical}
