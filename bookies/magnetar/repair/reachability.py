@@ -25,7 +25,7 @@ REACHED_S = 15.0
 
 
 class Reachability:
-    """See the module. Call `start` before the bookie's replicator starts, and pass each confirmation to `confirm`."""
+    """Call `start` before the bookie's replicator starts, and pass each confirmation to `confirm`."""
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
