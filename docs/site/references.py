@@ -1,34 +1,13 @@
-"""Generates the reference pages from the code, so that they cannot become outdated."""
+"""Generates the site's references of the Python API from the docstrings."""
 
 from __future__ import annotations
 
-import html
 import inspect
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from importlib import import_module
-from pathlib import Path
 from typing import Any
-
-import typer
-
-from magnetar.cli.verbs import build_app
-from magnetar.node.telemetry import new_registry
-from magnetar.roles.process import SETTINGS
-from testing.metric_families import registry_of_all_roles
-
-ROOT = Path(__file__).resolve().parents[2]
-SETTING = re.compile(r"((?:^# .*\n)+)#?([a-z_]+) = (.*)$", re.MULTILINE)
-
-
-def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = [headings, ["---"] * len(headings), *rows]
-    return "".join(f"| {' | '.join(' '.join(cell.split()) for cell in line)} |\n" for line in lines)
-
-
-def text(value: str) -> str:
-    return html.escape(value, quote=False).replace("|", "&#124;").replace("[", "&#91;")
 
 
 def docstring(value: object) -> str:
@@ -84,38 +63,6 @@ def api(*modules: str) -> str:
     return "\n\n".join(sections)
 
 
-def subcommands(command: Any, path: str = "magnetar") -> Iterator[str]:
-    for name, child in command.commands.items():
-        if hasattr(child, "commands"):
-            yield from subcommands(child, f"{path} {name}")
-            continue
-        rows = [(f"`{', '.join([*one.opts, *one.secondary_opts])}`", text(one.help)) for one in child.params]
-        yield f"## {path} {name}\n\n{text(inspect.cleandoc(child.help))}\n\n{table(('Parameter', 'Meaning'), rows)}"
-
-
-def command_line() -> str:
-    return "\n".join(subcommands(typer.main.get_command(build_app())))
-
-
-def settings() -> str:
-    """Returns the settings as the example files describe them. A test checks those files against the models."""
-    sections = []
-    for role, model in SETTINGS.items():
-        found = SETTING.findall((ROOT / f"deploy/settings/{role}.toml").read_text())
-        assert {key for _, key, _ in found} == set(model.model_fields)
-        rows = [(f"`{key}`", text(re.sub("(?m)^# ", "", comment))) for comment, key, _ in found]
-        sections.append(f"## magnetar {role}\n\n{table(('Setting', 'Meaning'), rows)}")
-    return "\n".join(sections)
-
-
-def metrics() -> str:
-    rows = {
-        (f"`{family.name}{'_total' if family.type == 'counter' else ''}`", family.type, text(family.documentation))
-        for family in [*registry_of_all_roles().collect(), *new_registry().collect()]
-    }
-    return table(("Metric", "Type", "Meaning"), sorted(rows))
-
-
 PAGES: dict[str, tuple[str, Callable[[], str]]] = {
     "reference/api-asyncio.md": ("Asyncio client API", partial(api, "magnetar.client", "magnetar.client.admin")),
     "reference/api-blocking.md": (
@@ -128,8 +75,5 @@ PAGES: dict[str, tuple[str, Callable[[], str]]] = {
     ),
     "reference/api-archive.md": ("Archive API", partial(api, "magnetar.archive")),
     "reference/api-pipelines.md": ("Pipelines API", partial(api, "magnetar.pipelines", "magnetar.pipelines.testing")),
-    "reference/subcommands.md": ("All subcommands", command_line),
-    "reference/settings.md": ("All settings", settings),
-    "reference/metrics.md": ("Server metrics", metrics),
 }
 """The title and the generator of each page, by its path."""

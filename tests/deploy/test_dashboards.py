@@ -20,7 +20,6 @@ DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 RULES: dict[str, Any] = yaml.safe_load((DEPLOY / "prometheus/alerts.yaml").read_text())
 SCRAPES: dict[str, Any] = yaml.safe_load((DEPLOY / "prometheus/prometheus.yaml").read_text())
 DASHBOARD: dict[str, Any] = json.loads((DEPLOY / "grafana/magnetar.json").read_text())
-GUIDE = (DEPLOY.parent / "docs/operations/monitoring.md").read_text()
 SUFFIXES = {"counter": ("_total",), "gauge": ("",), "histogram": ("_bucket", "_count", "_sum")}
 ADDED_BY_PROMETHEUS = {"job", "instance", "le"}
 
@@ -114,10 +113,3 @@ def test_panels_neither_overlap_nor_share_an_id() -> None:
     cells = [(x, y) for p in places for x in range(p["x"], p["x"] + p["w"]) for y in range(p["y"], p["y"] + p["h"])]
     assert len(set(cells)) == len(cells)
     assert len({panel["id"] for panel in DASHBOARD["panels"]}) == len(places)
-
-
-def test_the_table_of_the_guide_names_metrics_that_exist() -> None:
-    named = set(re.findall(r"^\| `(magnetar_[a-z_]+)`", GUIDE, re.MULTILINE))
-    families = {name.removesuffix("_bucket") for name in SERIES}
-    assert named
-    assert named <= families

@@ -17,8 +17,6 @@ from testing.command_tree import command_tree
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs/reference/cli.md").read_text()
 OF_CLIENTS = {"--server", "--context", "--ca", "--token-file", "--certificate", "--timeout"}
-OF_MOST_VERBS = {"--help", "-h", "--output", "--dry-run"} | OF_CLIENTS
-OF_ALL_BENCHMARKS = {"--local", "--data-dir", "--seconds", "--warm-up", "--runs"}
 BENCH = {"publish", "latency", "consume", "catch-up", "end-to-end", "queue", "failover"}
 MUTATING = {
     "create", "delete", "seek", "skip", "produce", "consume", *BENCH,
@@ -58,17 +56,7 @@ def test_every_verb_and_every_parameter_has_a_help_text() -> None:
             assert parameter.help, f"{' '.join(path)}: {parameter.name}"
 
 
-def test_every_verb_has_a_row_with_its_own_options() -> None:
-    for path, verb in verbs().items():
-        rows = re.findall(rf"^\| `magnetar {' '.join(path)}(?![\w-])(.*)$", PAGE, re.MULTILINE)
-        assert len(rows) == 1, path
-        shared = OF_MOST_VERBS | (OF_ALL_BENCHMARKS if path[0] == "bench" else set())
-        own = {name for parameter in verb.params for name in (*parameter.opts, *parameter.secondary_opts)} - shared
-        shown = set(re.findall(r"--[a-z-]+", rows[0].rpartition(" | ")[2]))
-        assert shown == {name for name in own if name.startswith("--")}, path
-
-
-def test_a_short_option_means_the_same_everywhere_and_is_in_the_table() -> None:
+def test_a_short_option_means_the_same_everywhere() -> None:
     meanings = {
         (short, next(name for name in parameter.opts if name.startswith("--")))
         for command in (command_tree(), *verbs().values())
@@ -76,15 +64,11 @@ def test_a_short_option_means_the_same_everywhere_and_is_in_the_table() -> None:
         for short in parameter.opts
         if re.fullmatch("-[a-zA-Z]", short)
     }
-    table = re.findall(r"^\| (`-\w`(?:, `-\w`)*) \| `(--[a-z-]+)` \|", PAGE, re.MULTILINE)
-    assert meanings | {("-h", "--help")} == {
-        (short, name) for shorts, name in table for short in re.findall(r"-\w", shorts)
-    }
+    assert len(meanings) == len(dict(meanings)) > 0
 
 
-@pytest.mark.parametrize("shared", [OF_MOST_VERBS - {"--help", "-h"}, OF_ALL_BENCHMARKS], ids=["most", "benchmarks"])
-def test_options_that_rows_leave_out_are_explained(shared: set[str]) -> None:
-    assert shared <= set(re.findall(r"--[a-z-]+", re.sub(r"^\| `magnetar .*$", "", PAGE, flags=re.MULTILINE)))
+def test_the_common_options_are_explained() -> None:
+    assert OF_CLIENTS | {"--output", "--dry-run"} <= set(re.findall(r"(?m)^\| `(--[a-z-]+)", PAGE))
 
 
 def test_every_verb_that_changes_something_has_a_dry_run() -> None:

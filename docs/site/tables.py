@@ -1,0 +1,139 @@
+"""Generates the pages of subcommands, settings and metrics: `make references`.
+
+The pages are committed, so that they can be read without building the site. A test fails if one is outdated.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import tomllib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from enum import Enum, EnumType
+from pathlib import Path
+from typing import Any
+
+from magnetar.node.telemetry import new_registry
+from magnetar.roles.process import SETTINGS
+from testing.command_tree import command_tree
+from testing.metric_families import registry_of_all_roles
+
+ROOT = Path(__file__).resolve().parents[2]
+SETTING = re.compile(r"((?:^# .*\n)+)#?([a-z_]+) = .*$", re.MULTILINE)
+GUIDES = {
+    "access": "security/access",
+    "apply": "topics/definitions",
+    "bench": "reference/benchmarks",
+    "bookies": "operations/bookies",
+    "certs": "security/tls",
+    "console": "topics/console",
+    "gateway": "operations/gateways",
+    "geo": "operations/geo",
+    "kafka": "clients/kafka-migration",
+    "limits": "operations/limits",
+    "mirror": "pipelines/postgres",
+    "outbox": "clients/outbox",
+    "rebalance": "operations/rebalance",
+    "run": "pipelines/index",
+    "schemas": "topics/schema-registry",
+    "sql": "pipelines/querying",
+    "tier": "operations/tiering",
+    "transactions": "clients/transactions",
+    "why": "topics/troubleshooting",
+}
+
+
+def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [headings, ["---"] * len(headings), *rows]
+    return "\n".join(f"| {' | '.join(' '.join(cell.split()) for cell in line)} |" for line in lines)
+
+
+def text(value: str) -> str:
+    """Escapes the characters that Markdown would interpret, except between backticks."""
+    escaped = {"<": "&lt;", "|": r"\|", "[": r"\[", "*": r"\*"}
+    return re.sub(r"`[^`]*`|[<|\[*]", lambda found: escaped.get(found[0], found[0]), value)
+
+
+def parameter_row(parameter: Any) -> tuple[str, str, str]:
+    names = [name if name[0] == "-" else name.upper() for name in (*parameter.opts, *parameter.secondary_opts)]
+    default = parameter.default.value if isinstance(parameter.default, Enum) else parameter.default
+    shown = "" if default in (None, "", ()) or isinstance(default, bool) else f"`{default}`"
+    kind = parameter.type_descriptor.annotation
+    choices = [one.value for one in kind] if isinstance(kind, EnumType) else []
+    meaning = text(parameter.help) + (f" One of {', '.join(f'`{one}`' for one in choices)}." if choices else "")
+    return ", ".join(f"`{name}`" for name in names), meaning, "Required" if parameter.required else shown
+
+
+def sections(command: Any, words: tuple[str, ...], common: set[tuple[str, str, str]]) -> Iterator[str]:
+    """Yields the paragraphs about a subcommand, or about a group and its subcommands."""
+    name = " ".join(words)
+    yield f"{'##' if len(words) == 1 else '###'} magnetar {name}"
+    guide = f" See the [guide](../{GUIDES[name]}.md)." if name in GUIDES else ""
+    yield text(inspect.cleandoc(command.help)) + guide
+    if rows := [row for row in map(parameter_row, command.params) if row not in common]:
+        yield table(("Parameter", "Meaning", "Default"), rows)
+    for word, child in getattr(command, "commands", {}).items():
+        yield from sections(child, (*words, word), common)
+
+
+def subcommands() -> Iterator[str]:
+    yield "# All subcommands"
+    yield "`make references` generates this page from `--help`. It omits the [common options](cli.md#common-options)."
+    tree = command_tree()
+    panels: dict[str, list[str]] = {}
+    for name in tree.list_commands(None):
+        panels.setdefault(tree.commands[name].rich_help_panel, []).append(f"[{name}](#magnetar-{name})")
+    yield table(("Purpose", "Subcommands"), [(title, ", ".join(links)) for title, links in panels.items()])
+    # This subcommand has all the common options, and no others.
+    common = {parameter_row(one) for one in tree.commands["brokers"].commands["undrain"].params if not one.required}
+    for name in tree.list_commands(None):
+        yield from sections(tree.commands[name], (name,), common)
+
+
+def settings() -> Iterator[str]:
+    yield "# All settings"
+    yield (
+        "`make references` generates this page from the files in [deploy/settings/](../../deploy/settings).\n"
+        "[Run a cluster](../operations/index.md#settings) explains how to pass settings. A size is a number of\n"
+        "bytes, or text such as `64MiB` or `10MB`. `magnetar standalone` is configured only through its options."
+    )
+    for role, model in SETTINGS.items():
+        found = SETTING.findall((ROOT / f"deploy/settings/{role}.toml").read_text())
+        assert {key for _, key in found} == set(model.model_fields), f"update deploy/settings/{role}.toml"
+        yield f"## magnetar {role}"
+        yield table(("Setting", "Meaning"), [(f"`{key}`", text(re.sub("(?m)^# ", "", about))) for about, key in found])
+
+
+def metrics() -> Iterator[str]:
+    yield "# Server metrics"
+    yield (
+        "`make references` generates this page from the servers' help texts and `docs/site/metrics.toml`.\n"
+        "[Monitoring](../operations/monitoring.md#metrics) explains how to collect the metrics. Servers also export\n"
+        "the standard `process_*` metrics and `python_info`."
+    )
+    advice = tomllib.loads((ROOT / "docs/site/metrics.toml").read_text())
+    rows = {}
+    for registry in (registry_of_all_roles(), new_registry()):
+        for family in registry.collect():
+            name = family.name + ("_total" if family.type == "counter" else "")
+            if name.startswith("magnetar_"):
+                # A family has no samples until its labels are first used, so the collector is asked too.
+                labels = {label for sample in family.samples for label in sample.labels} - {"le"}
+                labels.update(getattr(registry._names_to_collectors.get(name), "_labelnames", ()))
+                kind = family.type + (f" by {', '.join(f'`{one}`' for one in sorted(labels))}" if labels else "")
+                meaning = ". ".join(filter(None, (text(family.documentation.rstrip(".")), advice["note"].get(name))))
+                rows[name] = (f"`{name}`", kind, meaning, advice["investigate"].get(name, ""))
+    unknown = {*advice["note"], *advice["investigate"]} - set(rows)
+    assert not unknown, f"docs/site/metrics.toml names metrics that do not exist: {unknown}"
+    yield table(("Metric", "Type", "Meaning", "When to investigate"), sorted(rows.values()))
+
+
+def pages() -> dict[Path, str]:
+    """Returns the text that each generated page should have."""
+    generators: tuple[Callable[[], Iterator[str]], ...] = (subcommands, settings, metrics)
+    return {ROOT / f"docs/reference/{one.__name__}.md": "\n\n".join(one()) + "\n" for one in generators}
+
+
+if __name__ == "__main__":
+    for path, content in pages().items():
+        path.write_text(content)
