@@ -10,7 +10,7 @@ NEWEST_PYTHON := 3.14
 unexport PYTHONDONTWRITEBYTECODE
 # Use more workers than there are cores (two), because many tests wait for processes and timeouts.
 PYTEST := $(BIN)/python -m pytest -n 4 --dist worksteal --durations 10
-PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/api/v1/*.proto proto/magnetar/etcd/*.proto)
+PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/api/v1/*.proto proto/magnetar/etcd/*.proto proto/magnetar/wire/pulsar/*.proto)
 
 .DEFAULT_GOAL := help
 # Prints the documented targets of file $(3) that begin with $(1), and replaces that prefix with $(2).

@@ -4,6 +4,7 @@ modules:
 lint:
   use:
     - STANDARD
-  # Its package, service and method names are etcd's.
+  # These describe the protocols of other systems.
   ignore:
     - proto/magnetar/etcd
+    - proto/magnetar/wire/pulsar

@@ -115,6 +115,9 @@ FILTERS = "filters"
 KAFKA_KEY_SLOTS = "kafka-key-slots"
 """A key-ordered queue shares out the keys of Kafka records, and stores their slots with delays and leases."""
 
+PULSAR = "pulsar"
+"""Pulsar's clients publish and read: batches, topics and subscriptions store what only those clients need."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -149,6 +152,7 @@ FEATURE_LEVELS = {
     IDEMPOTENCY: 9,
     FILTERS: 9,
     KAFKA_KEY_SLOTS: 9,
+    PULSAR: 9,
 }
 """The minimum feature level of each feature."""
 

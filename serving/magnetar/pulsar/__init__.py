@@ -1,0 +1,1 @@
+"""Serves the clients of Apache Pulsar. Read `server.py` first."""
