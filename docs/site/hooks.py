@@ -17,7 +17,7 @@ def on_config(config: Any) -> None:
     navigation: list[dict[str, Any]] = [{"Contents": "index.md"}]
     for section in (DOCS / "index.md").read_text().split("\n## ")[1:]:
         title = section.partition("\n")[0]
-        pages = [{name: path} for name, path in re.findall(r"^\| \[(.+?)\]\((.+?)\)", section, re.MULTILINE)]
+        pages = [{name: path} for name, path in LINK.findall(section)]
         if title == "Reference":
             pages += [{name: path} for path, (name, _) in PAGES.items()]
         navigation.append({title: pages})
