@@ -629,7 +629,7 @@ class ScalingPolicy(_message.Message):
     def __init__(self, auto: _Optional[_Union[AutoScaling, str]] = ..., min_shards: _Optional[int] = ..., max_shards: _Optional[int] = ..., split_above: _Optional[int] = ...) -> None: ...
 
 class KeepingPolicy(_message.Message):
-    __slots__ = ("retention_us", "retention_bytes", "ttl_us", "quota_bytes", "quota_action", "expire_subscriptions_us", "cleanup", "compaction_lag_us", "compaction_max_lag_us", "compaction_ratio", "tombstone_retention_us", "compare_keys", "idempotency_window_us")
+    __slots__ = ("retention_us", "retention_bytes", "ttl_us", "quota_bytes", "quota_action", "expire_subscriptions_us", "cleanup", "compaction_lag_us", "compaction_max_lag_us", "compaction_ratio", "tombstone_retention_us", "compare_keys", "idempotency_window_us", "pulsar_deduplication", "pulsar_schemas")
     RETENTION_US_FIELD_NUMBER: _ClassVar[int]
     RETENTION_BYTES_FIELD_NUMBER: _ClassVar[int]
     TTL_US_FIELD_NUMBER: _ClassVar[int]
@@ -643,6 +643,8 @@ class KeepingPolicy(_message.Message):
     TOMBSTONE_RETENTION_US_FIELD_NUMBER: _ClassVar[int]
     COMPARE_KEYS_FIELD_NUMBER: _ClassVar[int]
     IDEMPOTENCY_WINDOW_US_FIELD_NUMBER: _ClassVar[int]
+    PULSAR_DEDUPLICATION_FIELD_NUMBER: _ClassVar[int]
+    PULSAR_SCHEMAS_FIELD_NUMBER: _ClassVar[int]
     retention_us: int
     retention_bytes: int
     ttl_us: int
@@ -656,7 +658,9 @@ class KeepingPolicy(_message.Message):
     tombstone_retention_us: int
     compare_keys: bool
     idempotency_window_us: int
-    def __init__(self, retention_us: _Optional[int] = ..., retention_bytes: _Optional[int] = ..., ttl_us: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., quota_action: _Optional[_Union[QuotaAction, str]] = ..., expire_subscriptions_us: _Optional[int] = ..., cleanup: _Optional[_Union[Cleanup, str]] = ..., compaction_lag_us: _Optional[int] = ..., compaction_max_lag_us: _Optional[int] = ..., compaction_ratio: _Optional[float] = ..., tombstone_retention_us: _Optional[int] = ..., compare_keys: bool = ..., idempotency_window_us: _Optional[int] = ...) -> None: ...
+    pulsar_deduplication: bool
+    pulsar_schemas: str
+    def __init__(self, retention_us: _Optional[int] = ..., retention_bytes: _Optional[int] = ..., ttl_us: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., quota_action: _Optional[_Union[QuotaAction, str]] = ..., expire_subscriptions_us: _Optional[int] = ..., cleanup: _Optional[_Union[Cleanup, str]] = ..., compaction_lag_us: _Optional[int] = ..., compaction_max_lag_us: _Optional[int] = ..., compaction_ratio: _Optional[float] = ..., tombstone_retention_us: _Optional[int] = ..., compare_keys: bool = ..., idempotency_window_us: _Optional[int] = ..., pulsar_deduplication: bool = ..., pulsar_schemas: _Optional[str] = ...) -> None: ...
 
 class Replicas(_message.Message):
     __slots__ = ("ensemble_size", "write_quorum", "ack_quorum")
@@ -736,7 +740,7 @@ class Policy(_message.Message):
     def __init__(self, scaling: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ...) -> None: ...
 
 class TopicRecord(_message.Message):
-    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "lost_tails", "tiering", "placement", "restoring", "geo", "link", "created_by", "exclusive_epoch", "exclusive")
+    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "lost_tails", "tiering", "placement", "restoring", "geo", "link", "created_by", "exclusive_epoch", "exclusive", "used_by_pulsar")
     class KafkaSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -768,6 +772,7 @@ class TopicRecord(_message.Message):
     CREATED_BY_FIELD_NUMBER: _ClassVar[int]
     EXCLUSIVE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     EXCLUSIVE_FIELD_NUMBER: _ClassVar[int]
+    USED_BY_PULSAR_FIELD_NUMBER: _ClassVar[int]
     topic: str
     layout_epoch: int
     shards: _containers.RepeatedCompositeFieldContainer[LayoutShard]
@@ -792,7 +797,8 @@ class TopicRecord(_message.Message):
     created_by: str
     exclusive_epoch: int
     exclusive: bool
-    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., lost_tails: _Optional[_Iterable[_Union[LostTail, _Mapping]]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: _Optional[str] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ..., link: _Optional[_Union[TopicLink, _Mapping]] = ..., created_by: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ...) -> None: ...
+    used_by_pulsar: bool
+    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., lost_tails: _Optional[_Iterable[_Union[LostTail, _Mapping]]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: _Optional[str] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ..., link: _Optional[_Union[TopicLink, _Mapping]] = ..., created_by: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ..., used_by_pulsar: bool = ...) -> None: ...
 
 class SubscriptionRecord(_message.Message):
     __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us", "geo", "is_local", "exchange_term", "exchange_revision", "key_order_changes", "is_key_order_protected", "where")

@@ -21,6 +21,8 @@ from magnetar.metadata.model.records import LinkState, Policy, TopicPurpose, Top
 from magnetar.node.rpc import unavailable
 from magnetar.wire.replicated import ORIGIN_BYTES
 
+USED_BY_PULSAR = "a topic that Pulsar's clients have used cannot be replicated: set the policy --geo off for it"
+
 
 def topic_origin(instance: str, record: TopicRecord) -> bytes:
     """Returns the origin of a topic in the cluster with this instance id."""
@@ -89,6 +91,19 @@ def check_claim(record: TopicRecord, namespace: GeoNamespace) -> None:
         )
 
 
+def marked_for_pulsar(record: TopicRecord) -> TopicRecord:
+    """Returns the record of a topic that Pulsar's clients use. Raises RpcError if the topic is replicated.
+
+    Pulsar's message ids and schema versions would mean other things at the peer.
+    """
+    if record.geo.is_linked and not record.used_by_pulsar:
+        raise operation_refused(
+            "Pulsar's clients cannot use a geo-replicated topic: leave it out with the policy --geo off, or use "
+            f"another namespace (topic=`{record.topic}`)"
+        )
+    return replace(record, used_by_pulsar=True)
+
+
 def check_change(
     before: TopicRecord, after: TopicRecord, namespace: GeoNamespace | None, policies: Mapping[str, Policy]
 ) -> None:
@@ -106,6 +121,8 @@ def check_change(
         )
     if wants_link(after, policies):
         check_compaction(after, namespace)
+        if after.used_by_pulsar:
+            raise operation_refused(f"{USED_BY_PULSAR} (topic=`{after.topic}`)")
 
 
 def _copied(record: TopicRecord) -> object:

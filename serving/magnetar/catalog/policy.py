@@ -33,6 +33,7 @@ from magnetar.metadata.model.records import (
     TopicPurpose,
     TopicRecord,
 )
+from magnetar.wire.pulsar.policy import SCHEMA_RULES
 
 DEFAULT = Policy(
     ScalingPolicy(AutoScaling.BY_USE, min_shards=1, max_shards=64, split_above=16_000_000),
@@ -50,6 +51,8 @@ DEFAULT = Policy(
         tombstone_retention_us=CompactionRules().tombstone_retention_us,
         compare_keys=None,  # This means on. An older peer reports the same, so the clusters' policies stay equal.
         idempotency_window_us=None,  # For the same reason, this stands for WINDOW_DEFAULT_US.
+        pulsar_deduplication=None,  # This means off.
+        pulsar_schemas=None,  # This stands for SCHEMA_RULE_DEFAULT.
     ),
     placement=PlacementPolicy(racks=RackMode.PREFER),
     tiering=TieringPolicy(NEVER_OFFLOAD, LOCAL_RETENTION_US, local_bytes=0),
@@ -159,6 +162,8 @@ def check(applied: Policy, before: Policy = DEFAULT) -> None:
         )
     if (window_us := applied.keeping.idempotency_window_us) is not None and window_us < IDEMPOTENCY_WINDOW_US_MIN:
         raise InvalidPolicy("idempotency_window must be at least a second")
+    if applied.keeping.pulsar_schemas not in (None, *SCHEMA_RULES):
+        raise InvalidPolicy(f"pulsar_schemas must be one of {', '.join(SCHEMA_RULES)}")
     for name, (_, field) in FIELDS.items():
         least = NEVER_OFFLOAD if name == "offload_after" else 0
         if field.endswith("_us") and not least <= (_value(applied, name) or 0) <= TIME_MAX_US:

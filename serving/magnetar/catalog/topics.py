@@ -491,6 +491,18 @@ class TopicCatalog:
 
         return (await self.change(topic, choose)).record
 
+    async def admit_pulsar(self, record: TopicRecord, *, marks: bool) -> None:
+        """Raises RpcError if the topic is geo-replicated. With `marks`, it cannot be replicated afterwards.
+
+        The mark and the link are in the same record, so a topic cannot be paired and marked concurrently.
+        """
+        if record.used_by_pulsar:
+            return
+        if marks:
+            self.written(await self.change(record.topic, geo_topics.marked_for_pulsar))
+        elif record.geo.is_linked:
+            geo_topics.marked_for_pulsar(await self.read_current(record.topic))
+
     async def mark_diverged(self, topic: str) -> None:
         """Stops the replication of a topic that may lose messages or reuse offsets. Raises the errors of `change`."""
         self.written(await self.change(topic, lambda one: replace(one, geo=replace(one.geo, is_diverged=True))))

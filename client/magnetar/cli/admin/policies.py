@@ -145,6 +145,10 @@ VALUES = {
     "tombstone_retention": _period("How long a tombstone is kept after it was first compacted.", "none"),
     "compare_keys": Value(OnOff, {"help": "off: delete messages without searching other partitions for their keys."}),
     "idempotency_window": _period("How long a repeated idempotency key is recognized.", "none"),
+    "pulsar_deduplication": Value(OnOff, {"help": "on: drop repeated sequence ids of Pulsar's producers."}),
+    "pulsar_schemas": Value(
+        str, {"metavar": "MODE", "help": "Schema compatibility for Pulsar's clients, such as full, backward or none."}
+    ),
     "geo": Value(OnOff, {"help": "off: do not copy a topic to the peer of its geo-replicated namespace."}),
     "geo_subscriptions": Value(
         str,

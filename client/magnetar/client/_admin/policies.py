@@ -19,6 +19,7 @@ from magnetar.client.errors import InvalidArgument, OrderRefused
 from magnetar.runtime.sizes import parse_size, parse_traffic
 from magnetar.v1 import admin_pb2, metadata_pb2
 from magnetar.wire.idempotency import WINDOW_DEFAULT_US
+from magnetar.wire.pulsar.policy import SCHEMA_RULE_DEFAULT, SCHEMA_RULES
 
 AUTO_SCALING = {
     "on": metadata_pb2.AUTO_SCALING_ON,
@@ -70,6 +71,8 @@ class PolicyValues(TypedDict, total=False):
     geo_subscriptions: str | Sequence[str] | None
     compare_keys: str | None
     idempotency_window: float | timedelta | str | None
+    pulsar_deduplication: str | None
+    pulsar_schemas: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,15 +87,15 @@ class _Sent:
     """Whether the effective policy may lack this setting, which is then None."""
 
 
-def _choice(part: str, wire_name: str, choices: Mapping[str, int]) -> dict[str, _Sent]:
-    def encode(name: str, value: object) -> int:
+def _choice(part: str, wire_name: str, choices: Mapping[str, int | str]) -> dict[str, _Sent]:
+    def encode(name: str, value: object) -> int | str:
         if not isinstance(value, str) or value not in choices:
             *others, last = choices
             raise InvalidArgument(f"{name} must be {', '.join(others)} or {last} ({name}=`{value}`)")
         return choices[value]
 
-    def decode(number: int) -> str:
-        return next((name for name, value in choices.items() if value == number), "")
+    def decode(sent: int | str) -> str:
+        return next((name for name, value in choices.items() if value == sent), "")
 
     return {"sent": _Sent(part, wire_name, encode, decode)}
 
@@ -209,6 +212,9 @@ class PolicyDescription:
         compare_keys: Whether a partition looks for older values of its keys in the other partitions before it deletes
             messages: `on` or `off`. Only tables need this. A compacted topic ignores the setting, and always looks.
         idempotency_window: How long after a message was stored a send with the same idempotency key is a repeat.
+        pulsar_deduplication: Whether the broker drops repeated sequence ids of Pulsar's producers: `on` or `off`.
+        pulsar_schemas: How the schema of a Pulsar client must relate to the topic's schemas: `backward`, `forward` or
+            `full`, each optionally followed by `-transitive`, or `none` or `identical`.
     """
 
     auto: str = field(metadata=_choice("scaling", "auto", AUTO_SCALING))
@@ -238,10 +244,17 @@ class PolicyDescription:
     idempotency_window: timedelta = field(
         default=timedelta(microseconds=WINDOW_DEFAULT_US), metadata=_time("keeping", "idempotency_window_us")
     )
+    pulsar_deduplication: str = field(
+        default="off", metadata=_choice("keeping", "pulsar_deduplication", {"on": True, "off": False})
+    )
+    pulsar_schemas: str = field(
+        default=SCHEMA_RULE_DEFAULT, metadata=_choice("keeping", "pulsar_schemas", {one: one for one in SCHEMA_RULES})
+    )
 
 
 _SENT: Mapping[str, _Sent] = {one.name: one.metadata["sent"] for one in fields(PolicyDescription) if one.metadata}
 _OF_COMPACTION = "cleanup", "compaction_lag", "compaction_max_lag", "compaction_ratio", "tombstone_retention"
+_OF_PULSAR = "pulsar_deduplication", "pulsar_schemas"
 
 
 class PolicyCalls(AdminCalls):
@@ -282,6 +295,9 @@ class PolicyCalls(AdminCalls):
             if request.keeping.HasField("idempotency_window_us"):
                 raise OrderRefused("the broker runs an older version, which has no idempotency keys: upgrade it")
             response.keeping.idempotency_window_us = WINDOW_DEFAULT_US
+        if any(values.get(name) is not None and name not in response.sources for name in _OF_PULSAR):
+            raise OrderRefused("the broker runs an older version, which does not serve Pulsar's clients: upgrade it")
+        response.keeping.pulsar_schemas = response.keeping.pulsar_schemas or SCHEMA_RULE_DEFAULT
         if request.HasField("placement") and not response.HasField("placement"):
             raise OrderRefused("the broker runs an older version, which cannot set replicas or racks: upgrade it")
         if request.HasField("geo") and not response.HasField("geo"):

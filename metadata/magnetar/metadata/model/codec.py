@@ -569,6 +569,7 @@ def encode_topic(record: TopicRecord) -> bytes:
         kafka_settings=dict(record.kafka_settings),
         exact_retention=record.exact_retention,
         created_by=record.created_by,
+        used_by_pulsar=record.used_by_pulsar,
         restoring=record.restoring,
         lost_tails=[
             pb.LostTail(shard_id=one.shard_id, epoch=one.epoch, offset=one.offset, leader_epoch=one.leader_epoch)
@@ -599,6 +600,7 @@ def decode_topic(data: bytes) -> TopicRecord:
         kafka_settings=tuple(sorted(message.kafka_settings.items())),
         exact_retention=message.exact_retention,
         created_by=message.created_by,
+        used_by_pulsar=message.used_by_pulsar,
         restoring=message.restoring,
         lost_tails=tuple(LostTail(one.shard_id, one.epoch, one.offset, one.leader_epoch) for one in message.lost_tails),
         exclusivity=Exclusivity(message.exclusive_epoch, message.exclusive),
@@ -700,6 +702,8 @@ def retention_policy_to_message(policy: RetentionPolicy) -> pb.KeepingPolicy:
         tombstone_retention_us=policy.tombstone_retention_us,
         compare_keys=cast("bool", policy.compare_keys),  # None leaves the field unset.
         idempotency_window_us=policy.idempotency_window_us,
+        pulsar_deduplication=cast("bool", policy.pulsar_deduplication),
+        pulsar_schemas=policy.pulsar_schemas,
     )
 
 
@@ -721,6 +725,8 @@ def retention_policy_from_message(message: pb.KeepingPolicy) -> RetentionPolicy:
         tombstone_retention_us=given("tombstone_retention_us"),
         compare_keys=message.compare_keys if message.HasField("compare_keys") else None,
         idempotency_window_us=given("idempotency_window_us"),
+        pulsar_deduplication=message.pulsar_deduplication if message.HasField("pulsar_deduplication") else None,
+        pulsar_schemas=message.pulsar_schemas if message.HasField("pulsar_schemas") else None,
     )
 
 

@@ -540,6 +540,8 @@ class RetentionPolicy:
         tombstone_retention_us: How long a tombstone is retained after it was first compacted.
         compare_keys: False stops the partitions of an uncompacted topic from comparing keys before they delete.
         idempotency_window_us: How long the idempotency key of a message is remembered. It is never 0.
+        pulsar_deduplication: Whether the broker drops repeated sequence ids of Pulsar's producers.
+        pulsar_schemas: Which schemas Pulsar's clients may use. `wire/pulsar/policy.py` lists the values.
     """
 
     retention_us: int | None = None
@@ -555,6 +557,8 @@ class RetentionPolicy:
     tombstone_retention_us: int | None = None
     compare_keys: bool | None = None
     idempotency_window_us: int | None = None
+    pulsar_deduplication: bool | None = None
+    pulsar_schemas: str | None = None
 
     @property
     def compacts(self) -> bool:
@@ -711,6 +715,7 @@ class TopicRecord:
             subscription.
         created_by: The principal that created the topic, if that principal had a topic limit at the time.
         lost_tails: The accepted losses in the topic's partitions, oldest first (see `restored_ends.py`).
+        used_by_pulsar: Whether Pulsar's clients have published or subscribed, which rules out geo-replication.
         restoring: While the topic is being restored from an archive, the name of the archive object that describes the
             topic.
     """
@@ -734,6 +739,7 @@ class TopicRecord:
     exclusivity: Exclusivity = ALWAYS_SHARED
     geo: TopicLink = NEVER_LINKED
     lost_tails: tuple[LostTail, ...] = ()
+    used_by_pulsar: bool = False
 
     @property
     def restore_skips(self) -> int:

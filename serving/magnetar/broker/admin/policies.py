@@ -31,7 +31,7 @@ from magnetar.metadata.model.codec import (
     tiering_policy_to_message,
 )
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import COMPACTION, COMPARE_KEYS, DELIVERY, GEO, IDEMPOTENCY, PLACEMENT
+from magnetar.metadata.model.levels import COMPACTION, COMPARE_KEYS, DELIVERY, GEO, IDEMPOTENCY, PLACEMENT, PULSAR
 from magnetar.metadata.model.records import (
     NEVER_OFFLOAD,
     AutoScaling,
@@ -162,6 +162,8 @@ class PolicyAdmin:
             await self._check_compare_keys()
         if before.keeping.idempotency_window_us != after.keeping.idempotency_window_us:
             await self._check_idempotency()
+        if values.keeping.pulsar_deduplication is not None or values.keeping.pulsar_schemas is not None:
+            await self._check_pulsar()
         if before.tiering != after.tiering:
             await self._check_tiering(
                 values.tiering, None if record is None else replace(record, policy=after), dry_run
@@ -193,6 +195,10 @@ class PolicyAdmin:
     async def _check_idempotency(self) -> None:
         if blocker := await feature_blocker(self._store, self._keyspace, IDEMPOTENCY):
             raise operation_refused(f"idempotency_window cannot be set yet: {blocker}")
+
+    async def _check_pulsar(self) -> None:
+        if blocker := await feature_blocker(self._store, self._keyspace, PULSAR):
+            raise operation_refused(f"the policies for Pulsar's clients cannot be set yet: {blocker}")
 
     async def _check_geo(self) -> None:
         if blocker := await feature_blocker(self._store, self._keyspace, GEO):

@@ -70,6 +70,7 @@ def restoring_topic(
         kafka_settings=tuple(pair for pair in old.kafka_settings if not pair[0].startswith("retention.")),
         exact_retention=old.exact_retention,
         restoring=source,
+        used_by_pulsar=old.used_by_pulsar,
     )
 
 

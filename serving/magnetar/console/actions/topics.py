@@ -13,6 +13,7 @@ from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, message_path, number, short, topic_path
 from magnetar.text.format import human_bytes, number_of
 from magnetar.text.quantities import human_period, human_size, parse_period, parse_size, parse_traffic
+from magnetar.wire.pulsar.policy import SCHEMA_RULES
 
 PUBLISHED_BY = {"published-by": "console"}
 """Properties of a test message."""
@@ -73,9 +74,12 @@ _POLICY = (
         hint="off: retention does not search other partitions for older values",
     ),
     FormField("idempotency_window", "idempotency window", hint="how long repeats are recognized, such as 10m"),
+    FormField("pulsar_deduplication", "Pulsar deduplication", kind="select", choices=("", "on", "off")),
+    FormField("pulsar_schemas", "Pulsar schema compatibility", kind="select", choices=("", *SCHEMA_RULES)),
 )
 _PARSERS: Mapping[str, Callable[[str], object]] = {
     **dict.fromkeys(("auto", "quota_action", "replicas", "racks", "cleanup", "compare_keys"), str.strip),
+    **dict.fromkeys(("pulsar_deduplication", "pulsar_schemas"), str.strip),
     **dict.fromkeys(
         ("compaction_lag", "compaction_max_lag", "tombstone_retention", "idempotency_window"), parse_period
     ),

@@ -34,6 +34,8 @@ CHOICES = {
     "tombstone_retention": [0, "2h"],
     "compare_keys": ["on", "off"],
     "idempotency_window": ["30s", "1d"],
+    "pulsar_deduplication": ["on", "off"],
+    "pulsar_schemas": ["full", "backward-transitive"],
     "geo": ["on", "off"],
     "geo_subscriptions": ["", "billing,audit-*"],
 }

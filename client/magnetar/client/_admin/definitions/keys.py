@@ -139,6 +139,8 @@ POLICY_KEYS: Mapping[str, Key] = {
     "tombstone_retention": Key(PERIOD, _uncompacted_for("tombstone_retention")),
     "compare_keys": Key(PLAIN),
     "idempotency_window": Key(PERIOD),
+    "pulsar_deduplication": Key(PLAIN),
+    "pulsar_schemas": Key(PLAIN),
     "geo": Key(PLAIN),
     "geo_subscriptions": Key(PLAIN),
 }

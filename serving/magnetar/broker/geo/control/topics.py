@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 
 from magnetar.broker.geo.control import stale_copies
-from magnetar.catalog.geo_topics import divergence_causes, wants_link
+from magnetar.catalog.geo_topics import USED_BY_PULSAR, divergence_causes, wants_link
 from magnetar.catalog.layout import SHARDS_MAX, even_ranges, open_shards
 from magnetar.catalog.policy import policy_of
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace
@@ -265,6 +265,8 @@ def _why_different(own: TopicRecord, peer: TopicRecord) -> str:
 
 
 def why_not_in_mode(record: TopicRecord, mode: GeoMode) -> str:
+    if record.used_by_pulsar:
+        return USED_BY_PULSAR
     if mode is GeoMode.ACTIVE_ACTIVE and record.policy.keeping.compacts:
         return "a compacted topic cannot be replicated active-active: set the policy --geo off for it"
     if mode is GeoMode.ACTIVE_ACTIVE and record.exclusivity.is_exclusive:
@@ -276,6 +278,8 @@ def why_not_in_mode(record: TopicRecord, mode: GeoMode) -> str:
 
 
 def _why_not_copied(record: TopicRecord) -> str:
+    if record.used_by_pulsar:
+        return USED_BY_PULSAR
     if len(_partition_ranges(record)) <= SHARDS_MAX:
         return ""
     return (
