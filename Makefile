@@ -28,7 +28,7 @@ demo: $(VENV)/.server ## Publish real flights, split shards, kill the server, an
 docs: $(VENV)/.dev ## Build the manual as a site in build/site
 	PYTHONPATH=tests $(BIN)/python -m mkdocs build --strict
 
-references: $(VENV)/.dev ## Generate the manual's pages of subcommands, settings and metrics
+references: $(VENV)/.dev ## Generate the manual's pages of subcommands, settings, metrics and alerts
 	PYTHONPATH=tests $(BIN)/python docs/site/tables.py
 
 screenshots: $(VENV)/.dev ## Take the README's screenshot of the console

@@ -1,4 +1,4 @@
-"""Generates the pages of subcommands, settings and metrics: `make references`.
+"""Generates the pages of subcommands, settings, metrics and alerts: `make references`.
 
 The pages are committed, so that they can be read without building the site. A test fails if one is outdated.
 """
@@ -8,10 +8,12 @@ from __future__ import annotations
 import inspect
 import re
 import tomllib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, EnumType
 from pathlib import Path
 from typing import Any
+
+import yaml
 
 from magnetar.node.telemetry import new_registry
 from magnetar.roles.process import SETTINGS
@@ -20,6 +22,7 @@ from testing.metric_families import registry_of_all_roles
 
 ROOT = Path(__file__).resolve().parents[2]
 SETTING = re.compile(r"((?:^# .*\n)+)#?([a-z_]+) = .*$", re.MULTILINE)
+ADVICE = tomllib.loads((ROOT / "docs/site/metrics.toml").read_text())
 GUIDES = {
     "access": "security/access",
     "apply": "topics/definitions",
@@ -111,7 +114,6 @@ def metrics() -> Iterator[str]:
         "[Monitoring](../operations/monitoring.md#metrics) explains how to collect the metrics. Servers also export\n"
         "the standard `process_*` metrics and `python_info`."
     )
-    advice = tomllib.loads((ROOT / "docs/site/metrics.toml").read_text())
     rows = {}
     for registry in (registry_of_all_roles(), new_registry()):
         for family in registry.collect():
@@ -121,17 +123,45 @@ def metrics() -> Iterator[str]:
                 labels = {label for sample in family.samples for label in sample.labels} - {"le"}
                 labels.update(getattr(registry._names_to_collectors.get(name), "_labelnames", ()))
                 kind = family.type + (f" by {', '.join(f'`{one}`' for one in sorted(labels))}" if labels else "")
-                meaning = ". ".join(filter(None, (text(family.documentation.rstrip(".")), advice["note"].get(name))))
-                rows[name] = (f"`{name}`", kind, meaning, advice["investigate"].get(name, ""))
-    unknown = {*advice["note"], *advice["investigate"]} - set(rows)
+                meaning = ". ".join(filter(None, (text(family.documentation.rstrip(".")), ADVICE["note"].get(name))))
+                rows[name] = (f"`{name}`", kind, meaning, ADVICE["investigate"].get(name, ""))
+    unknown = {*ADVICE["note"], *ADVICE["investigate"]} - set(rows)
     assert not unknown, f"docs/site/metrics.toml names metrics that do not exist: {unknown}"
     yield table(("Metric", "Type", "Meaning", "When to investigate"), sorted(rows.values()))
 
 
+def alert_row(rule: dict[str, Any]) -> tuple[str, ...]:
+    name, annotations = rule["alert"], rule["annotations"]
+    summary = re.sub(r"\{\{ \$(?:labels\.)?(\w+).*?\}\}", lambda found: found[1].upper(), annotations["summary"])
+    remedy = f"{text(annotations['description'])} {ADVICE['alert'].get(name, '')}"
+    return f"`{name}`", rule["labels"]["severity"], text(summary[0].upper() + summary[1:]), remedy
+
+
+def alerts() -> Iterator[str]:
+    yield "# Alerts"
+    yield (
+        "`make references` generates this page from the [rules for Prometheus](../../deploy/prometheus/alerts.yaml).\n"
+        "[Monitoring](monitoring.md#metrics) explains how to load them. When an alert fires, first run\n"
+        "`magnetar cluster health`. Handle a critical alert immediately, and any other within a day."
+    )
+    groups = yaml.safe_load((ROOT / "deploy/prometheus/alerts.yaml").read_text())["groups"]
+    unknown = set(ADVICE["alert"]) - {rule["alert"] for group in groups for rule in group["rules"]}
+    assert not unknown, f"docs/site/metrics.toml names alerts that do not exist: {unknown}"
+    for group in groups:
+        name = group["name"].removeprefix("magnetar-")
+        yield "## Geo-replication" if name == "geo" else f"## {name.capitalize()}"
+        yield table(("Alert", "Severity", "What is happening", "What to do"), map(alert_row, group["rules"]))
+
+
 def pages() -> dict[Path, str]:
     """Returns the text that each generated page should have."""
-    generators: tuple[Callable[[], Iterator[str]], ...] = (subcommands, settings, metrics)
-    return {ROOT / f"docs/reference/{one.__name__}.md": "\n\n".join(one()) + "\n" for one in generators}
+    paragraphs = {
+        "reference/subcommands.md": subcommands(),
+        "reference/settings.md": settings(),
+        "reference/metrics.md": metrics(),
+        "operations/alerts.md": alerts(),
+    }
+    return {ROOT / "docs" / page: "\n\n".join(parts) + "\n" for page, parts in paragraphs.items()}
 
 
 if __name__ == "__main__":

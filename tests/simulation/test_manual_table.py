@@ -1,7 +1,8 @@
-"""The manual's table of combinations lists exactly the pairs that seeds draw and the pairs that are refused."""
+"""The manual lists exactly the features that seeds combine, and the pairs that are refused."""
 
 from __future__ import annotations
 
+import itertools
 import re
 from pathlib import Path
 
@@ -16,19 +17,20 @@ NAMES = {
 }
 
 
-def cells_of(line: str) -> list[str]:
-    cells = [cell.strip(" []*").lower() for cell in re.sub(r"\(.*?\)", "", line).split("|")[1:-1]]
-    return [NAMES.get(cell, cell) for cell in cells]
+def names_in(text: str) -> list[str]:
+    names = [name.strip().lower() for name in re.split("[,|]", re.sub(r"\(.*?\)", "", text))]
+    return [NAMES.get(name, name) for name in names]
+
+
+def pairs_of(names: list[str]) -> set[frozenset[str]]:
+    return set(map(frozenset, itertools.combinations(names, 2)))
 
 
 def test_each_pair_is_simulated_or_refused() -> None:
-    (_, *columns), _, *rows = [cells_of(line) for line in PAGE.read_text().splitlines() if line.startswith("|")]
-    listed = [
-        (sorted((name, column)), cell)
-        for name, *cells in rows
-        for column, cell in zip(columns, cells, strict=True)
-        if cell
-    ]
-    expected = [(sorted(pair), "yes") for pair in combinations.supported_pairs()]
-    expected += [(sorted(pair), "refused") for pair in combinations.REFUSED]
-    assert sorted(listed) == sorted(expected)
+    introduction, refusals, *_ = PAGE.read_text().split("\n## ")
+    groups = [names_in(line) for line in re.findall(r"(?m)^- .*?: (.*)$", introduction)]
+    refused = {frozenset(names_in(row)) for row in re.findall(r"(?m)^\| (.*? \| .*?) \|", refusals)[1:]}
+    assert refused == set(map(frozenset, combinations.REFUSED))
+    # The last group has the events, of which a run has only one.
+    supported = pairs_of([name for group in groups for name in group]) - pairs_of(groups[-1]) - refused
+    assert supported == set(map(frozenset, combinations.supported_pairs()))
