@@ -80,7 +80,7 @@ def test_one_service_of_compose_builds_the_image_for_all() -> None:
 def test_compose_and_the_guide_name_an_etcd_without_stale_reads() -> None:
     images = {SERVICES[f"etcd{number}"]["image"] for number in range(3)}
     assert images == {"quay.io/coreos/etcd:v3.5.36"}
-    assert "3.5.36" in (ROOT / "docs/operations/metadata-outages.md").read_text()
+    assert "3.5.36" in (ROOT / "docs/operations/etcd.md").read_text()
 
 
 @pytest.mark.parametrize("name", ROLES)

@@ -12,7 +12,7 @@ OPERATIONS = tuple(
     f"operations/{name}.md"
     for name in (
         "index", "drills", "upgrade", "monitoring", "metadata-outages", "bookies", "backup-messages", "backup-metadata",
-        "rebalance",
+        "rebalance", "restart", "etcd", "bookie-maintenance", "backup-cluster",
     )
 )  # fmt: skip
 RUN_ELSEWHERE = {ROOT / "docs" / page for page in (*OPERATIONS, "security/enable-tls.md")}
