@@ -2,7 +2,12 @@
 
 The run fails if a message goes wrong (`accounting.py`), if the use of a resource keeps growing (`levelling.py`), if a
 client gets an unexpected error, if a process exits or logs a traceback, or if the cluster is not healthy at the end.
-Its folder keeps `report.txt`, `samples.jsonl`, `logs/` and `probes/`.
+It continues after a failure. Its folder under build/soak keeps `report.txt`, `samples.jsonl`, `logs/` and `probes/`.
+
+The cluster has TLS, access control, short retention, tiered storage, a peer cluster, Kafka clients, a gateway and
+pipelines. Topics and clients come and go, and each fault kills, pauses, restarts or drains a process. Only a run of at
+least 45 minutes checks that memory, tasks, threads, file descriptors, metadata and disk use level off. The run does not
+cover etcd, network partitions, failovers to the peer, table sinks or PostgreSQL mirrors.
 """
 
 from __future__ import annotations
