@@ -181,6 +181,11 @@ class Context:
         self._decided = decided
         self._administered = administered
 
+    def for_method(self, method: str) -> Context:
+        """Returns the context in which the same caller calls another method."""
+        caller = replace(self.caller, method=method)
+        return Context(caller, self._authorize, self.address_for, self._decided, self._administered)
+
     def audit(self, request: Message | Mapping[str, Any], error: str = "") -> None:
         """Records in the audit log that the caller has made this administrative change, or may have before `error`."""
         if self._administered is not None:

@@ -147,7 +147,7 @@ async def retained_shards(store: ObjectStore, topic: DescribedTopic) -> list[tup
 
 
 def subject_suffix(subject: str, topic: str) -> str:
-    """Returns `-value` or `-key` if the subject is named after the topic, and "" otherwise."""
+    """Returns `-value`, `-key` or `:pulsar` if the subject is named after the topic, and "" otherwise."""
     # In the namespace that Kafka clients use, subjects are named after the short topic name.
     names = topic, topic.rpartition("/")[2]
-    return next((suffix for suffix in ("-value", "-key") for name in names if subject == name + suffix), "")
+    return next((suffix for suffix in ("-value", "-key", ":pulsar") for name in names if subject == name + suffix), "")

@@ -39,6 +39,7 @@ from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.stall_watch import StallWatch
 from magnetar.broker.server.interceptor import CallGuard
 from magnetar.broker.server.listeners import Listeners
+from magnetar.broker.server.local_calls import LocalCalls
 from magnetar.broker.server.similar_names import KnownTopicNames, SimilarNames
 from magnetar.broker.stats import lag_task, stored_lags
 from magnetar.broker.stats.group_reports import GroupReports
@@ -61,6 +62,7 @@ from magnetar.broker_api.groups import GroupHooks, GroupServices
 from magnetar.broker_api.idempotency import IdempotencyKeys
 from magnetar.broker_api.lookup import Lookup
 from magnetar.broker_api.publishing import Publishing
+from magnetar.broker_api.schemas import TopicSchemas
 from magnetar.catalog.errors import is_operational
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
@@ -503,6 +505,7 @@ class Broker:
             lookup, self.topics, self.access, self.features, self.budget, self.settings.max_message_bytes, keys
         )
         limits, geo = LimitAdmin(self.topics.limits, store, keyspace), self.geo
+        self._local_calls = LocalCalls()
         return BrokerApi(
             lookup=lookup,
             publishing=publishing,
@@ -514,7 +517,10 @@ class Broker:
                 geo.groups.move,
                 geo.subscriptions.is_exchanged,
             ),
-            admin=Administration(self.partitions, self.delete_topic, limits.configure, self.access_admin, self.tier),
+            admin=Administration(
+                self.partitions, self.delete_topic, limits.configure, self.access_admin, self.tier, self._local_calls
+            ),
+            schemas=TopicSchemas(self.registries),
             topics=self.topics,
             ids=self.ids,
             access=self.access,
@@ -563,7 +569,9 @@ class Broker:
             self.api.publishing.idempotency,
         )
         self.changes.subscribe()
-        await self.ports.open(self._services(), self.authorizer)
+        services = self._services()
+        self._local_calls.use(services)
+        await self.ports.open(services, self.authorizer)
         if schedule_target is not None:
             self.schedules.target = schedule_target(self.ports.links)
         registration = BrokerRegistration(

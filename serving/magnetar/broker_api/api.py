@@ -9,13 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Container
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, TypeVar
+
+from google.protobuf.message import Message
 
 from magnetar.auth.authorizer import AccessView
 from magnetar.broker_api.consuming import Consuming
 from magnetar.broker_api.groups import GroupHooks, GroupServices
 from magnetar.broker_api.lookup import Lookup
 from magnetar.broker_api.publishing import Publishing
+from magnetar.broker_api.schemas import TopicSchemas
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.ids import IdBlocks
@@ -29,6 +32,13 @@ from magnetar.shard.limits.accounts import Accounts
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.transactions.service import Transactions
 from magnetar.v1 import access_pb2, limits_pb2
+
+M = TypeVar("M", bound=Message)
+
+
+class AdminCall(Protocol):
+    async def __call__(self, context: Context, request: Message, response: type[M]) -> M:
+        """Authorizes, runs and audits the method of the native admin service that takes this request."""
 
 
 class Grants(Protocol):
@@ -49,6 +59,7 @@ class Administration:
     configure_limits: Callable[[limits_pb2.ConfigureLimitsRequest, Context], Awaitable[object]]
     grants: Grants
     tier: Tier
+    call: AdminCall
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +72,7 @@ class BrokerApi:
     transactions: Transactions
     groups: GroupServices
     admin: Administration
+    schemas: TopicSchemas
 
     topics: TopicCatalog
     ids: IdBlocks

@@ -19,9 +19,10 @@ from magnetar.auth.authorizer import AccessView
 from magnetar.catalog.errors import too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import SCHEMA_MODES, SCHEMAS
+from magnetar.metadata.model.levels import PULSAR, SCHEMA_MODES, SCHEMAS
 from magnetar.metadata.model.schema_records import (
     SCHEMA_ID_MAX,
+    Compatibility,
     RegistryMode,
     SchemaRecord,
     SchemaReference,
@@ -39,7 +40,7 @@ from magnetar.schema_registry.identity import CheckedSchema, Match, guid_digest,
 from magnetar.schema_registry.permissions import SubjectPermissions, TenantsOf, isolated_tenants
 from magnetar.schema_registry.replicated import ReplicatedSubjects
 from magnetar.schema_registry.store import Change, SchemaStore
-from magnetar.schema_registry.subjects import is_topic_name
+from magnetar.schema_registry.subjects import PULSAR_SUFFIX, is_topic_name
 from magnetar.schema_registry.versions import (
     active,
     check_capacity,
@@ -101,11 +102,13 @@ class SchemaRegistry:
         normalize: bool = False,
         version: int = 0,
         dry_run: bool = False,
+        for_pulsar: bool = False,
     ) -> Registered:
         """Durably registers a schema. If the subject already has this schema, returns the existing version.
 
         An existing version is also returned in the read-only and import modes, so that producers can still start. If
-        `version` is given, a new version must get that number.
+        `version` is given, a new version must get that number. With `for_pulsar`, the caller has checked that the
+        schema is compatible with the versions before it.
         """
         subject = self._permissions.check(context, Rule.PRODUCE, subject)
         await self._require_level(subject)
@@ -126,7 +129,8 @@ class SchemaRegistry:
                     RegistryCode.NOT_PERMITTED,
                     f"the mode is IMPORT: send the schema's id, or set the mode to READWRITE (subject=`{subject}`)",
                 )
-            if found := await self._checker.problems(checked, current, settings.compatibility):
+            await self.check_kind(subject, for_pulsar=for_pulsar)
+            if not for_pulsar and (found := await self._checker.problems(checked, current, settings.compatibility)):
                 raise _incompatible(subject, found)
             number = next_version(subject, versions, version)
             if current and not checked.record.metadata:
@@ -144,6 +148,23 @@ class SchemaRegistry:
             if await self._commit(context, change, {"subject": subject, "version": number, "schema_id": schema_id}):
                 return await self.with_schema(subject, number, SubjectVersion(schema_id))
         raise too_many_changes("subject", subject)
+
+    async def check_kind(self, subject: str, *, for_pulsar: bool) -> None:
+        """Refuses to mix Pulsar's schemas with others in a topic, because only the others put an id before a value."""
+        subject = subject.removeprefix(f"{self._namespace}/")
+        if subject.endswith(PULSAR_SUFFIX) != for_pulsar:
+            raise SchemaProblem(
+                RegistryCode.INVALID_SUBJECT,
+                f"only Pulsar's clients register schemas in this subject: choose another one (subject=`{subject}`)",
+            )
+        own, suffix = (PULSAR_SUFFIX, "-value") if for_pulsar else ("-value", PULSAR_SUFFIX)
+        other = subject.removesuffix(own) + suffix
+        if subject.endswith(own) and active(await self._store.versions(other)):
+            raise SchemaProblem(
+                RegistryCode.INCOMPATIBLE,
+                "a topic cannot have both Pulsar's schemas and those of other clients: use plain bytes or another "
+                f"topic, or run `magnetar schemas delete {other}`",
+            )
 
     async def _commit(self, context: Context, change: Change, audited: Mapping[str, object]) -> bool:
         may_be_stored = True
@@ -228,6 +249,11 @@ class SchemaRegistry:
         settings = await self._store.effective_settings(subject)
         return await self._checker.problems(checked, versions, settings.compatibility)
 
+    async def compare(self, context: Context, subject: str, schema: SchemaRecord, mode: Compatibility) -> list[str]:
+        """Like `check`, but with the given mode instead of the subject's, and also for consumers."""
+        versions = active(await self.history(context, subject))
+        return await self._checker.problems(await self._checked(context, schema), versions, mode)
+
     async def lookup(
         self,
         context: Context,
@@ -252,6 +278,8 @@ class SchemaRegistry:
 
     async def _require_level(self, subject: str) -> None:
         await self._store.require(SCHEMAS, "schemas cannot be registered")
+        if subject.endswith(PULSAR_SUFFIX):
+            await self._store.require(PULSAR, "Pulsar's schemas cannot be registered")
         if not is_topic_name(subject, self._namespace):
             await self._store.require(SCHEMA_MODES, "a subject that is not named after a topic cannot be used")
 
@@ -337,6 +365,13 @@ class SchemaRegistry:
     ) -> dict[int, SubjectVersion]:
         subject = self._permissions.check(context, Rule.DESCRIBE, subject)
         return visible(subject, await self._store.versions(subject), with_deleted=with_deleted)
+
+    async def history(self, context: Context, subject: str, *, is_current: bool = False) -> dict[int, SubjectVersion]:
+        """Returns all versions, if any, including deleted ones. With `is_current`, the result is never stale."""
+        subject = self._permissions.check(context, Rule.DESCRIBE, subject)
+        if is_current:
+            await self._store.catch_up()
+        return await self._store.versions(subject)
 
     async def subjects(
         self, context: Context, *, after: str = "", with_deleted: bool = False

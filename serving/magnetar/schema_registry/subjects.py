@@ -14,7 +14,9 @@ from urllib.parse import quote, unquote
 
 from magnetar.wire.names import NAME_LENGTH_MAX, InvalidName, TopicName
 
-SUFFIXES = ("-value", "-key")
+PULSAR_SUFFIX = ":pulsar"
+"""Ends the subject with the schemas of Pulsar's clients. No topic name has a colon."""
+SUFFIXES = ("-value", "-key", PULSAR_SUFFIX)
 DEFAULT_CONTEXT = ":.:"
 SUBJECT_CHARACTERS_MAX = 800
 

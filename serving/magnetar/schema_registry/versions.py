@@ -18,6 +18,10 @@ VERSIONS_MAX = 1_000
 """Maximum number of versions of a subject, including deleted versions."""
 
 
+class VersionTaken(SchemaProblem):
+    """A new version cannot have the number that the caller has asked for."""
+
+
 def active(versions: Versions) -> dict[int, SubjectVersion]:
     """Returns the versions that are not deleted."""
     return {number: known for number, known in versions.items() if not known.deleted}
@@ -63,7 +67,7 @@ def next_version(subject: str, versions: Versions, wanted: int) -> int:
     check_capacity(subject, versions)
     number = max(versions, default=0) + 1
     if wanted not in (0, number):
-        raise SchemaProblem(
+        raise VersionTaken(
             RegistryCode.INVALID_SCHEMA, f"the next version is {number}: omit `version` (version=`{wanted}`)"
         )
     return number

@@ -12,6 +12,7 @@ from magnetar.metadata.model.schema_records import SchemaRecord, SubjectVersion
 from magnetar.schema_registry.checker import SchemaChecker
 from magnetar.schema_registry.identity import Match, guid_digest
 from magnetar.schema_registry.store import SchemaStore
+from magnetar.schema_registry.subjects import PULSAR_SUFFIX
 from magnetar.tier.objects import DamagedObject
 from magnetar.v1.tier_pb2 import ArchiveDescription
 
@@ -38,9 +39,15 @@ class RestoredSchemas:
             raise DamagedObject("the archived topic description lacks a referenced schema: choose another description")
 
     async def check(self) -> None:
-        """Checks that no id has another meaning in this cluster."""
+        """Checks that no id, and no version of Pulsar's schemas, has another meaning in this cluster."""
         for schema_id in self._order:
             await self._is_stored(schema_id)
+        for subject, wanted in self._subjects.items():
+            if subject.endswith(PULSAR_SUFFIX) and _differ(await self._store.versions(subject), wanted):
+                raise operation_refused(
+                    "the topic's messages use versions that belong to other schemas in this cluster: restore the topic "
+                    f"under another name (subject=`{subject}`)"
+                )
 
     async def store(self) -> None:
         for schema_id in self._order:
@@ -72,12 +79,13 @@ class RestoredSchemas:
     async def _store_versions(self, subject: str, wanted: dict[int, SubjectVersion]) -> None:
         """Adds a subject's missing versions, unless the subject has different versions in this cluster.
 
-        Skipping the versions is harmless, because messages refer to schemas only by id.
+        Skipping the versions is harmless, because messages refer to schemas by id. Those of Pulsar's clients do not,
+        so `check` refuses their topic in this case.
         """
         for _ in range(len(wanted) + CAS_ATTEMPTS):
             change, stored = await self._store.begin(), await self._store.versions(subject)
             missing = wanted.keys() - stored.keys()
-            if not missing or any(stored[n].schema_id != wanted[n].schema_id for n in wanted.keys() & stored.keys()):
+            if not missing or _differ(stored, wanted):
                 return
             change.is_fenced = True
             self._store.add_version(change, subject, min(missing), wanted[min(missing)])
@@ -85,5 +93,10 @@ class RestoredSchemas:
         raise too_many_changes("subject", subject)
 
 
+def _differ(stored: dict[int, SubjectVersion], wanted: dict[int, SubjectVersion]) -> bool:
+    return any(stored[n].schema_id != wanted[n].schema_id for n in wanted.keys() & stored.keys())
+
+
 def _meaning(schema: SchemaRecord) -> object:
-    return schema.type, schema.text, [(used.name, used.schema_id) for used in schema.references]
+    of_pulsar = schema.metadata if '"pulsar.schema"' in schema.metadata else ""  # It has the type and the encoding.
+    return schema.type, schema.text, of_pulsar, [(used.name, used.schema_id) for used in schema.references]

@@ -1,0 +1,1 @@
+"""The schemas of Pulsar's clients. Read `service.py` first."""
