@@ -9,14 +9,14 @@ from typing import Any
 from simulation.loop import PROCESS
 from simulation.network import Circuit, Network
 
-from magnetar.kafka.network.listener import PortKind
+from magnetar.broker_api.network.listener import PortKind
 from testing.kafka_client import RawKafkaClient
 
 PORT = 9092
 
 
 class SimulatedPort:
-    """Replaces `KafkaPort`. While it serves, it is in `ports` under the name of its host."""
+    """Replaces `ClientPort`. While it serves, it is in `ports` under the name of its host."""
 
     number = PORT
 

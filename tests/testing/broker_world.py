@@ -69,6 +69,12 @@ class Cluster(BookieCluster):
         merged = {"id": name, "cluster": "test", "listen": "127.0.0.1:0", "pending_bytes": 64 << 20, **settings}
         merged.setdefault("clock_tolerance_s", 0)  # Tests let time pass by moving the clock.
         merged.setdefault("failure_detection", False)  # Tests choose when the session of a killed broker ends.
+        context = encrypted and encrypted.context
+        protocols = [KafkaServer(self.store, KEYSPACE, None, context)] if "kafka_listen" in settings else []
+        if "pulsar_listen" in settings:
+            from magnetar.pulsar.server import PulsarServer
+
+            protocols.append(PulsarServer(registry, context))
         broker = await Broker.start(
             BrokerSettings(**merged),
             self.store,
@@ -81,9 +87,7 @@ class Cluster(BookieCluster):
             tier_settings=tier_settings,
             peer_transport=self.peer_transport,
             encrypted=encrypted,
-            protocols=[KafkaServer(self.store, KEYSPACE, None, encrypted and encrypted.context)]
-            if "kafka_listen" in settings
-            else [],
+            protocols=protocols,
         )
         self.brokers.append(broker)
         return broker

@@ -18,6 +18,7 @@ from magnetar.node.certificates import new_authority
 from magnetar.node.tls import ServerCertificate
 from magnetar.node.tokens import JwtRules
 from magnetar.node.tokens_task import JwtTokens
+from magnetar.pulsar.network.metrics import PulsarMetrics
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.transactions.metrics import TransactionMetrics
@@ -39,6 +40,7 @@ def registry_of_all_roles() -> CollectorRegistry:
     RepairMetrics.of(registry)
     AuditLog(registry)
     KafkaMetrics(registry, lambda: 0)
+    PulsarMetrics(registry)
     JwtTokens(JwtRules("", "", 1), "", registry, lambda: 0)
     with TemporaryDirectory() as folder:
         ServerCertificate(write_certificate(Path(folder), new_authority("test", days=1), "localhost"), registry)

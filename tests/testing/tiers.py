@@ -88,7 +88,7 @@ FILES = {
 
 FIXTURES = {
     "system": {"chromium", "few_inodes", "minio", "postgres", "released"},
-    "process": {"etcd", "etcd_cluster", "magnetar", "metadata_server", "process", "served_engine"},
+    "process": {"etcd", "etcd_cluster", "magnetar", "metadata_server", "process", "pulsar_client", "served_engine"},
 }
 """For each marker, the fixtures that give it to a test."""
 

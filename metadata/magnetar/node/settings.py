@@ -348,6 +348,18 @@ class BrokerSettings(Joining):
     kafka_connections_per_host: int = Field(
         default=0, ge=0, description=("The maximum number of Kafka connections from one host, or 0 for no limit.")
     )
+    pulsar_listen: Annotated[
+        str,
+        AfterValidator(_address_or_default),
+        Field(description="The address for Pulsar clients. Disabled if empty."),
+    ] = ""
+    pulsar_advertised_address: AdvertisedAddress = ""
+    pulsar_require_tls: bool = Field(
+        default=False, description="Whether the Pulsar port rejects plaintext connections."
+    )
+    pulsar_connections_per_host: int = Field(
+        default=0, ge=0, description="The maximum number of Pulsar connections from one host, or 0 for no limit."
+    )
     access_max_age_s: float = Field(
         default=3600.0,
         ge=10,
@@ -471,6 +483,11 @@ class BrokerSettings(Joining):
     def kafka_host(self) -> str:
         """The host by which Kafka clients reach `kafka_listen`. It may be a wildcard such as 0.0.0.0."""
         return split_address(self.kafka_advertised_address or self.advertised_address or self.kafka_listen)[0]
+
+    @property
+    def pulsar_host(self) -> str:
+        """Like `kafka_host`, for `pulsar_listen`."""
+        return split_address(self.pulsar_advertised_address or self.advertised_address or self.pulsar_listen)[0]
 
     @property
     def tls_host(self) -> str:

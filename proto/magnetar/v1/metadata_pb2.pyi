@@ -740,7 +740,7 @@ class Policy(_message.Message):
     def __init__(self, scaling: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ...) -> None: ...
 
 class TopicRecord(_message.Message):
-    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "lost_tails", "tiering", "placement", "restoring", "geo", "link", "created_by", "exclusive_epoch", "exclusive", "used_by_pulsar")
+    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "lost_tails", "tiering", "placement", "restoring", "geo", "link", "created_by", "exclusive_epoch", "exclusive", "used_by_pulsar", "is_partitioned")
     class KafkaSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -773,6 +773,7 @@ class TopicRecord(_message.Message):
     EXCLUSIVE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     EXCLUSIVE_FIELD_NUMBER: _ClassVar[int]
     USED_BY_PULSAR_FIELD_NUMBER: _ClassVar[int]
+    IS_PARTITIONED_FIELD_NUMBER: _ClassVar[int]
     topic: str
     layout_epoch: int
     shards: _containers.RepeatedCompositeFieldContainer[LayoutShard]
@@ -798,7 +799,8 @@ class TopicRecord(_message.Message):
     exclusive_epoch: int
     exclusive: bool
     used_by_pulsar: bool
-    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., lost_tails: _Optional[_Iterable[_Union[LostTail, _Mapping]]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: _Optional[str] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ..., link: _Optional[_Union[TopicLink, _Mapping]] = ..., created_by: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ..., used_by_pulsar: bool = ...) -> None: ...
+    is_partitioned: bool
+    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., lost_tails: _Optional[_Iterable[_Union[LostTail, _Mapping]]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: _Optional[str] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ..., link: _Optional[_Union[TopicLink, _Mapping]] = ..., created_by: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ..., used_by_pulsar: bool = ..., is_partitioned: bool = ...) -> None: ...
 
 class SubscriptionRecord(_message.Message):
     __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us", "geo", "is_local", "exchange_term", "exchange_revision", "key_order_changes", "is_key_order_protected", "where")
@@ -985,7 +987,7 @@ class Restored(_message.Message):
     def __init__(self, copied_us: _Optional[int] = ..., restored_us: _Optional[int] = ..., ledgers_below: _Optional[int] = ...) -> None: ...
 
 class BrokerRegistration(_message.Message):
-    __slots__ = ("broker_id", "address", "version", "http_address", "leaving", "features", "kafka_address", "kafka_node", "tls_address", "internal_address", "plain_metadata", "heartbeats", "unfit", "end_reason")
+    __slots__ = ("broker_id", "address", "version", "http_address", "leaving", "features", "kafka_address", "kafka_node", "tls_address", "internal_address", "plain_metadata", "heartbeats", "unfit", "end_reason", "pulsar_address")
     BROKER_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -1000,6 +1002,7 @@ class BrokerRegistration(_message.Message):
     HEARTBEATS_FIELD_NUMBER: _ClassVar[int]
     UNFIT_FIELD_NUMBER: _ClassVar[int]
     END_REASON_FIELD_NUMBER: _ClassVar[int]
+    PULSAR_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     broker_id: str
     address: str
     version: str
@@ -1014,7 +1017,8 @@ class BrokerRegistration(_message.Message):
     heartbeats: bool
     unfit: str
     end_reason: str
-    def __init__(self, broker_id: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., leaving: bool = ..., features: _Optional[_Iterable[str]] = ..., kafka_address: _Optional[str] = ..., kafka_node: _Optional[int] = ..., tls_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., heartbeats: bool = ..., unfit: _Optional[str] = ..., end_reason: _Optional[str] = ...) -> None: ...
+    pulsar_address: str
+    def __init__(self, broker_id: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., leaving: bool = ..., features: _Optional[_Iterable[str]] = ..., kafka_address: _Optional[str] = ..., kafka_node: _Optional[int] = ..., tls_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., heartbeats: bool = ..., unfit: _Optional[str] = ..., end_reason: _Optional[str] = ..., pulsar_address: _Optional[str] = ...) -> None: ...
 
 class Cookie(_message.Message):
     __slots__ = ("bookie_id", "instance_id", "cluster", "directory_id")

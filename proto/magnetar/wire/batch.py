@@ -77,6 +77,7 @@ __all__ = [
     "NO_SEQUENCE",
     "ORIGIN",
     "PRODUCER_ID_SIZE",
+    "PULSAR",
     "SCHEDULED_BY",
     "SCHEMA_ID",
     "SEQUENCES",
@@ -113,6 +114,7 @@ NO_SEQUENCE = -1
 KEYED = 1
 
 DELIVER_AT = 1
+"""Extension with the time before which queues do not deliver the messages (see `pulsar/extension.py`)."""
 SEQUENCES = 2
 CHUNK = 3
 SCHEMA_ID = 4
@@ -132,6 +134,8 @@ SCHEDULED_BY = 13
 """Extension that a broker adds to scheduled messages. It holds a hash of the sender's identity."""
 IDEMPOTENCY = 14
 """Extension with a fingerprint of each message's idempotency key (see `idempotency.py`)."""
+PULSAR = 15
+"""Extension with what only Pulsar's clients read (see `pulsar/extension.py`)."""
 MUST_UNDERSTAND = 0x8000
 KAFKA_RECORDS = 9 | MUST_UNDERSTAND
 """Extension that marks the body as a Kafka record batch. Only brokers create such batches."""

@@ -32,6 +32,7 @@ from magnetar.wire.kafka_records import (
     parse_records_header,
     seal_records,
 )
+from magnetar.wire.pulsar.extension import ExtensionSlicer
 
 PLACEHOLDERS_MAX = 32
 """This many placeholders in a row divide a batch, because they take more space than the header of another batch."""
@@ -41,7 +42,9 @@ GROWN_BYTES_MAX = 1 << 20
 
 _PRESENT = re.compile(b"\1+")
 _DIVIDER = bytes(PLACEHOLDERS_MAX)
-_OF_WHOLE_BATCH = frozenset({batches.SCHEMA_ID, batches.KEY_TYPE, batches.FOR_SUBSCRIPTION, batches.SCHEDULED_BY})
+_OF_WHOLE_BATCH = frozenset(
+    {batches.SCHEMA_ID, batches.KEY_TYPE, batches.FOR_SUBSCRIPTION, batches.SCHEDULED_BY, batches.DELIVER_AT}
+)
 """The batch extensions that describe the batch as a whole, and so stay correct when messages are removed."""
 
 T = TypeVar("T")
@@ -114,8 +117,9 @@ class _NativeEncoder:
         self._body = BatchBody(data, header)
         self._slots = batches.slots(data, header) if header.keyed else None
         self._positions = _Positions(data, header)
-        self._extensions = [one for one in replicated.own_extensions(data, header) if one[0] != batches.TOMBSTONES]
-        if any(kind not in _OF_WHOLE_BATCH for kind, _ in self._extensions):
+        extensions = [one for one in replicated.own_extensions(data, header) if one[0] != batches.TOMBSTONES]
+        self._extensions = ExtensionSlicer(extensions, header.count)
+        if any(kind not in _OF_WHOLE_BATCH and kind != batches.PULSAR for kind, _ in extensions):
             raise MalformedBatch(
                 "messages cannot be removed from a batch that has an extension, which may refer to them"
             )
@@ -130,6 +134,7 @@ class _NativeEncoder:
         )
         deleted = bytes(_blanked(body.deleted[part], mask, 0)) if body.deleted else b""
         tombstones = [(batches.TOMBSTONES, selection.pack(deleted))] if 1 in deleted else []
+        others = self._extensions.of(range(part.start, part.stop), mask)
         data = batches.encode_batch(
             columns,
             producer_id=header.producer_id,
@@ -139,7 +144,7 @@ class _NativeEncoder:
             slots=None if self._slots is None else self._slots[part],
             slot=header.min_slot,
             codec=header.codec,
-            extensions=[*self._positions.extensions(part), *tombstones, *self._extensions],
+            extensions=[*self._positions.extensions(part), *tombstones, *others],
         )
         return self._positions.marked(data, part)
 

@@ -49,6 +49,8 @@ class Partitions:
     tiering: TieringPolicy = field(default_factory=TieringPolicy)
     count: int = 0
     """The number of partitions, if the topic is created with fewer shards and the others are added afterwards."""
+    exact_retention: bool = True
+    is_partitioned: bool = False
 
 
 def with_partitions(record: TopicRecord, partitions: Partitions) -> TopicRecord:
@@ -59,27 +61,28 @@ def with_partitions(record: TopicRecord, partitions: Partitions) -> TopicRecord:
         partitions=max(len(record.shards), partitions.count),
         policy=policy,
         kafka_settings=partitions.settings,
-        exact_retention=True,
+        exact_retention=partitions.exact_retention,
+        is_partitioned=partitions.is_partitioned,
     )
 
 
-def used_by_kafka(record: TopicRecord) -> TopicRecord:
-    """Returns the record with one partition per shard, for use by a Kafka client. Raises CannotPartition."""
+def used_by_kafka(record: TopicRecord, clients: str = "Kafka") -> TopicRecord:
+    """Returns the record with one partition per shard, for use by Kafka or Pulsar clients. Raises CannotPartition."""
     if record.partitions:
         return record
     if record.geo.is_linked:
         raise CannotPartition(
-            "Kafka clients cannot use a replicated topic that has no partitions, because its shards may differ between "
-            "the clusters: create a topic with --partitions"
+            f"{clients} clients cannot use a replicated topic that has no partitions, because its shards may differ "
+            "between the clusters: create a topic with --partitions"
         )
     if record.policy.scaling.auto is AutoScaling.ON:
         raise CannotPartition(
-            "Kafka clients cannot use a topic whose shards split and merge automatically: turn that off with "
+            f"{clients} clients cannot use a topic whose shards split and merge automatically: turn that off with "
             f"`magnetar topics policy {record.topic} --auto off`, or create a topic with --partitions"
         )
     if any(shard.state is not ShardState.OPEN for shard in record.shards):
         raise CannotPartition(
-            "Kafka clients can use the topic once the shards that were split or merged are consumed: wait until "
+            f"{clients} clients can use the topic once the shards that were split or merged are consumed: wait until "
             f"`magnetar topics describe {record.topic}` shows none that is SEALED, or create a topic with --partitions"
         )
     return replace(record, partitions=len(record.shards))

@@ -354,8 +354,8 @@ class TopicCatalog:
         if blocker := await feature_blocker(self._store, self._keyspace, KAFKA):
             raise operation_refused(f"topics with partitions cannot be created yet: {blocker} (topic=`{topic}`)")
 
-    async def with_partitions(self, topic: str) -> TopicRecord:
-        """Returns the topic's record for a Kafka client, first giving the topic partitions if it has none.
+    async def with_partitions(self, topic: str, clients: str = "Kafka") -> TopicRecord:
+        """Returns the topic's record for a Kafka or Pulsar client, first giving the topic partitions if it has none.
 
         The change is permanent, and durable on return.
 
@@ -370,7 +370,7 @@ class TopicCatalog:
             return record
         await self.check_kafka_allowed(topic)
         try:
-            stored = await self.change(topic, used_by_kafka)
+            stored = await self.change(topic, lambda one: used_by_kafka(one, clients))
         except CannotPartition as error:
             raise operation_refused(f"{error} topic=`{topic}`") from None
         self.written(stored)

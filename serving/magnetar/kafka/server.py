@@ -17,6 +17,8 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.groups import Backlog, GroupHooks
+from magnetar.broker_api.network.isolation import CHECK_S, Isolation
+from magnetar.broker_api.network.listener import ClientPort
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.failover import GroupFailover
@@ -43,8 +45,6 @@ from magnetar.kafka.handlers.topics import TopicRequests
 from magnetar.kafka.handlers.transaction_admin import TransactionList
 from magnetar.kafka.handlers.transactions import TransactionHandler
 from magnetar.kafka.network.connection import ConnectionProtocol
-from magnetar.kafka.network.isolation import CHECK_S, Isolation
-from magnetar.kafka.network.listener import KafkaPort
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.node_ids import node_number
 from magnetar.kafka.network.request_memory import RequestMemory
@@ -95,7 +95,7 @@ class KafkaServer(GroupHooks):
         self._metrics = KafkaMetrics(registry or CollectorRegistry(), lambda: len(self._connections))
         self._handlers: Handlers = {}
         self.groups = self
-        self._port: KafkaPort | None = None
+        self._port: ClientPort | None = None
         self.address = ""
         """The address advertised to clients. It is set by `listen`."""
 
@@ -123,13 +123,15 @@ class KafkaServer(GroupHooks):
             authorizer = replace(broker.authorizer, check_current=isolation.check_current)
             return ConnectionProtocol(self._handlers, self._connections, self._memory, self._metrics, authorizer, kind)
 
-        self._port = KafkaPort(
+        self._port = ClientPort(
             settings.kafka_listen,
             broker.tasks.group(),
             new_connection,
             self._context,
             settings.kafka_connections_per_host,
             settings.kafka_require_tls,
+            protocol="Kafka",
+            ports=1 + bool(settings.pulsar_listen),
         )
         self.address = settings.kafka_advertised_address or f"{settings.kafka_host}:{self.port}"
         return replace(registration, kafka_address=self.address, kafka_node=node)

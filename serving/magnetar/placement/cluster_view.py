@@ -70,6 +70,7 @@ class LiveBroker:
     heartbeats: bool = False
     unfit: str = ""
     end_reason: str = ""
+    pulsar_address: str = ""
 
     @property
     def is_stopping(self) -> bool:
@@ -278,6 +279,7 @@ class ClusterView:
             registration.heartbeats,
             registration.unfit,
             registration.end_reason,
+            registration.pulsar_address,
         )
 
     def _sessions_changed(self, brokers: Iterable[LiveBroker]) -> None:

@@ -30,6 +30,7 @@ from magnetar.runtime.supervisor import Supervisor
 if TYPE_CHECKING:
     from magnetar.kafka.server import KafkaServer
     from magnetar.node.tls import ServerCertificate
+    from magnetar.pulsar.server import PulsarServer
 
 
 def run_broker(settings: BrokerSettings, on_ready: Callable[[Ready], None]) -> None:
@@ -67,6 +68,7 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
         settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None
     )
     kafka = kafka_server(settings, store, keyspace, registry, certificate)
+    pulsar = pulsar_server(settings, registry, certificate)
     broker = await Broker.start(
         settings,
         store,
@@ -77,7 +79,7 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
         schedule_target=LateScheduleTarget,
         peer_transport=open_peer_transport,
         encrypted=certificate,
-        protocols=[kafka] if kafka else [],
+        protocols=[one for one in (kafka, pulsar) if one],
         identity_provider=await identity_provider(settings, registry, parts),
     )
     probes = Supervisor(structlog.get_logger("magnetar.ledger"))
@@ -97,6 +99,7 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
         broker.tls_address,
         "" if kafka is None else kafka.address,
         broker.access.mode is AccessMode.ENFORCE,
+        "" if pulsar is None else pulsar.address,
     )
 
 
@@ -114,3 +117,14 @@ def kafka_server(
     from magnetar.kafka.server import KafkaServer
 
     return KafkaServer(store, keyspace, registry, None if certificate is None else certificate.context)
+
+
+def pulsar_server(
+    settings: BrokerSettings, registry: CollectorRegistry, certificate: ServerCertificate | None
+) -> PulsarServer | None:
+    """Like `kafka_server`, for Pulsar's clients."""
+    if not settings.pulsar_listen:
+        return None
+    from magnetar.pulsar.server import PulsarServer
+
+    return PulsarServer(registry, None if certificate is None else certificate.context)

@@ -76,6 +76,7 @@ class Ready:
     tls_address: str = ""
     kafka: str = ""
     is_enforced: bool = False
+    pulsar: str = ""
 
 
 async def never() -> str:
@@ -150,11 +151,16 @@ def _check_reachable(settings: Listening) -> None:
             "Kafka clients need an address that they can connect to: set it with --set "
             f"kafka_advertised_address=HOST:PORT (kafka_listen=`{settings.kafka_listen}`)"
         )
+    if isinstance(settings, BrokerSettings) and settings.pulsar_listen and is_every_interface(settings.pulsar_host):
+        raise RoleError(
+            "Pulsar clients need an address that they can connect to: set it with --set "
+            f"pulsar_advertised_address=HOST:PORT (pulsar_listen=`{settings.pulsar_listen}`)"
+        )
 
 
 def exposed(settings: Listening, is_enforced: bool) -> list[str]:
     """Returns the addresses at which other hosts can use the role without a token or certificate."""
-    ports = [getattr(settings, key, "") for key in ("listen", "tls_listen", "kafka_listen")]
+    ports = [getattr(settings, key, "") for key in ("listen", "tls_listen", "kafka_listen", "pulsar_listen")]
     if is_enforced or not any(ports):
         return []
     listening = (*ports, settings.http_address)

@@ -38,7 +38,7 @@ from magnetar.node.settings_loading import SettingsError, assigned_values, make_
 from magnetar.node.telemetry import HttpServer, new_registry
 from magnetar.node.wording import number_of
 from magnetar.roles.bookie import repair_workers
-from magnetar.roles.broker import kafka_server
+from magnetar.roles.broker import kafka_server, pulsar_server
 from magnetar.roles.errors import StandaloneError
 from magnetar.roles.identity_provider import identity_provider
 from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
@@ -94,10 +94,11 @@ class Standalone:
         bookies: The number of bookies. None means as many as the data directory has, or one.
         repair_bookie: A bookie whose directory was lost. It may start empty, because other bookies have its data.
         advertise: The host:port advertised to clients. If empty, this is the listen address or, when listening on all
-            interfaces, the address that each client connected to. Kafka clients use its host.
+            interfaces, the address that each client connected to. Kafka and Pulsar clients use its host.
         kafka_port: The port for Kafka clients, or None to disable them.
         secure: Whether clients need TLS and a token. A data directory stays secure once it was started this way.
         settings: Broker settings in the form `key=value`. They override the values derived from the other options.
+        pulsar_port: The port for Pulsar clients, or None to disable them.
     """
 
     data_dir: Path
@@ -110,6 +111,7 @@ class Standalone:
     kafka_port: int | None = None
     secure: bool = False
     settings: Sequence[str] = ()
+    pulsar_port: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +127,7 @@ class ReadyStandalone:
     bookies: int
     kafka: str = ""
     context: str = ""
+    pulsar: str = ""
 
 
 def run_standalone(
@@ -225,6 +228,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
     settings = await with_cluster_defaults(_broker_settings(standalone, count, security), store, keyspace)
     certificate = security.certificate if security else await own_certificate("broker", settings, registry, parts)
     kafka = kafka_server(settings, store, keyspace, registry, certificate)
+    pulsar = pulsar_server(settings, registry, certificate)
     broker = await Broker.start(
         settings,
         store,
@@ -234,7 +238,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         schedule_target=LateScheduleTarget,
         peer_transport=open_peer_transport,
         encrypted=certificate,
-        protocols=[kafka] if kafka else [],
+        protocols=[one for one in (kafka, pulsar) if one],
         identity_provider=await identity_provider(settings, registry, parts),
     )
     broker.tasks.adopt(*parts.supervisors)
@@ -254,6 +258,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         data_dir=str(data_dir),
         bookies=count,
         kafka="" if kafka is None else f"{here}:{kafka.port}",
+        pulsar="" if pulsar is None else f"{'pulsar' if security is None else 'pulsar+ssl'}://{here}:{pulsar.port}",
         context="" if security is None else str(security.write_context(standalone.advertise or f"{here}:{port}")),
     )
 
@@ -329,6 +334,7 @@ def _broker_settings(standalone: Standalone, bookies: int, security: StandaloneS
             "cluster": CLUSTER,
             **ports,
             "kafka_listen": "" if standalone.kafka_port is None else f"{standalone.host}:{standalone.kafka_port}",
+            "pulsar_listen": "" if standalone.pulsar_port is None else f"{standalone.host}:{standalone.pulsar_port}",
             "ensemble_size": write_quorum,
             "write_quorum": write_quorum,
             "ack_quorum": write_quorum // 2 + 1,
@@ -336,7 +342,7 @@ def _broker_settings(standalone: Standalone, bookies: int, security: StandaloneS
             "tier_dir": str(standalone.data_dir / "tier"),
             "lease_s": STANDALONE_LEASE_S,
         },
-        "--host, --port, --kafka-port or --advertise",
+        "--host, --port, --kafka-port, --pulsar-port or --advertise",
         standalone.settings,
     )
     if settings.ensemble_size > bookies:

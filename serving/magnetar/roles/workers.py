@@ -1,7 +1,7 @@
 """Runs several brokers on one host, one per process, and starts, restarts and stops them together.
 
 1. Worker i is the broker `<id>-<i>`. It listens on port + 2i, serves HTTP on that port + 1, and serves Kafka clients on
-   the Kafka port + i. With port 0, each worker uses free ports.
+   the Kafka port + i, and likewise Pulsar clients. With port 0, each worker uses free ports.
 2. If a worker exits before it has started serving, all workers are stopped, and the command exits with that worker's
    error message.
 3. A worker that exits after it has started serving is restarted after an increasing delay, at most RESTARTS_MAX times
@@ -54,7 +54,7 @@ def worker_assignments(settings: BrokerSettings, number: int) -> list[str]:
         address = getattr(settings, key)
         if address:
             assignments.append(f"{key}={_shifted(address, number)}")
-    for key in ("kafka_listen", "kafka_advertised_address"):
+    for key in ("kafka_listen", "kafka_advertised_address", "pulsar_listen", "pulsar_advertised_address"):
         address = getattr(settings, key)
         if address:
             assignments.append(f"{key}={_shifted(address, number, ports=1)}")

@@ -49,9 +49,10 @@ from magnetar.shard.producers.snapshot import (
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.shard.work import AttachedWork
 from magnetar.v1 import common_pb2
-from magnetar.wire.batch import only_subscription, parse_header, slots
+from magnetar.wire.batch import extensions, only_subscription, parse_header, slots
 from magnetar.wire.idempotency import fingerprints_in
 from magnetar.wire.names import LINK
+from magnetar.wire.pulsar.extension import sequence_marks
 from magnetar.wire.replicated import PERIODIC, Source, is_replicated, source_of
 from magnetar.wire.tags import is_tag
 
@@ -652,6 +653,8 @@ async def _replay(shard_log: ManagedLog, table: ProducerTable) -> None:
                     if table.keys is None:
                         table.keys = KeyTable(shard_log.shard_id)
                     table.keys.remember(found, batch.first_offset, entry.publish_time_us)
+                for mark in sequence_marks(header.producer_id, extensions(batch.batch, header)):
+                    table.stored_elsewhere(*mark, entry.publish_time_us)
                 table.replay(stored, batch.first_offset + header.count, entry.publish_time_us)
             table.covered_offset = max(table.covered_offset, entry.end_offset)
 

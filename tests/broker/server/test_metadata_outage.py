@@ -9,9 +9,9 @@ import pytest
 from confluent_kafka import Consumer, Producer
 
 from magnetar.broker.broker import Broker
+from magnetar.broker_api.network.isolation import CONFIRMATIONS, Isolation
 from magnetar.client import LATEST, DeadLetter, connect
 from magnetar.client.errors import ClusterUnavailable
-from magnetar.kafka.network.isolation import CONFIRMATIONS, Isolation
 from magnetar.v1 import broker_pb2, common_pb2, schemas_pb2
 from magnetar.wire.names import REDRIVE
 from testing.bookie_cluster import KEYSPACE

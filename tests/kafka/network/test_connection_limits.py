@@ -2,15 +2,15 @@
 
 import asyncio
 
+from magnetar.broker_api.network.connection_limits import NOTICE_S, ConnectionLimits
 from magnetar.client import connect
-from magnetar.kafka.network.connection_limits import NOTICE_S, ConnectionLimits
 from magnetar.kafka.protocol.apis import ApiKey
 from testing.broker_world import eventually
 from testing.kafka_client import RawKafkaClient
 
 
 def test_a_host_at_its_limit_leaves_the_rest_of_the_port_to_others():
-    limits = ConnectionLimits(3, 2)
+    limits = ConnectionLimits(3, 2, "Kafka")
     assert [bool(limits.admit(host, 0)) for host in "aaabc"] == [False, False, True, False, True]
     assert "port is full" in limits.notices(NOTICE_S)[0]
     limits.release("a")

@@ -43,7 +43,7 @@ class Kafka(TopicFeature):
 
     def attach(self) -> None:
         self.ports: dict[str, SimulatedPort] = {}
-        server.KafkaPort = partial(SimulatedPort, self.ports)
+        server.ClientPort = partial(SimulatedPort, self.ports)
         for site in self.run.sites:
             site.world.kafka = partial(server.KafkaServer, keyspace=site.world.keyspace)
         self.shared.groups.append(GROUP)

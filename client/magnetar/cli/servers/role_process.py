@@ -112,7 +112,7 @@ def announcing() -> Iterator[None]:
 def print_ready(ready: Ready, output: Output) -> None:
     """Prints one line on stdout saying that the role is ready."""
     if output is Output.json:
-        optional = ("tls_address", "kafka")
+        optional = ("tls_address", "kafka", "pulsar")
         shown = {name: value for name, value in asdict(ready).items() if value or name not in optional}
         del shown["is_enforced"]
         emit_json(shown)
@@ -120,7 +120,8 @@ def print_ready(ready: Ready, output: Output) -> None:
         name = f"{ready.role} {ready.id}".strip()
         tls = f", with TLS at {ready.tls_address}" if ready.tls_address else ""
         kafka = f", Kafka clients at {ready.kafka}" if ready.kafka else ""
-        print(f"magnetar {name}: serves at {ready.address}{tls}{kafka}, http://{ready.http}")
+        pulsar = f", Pulsar clients at {ready.pulsar}" if ready.pulsar else ""
+        print(f"magnetar {name}: serves at {ready.address}{tls}{kafka}{pulsar}, http://{ready.http}")
 
 
 def warn_of_exposure(addresses: list[str]) -> None:

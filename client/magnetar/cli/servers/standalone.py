@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -26,6 +26,16 @@ from magnetar.rpc.address import BROKER_PORT, bracketed, split_address
 
 if TYPE_CHECKING:
     from magnetar.roles.standalone import ReadyStandalone
+
+HttpPortOption = Annotated[
+    int | None, typer.Option(min=0, max=65535, help="Port for /metrics, /livez, /readyz; default: port + 1.")
+]
+KafkaPortOption = Annotated[
+    int | None, typer.Option(min=0, max=65535, help="Port for Kafka clients, usually 9092; default: none.")
+]
+PulsarPortOption = Annotated[
+    int | None, typer.Option(min=0, max=65535, help="Port for Pulsar clients, usually 6650; default: none.")
+]
 
 
 def _host(text: str) -> str:
@@ -53,7 +63,8 @@ def print_ready(where: ReadyStandalone, gateway: Addresses | None, output: Outpu
         return
     bookies = number_of(where.bookies, "bookie")
     kafka = f"Kafka {where.kafka}, " if where.kafka else ""
-    print(f"magnetar standalone: server {where.server}, {kafka}{where.http}, {bookies}, {where.data_dir}")
+    pulsar = f"{where.pulsar}, " if where.pulsar else ""
+    print(f"magnetar standalone: server {where.server}, {kafka}{pulsar}{where.http}, {bookies}, {where.data_dir}")
     if where.context:
         print(f"magnetar standalone: secure; connect with --context {where.context}")
 
@@ -110,12 +121,9 @@ def standalone(
     ),
     host: Annotated[str, typer.Option(parser=_host, metavar="HOST", help="Address to listen on.")] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65535, help="Port for clients. 0 picks a free port.")] = 7650,
-    http_port: Annotated[
-        int | None, typer.Option(min=0, max=65535, help="Port for /metrics, /livez, /readyz; default: port + 1.")
-    ] = None,
-    kafka_port: Annotated[
-        int | None, typer.Option(min=0, max=65535, help="Port for Kafka clients, usually 9092; default: none.")
-    ] = None,
+    http_port: HttpPortOption = None,
+    kafka_port: KafkaPortOption = None,
+    pulsar_port: PulsarPortOption = None,
     bookies: Annotated[
         int | None,
         typer.Option(min=1, max=9, help=("Number of bookies. Default: as many as the data directory has, or 1.")),
@@ -169,6 +177,7 @@ def standalone(
     settings = roles.Standalone(
         data_dir, host, port, http_port, bookies, repair_bookie, advertise or "", kafka_port, secure, assignments
     )
+    settings = replace(settings, pulsar_port=pulsar_port)
     try:
         roles.run_standalone(settings, ready, before_stop)
     except (StandaloneError, StartError) as error:

@@ -570,6 +570,7 @@ def encode_topic(record: TopicRecord) -> bytes:
         exact_retention=record.exact_retention,
         created_by=record.created_by,
         used_by_pulsar=record.used_by_pulsar,
+        is_partitioned=record.is_partitioned,
         restoring=record.restoring,
         lost_tails=[
             pb.LostTail(shard_id=one.shard_id, epoch=one.epoch, offset=one.offset, leader_epoch=one.leader_epoch)
@@ -601,6 +602,7 @@ def decode_topic(data: bytes) -> TopicRecord:
         exact_retention=message.exact_retention,
         created_by=message.created_by,
         used_by_pulsar=message.used_by_pulsar,
+        is_partitioned=message.is_partitioned,
         restoring=message.restoring,
         lost_tails=tuple(LostTail(one.shard_id, one.epoch, one.offset, one.leader_epoch) for one in message.lost_tails),
         exclusivity=Exclusivity(message.exclusive_epoch, message.exclusive),
@@ -1024,6 +1026,7 @@ def encode_broker(registration: BrokerRegistration) -> bytes:
         internal_address=registration.internal_address,
         plain_metadata=registration.plain_metadata,
         kafka_address=registration.kafka_address,
+        pulsar_address=registration.pulsar_address,
         kafka_node=registration.kafka_node,
         heartbeats=registration.heartbeats,
         unfit=registration.unfit,
@@ -1045,6 +1048,7 @@ def decode_broker(data: bytes) -> BrokerRegistration:
         internal_address=message.internal_address,
         plain_metadata=message.plain_metadata,
         kafka_address=message.kafka_address,
+        pulsar_address=message.pulsar_address,
         kafka_node=message.kafka_node,
         heartbeats=message.heartbeats,
         unfit=message.unfit,

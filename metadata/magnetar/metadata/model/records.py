@@ -716,6 +716,7 @@ class TopicRecord:
         created_by: The principal that created the topic, if that principal had a topic limit at the time.
         lost_tails: The accepted losses in the topic's partitions, oldest first (see `restored_ends.py`).
         used_by_pulsar: Whether Pulsar's clients have published or subscribed, which rules out geo-replication.
+        is_partitioned: Whether Pulsar's clients see partitions even while the topic has only one.
         restoring: While the topic is being restored from an archive, the name of the archive object that describes the
             topic.
     """
@@ -740,6 +741,7 @@ class TopicRecord:
     geo: TopicLink = NEVER_LINKED
     lost_tails: tuple[LostTail, ...] = ()
     used_by_pulsar: bool = False
+    is_partitioned: bool = False
 
     @property
     def restore_skips(self) -> int:
@@ -980,6 +982,7 @@ class BrokerRegistration:
     heartbeats: bool = False
     unfit: str = ""
     end_reason: str = ""
+    pulsar_address: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -294,6 +294,14 @@ class Property(_message.Message):
     value: str
     def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
 
+class MessageProperty(_message.Message):
+    __slots__ = ("name", "value")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    name: bytes
+    value: bytes
+    def __init__(self, name: _Optional[bytes] = ..., value: _Optional[bytes] = ...) -> None: ...
+
 class Envelope(_message.Message):
     __slots__ = ("producer", "sequence", "highest_sequence", "publish_time_ms", "deliver_at_ms", "schema_version", "batch_size", "codec", "plain_bytes", "properties", "key", "key_is_base64", "key_is_null", "ordering_key", "event_time_ms", "value_is_null", "encryption_keys", "source_cluster", "marker", "transaction_low", "transaction_high", "chunk_count")
     class Codec(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import TypeVar
 
 from magnetar.broker.admin.tier import TierAdmin
-from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port
+from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port, without_pulsar_port
 from magnetar.broker.health.down_servers import down_servers
 from magnetar.broker.health.held_shards import HeldShards, SealedShards
 from magnetar.broker.health.incidents import Incident, incidents_of
@@ -160,7 +160,7 @@ class HealthAdmin:
                 "bookies are not balanced automatically: turn that on with `magnetar rebalance auto --on`, or choose "
                 "--off to hide this notice"
             )
-        findings.of_brokers += without_kafka_port(brokers.values())
+        findings.of_brokers += without_kafka_port(brokers.values()) + without_pulsar_port(brokers.values())
         sealed = SealedShards()
         async for shards in _in_slices(summaries.shards):
             for shard in shards:

@@ -401,6 +401,15 @@ class Findings:
         return problems
 
 
+def without_pulsar_port(brokers: Collection[BrokerRegistration]) -> list[str]:
+    """Like `without_kafka_port`, for Pulsar's clients."""
+    missing = [broker.broker_id for broker in brokers if not broker.pulsar_address]
+    return [
+        f"broker {name}: Pulsar clients cannot reach the partitions that it serves: set pulsar_listen on this broker"
+        for name in (missing if len(missing) < len(brokers) else ())
+    ]
+
+
 def without_kafka_port(brokers: Collection[BrokerRegistration]) -> list[str]:
     """Returns one notice for each broker without a Kafka port, or nothing if no broker has such a port."""
     if not any(broker.kafka_address for broker in brokers):

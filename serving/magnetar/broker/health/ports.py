@@ -118,6 +118,11 @@ class PortChecks:
 
 def _client_ports(broker: BrokerRegistration) -> Iterator[pb.ServerPort]:
     plain = "" if broker.address in (broker.internal_address, broker.tls_address) else broker.address
-    for address, is_tls in ((broker.tls_address, True), (plain, False), (broker.kafka_address, False)):
+    for address, is_tls in (
+        (broker.tls_address, True),
+        (plain, False),
+        (broker.kafka_address, False),
+        (broker.pulsar_address, False),
+    ):
         if address and not is_every_interface(split_address(address)[0]):
             yield pb.ServerPort(role="broker", id=broker.broker_id, address=address, is_tls=is_tls)

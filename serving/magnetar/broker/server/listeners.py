@@ -77,6 +77,11 @@ class Listeners:
                 "the Kafka port accepts plain text: when all Kafka clients use TLS, set kafka_require_tls=true "
                 f"(kafka_listen=`{settings.kafka_listen}`)"
             )
+        if mode is AccessMode.ENFORCE and settings.pulsar_listen and not settings.pulsar_require_tls:
+            found.append(
+                "the Pulsar port accepts plain text: when all Pulsar clients use TLS, set pulsar_require_tls=true "
+                f"(pulsar_listen=`{settings.pulsar_listen}`)"
+            )
         if mode is AccessMode.ENFORCE and settings.isolate_tenants is False:
             found.append(
                 "tenants can read each other's schemas by id, and their topic names in /metrics unless "

@@ -71,6 +71,7 @@ def restoring_topic(
         exact_retention=old.exact_retention,
         restoring=source,
         used_by_pulsar=old.used_by_pulsar,
+        is_partitioned=old.is_partitioned,
     )
 
 

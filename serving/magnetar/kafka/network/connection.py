@@ -19,6 +19,7 @@ from typing import Any, TypeAlias, cast
 
 import structlog
 
+from magnetar.broker_api.network.listener import ClientConnection, address_of
 from magnetar.kafka.network.flow import ConnectionFlow
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.request_memory import RequestMemory
@@ -83,7 +84,7 @@ Written: TypeAlias = list[Any]
 log = structlog.get_logger("magnetar.kafka")
 
 
-class ConnectionProtocol(asyncio.Protocol):
+class ConnectionProtocol(ClientConnection):
     """The asyncio protocol of one client connection.
 
     `connections` is the set of open connections, and `memory` is the budget that they share for large requests.
@@ -126,7 +127,7 @@ class ConnectionProtocol(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports are not subclasses of Transport
-        peer, local = (_address(transport.get_extra_info(name)) for name in ("peername", "sockname"))
+        peer, local = (address_of(transport.get_extra_info(name)) for name in ("peername", "sockname"))
         self._request_queue = RequestQueue(self._transport, self._memory, self.disconnect, _host(peer), self._is_slow)
         self._flow = ConnectionFlow(self._request_queue, self._send_completed)
         self._connection = KafkaConnection(peer, local, self.disconnect, self._authorizer, self._port, self._flow)
@@ -417,14 +418,6 @@ def _encoded(header: RequestHeader, response: Response | Written) -> Written:
     if response is None:
         return []
     return response if isinstance(response, list) else written_response(header, response)
-
-
-def _address(address: Any) -> str:
-    """Formats a socket address as `host:port`."""
-    if not isinstance(address, tuple):
-        return ""
-    host, port = address[:2]
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _host(address: str) -> str:

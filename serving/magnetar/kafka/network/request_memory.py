@@ -24,9 +24,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
-from typing import TypeAlias
 
+from magnetar.broker_api.network.slow_requests import SlowRequests
 from magnetar.kafka.network.fair_semaphore import FairSemaphore
 from magnetar.kafka.network.response_memory import UnreadResponses
 
@@ -35,9 +34,6 @@ PROMPT_BYTES_MAX = 64 << 20
 SLOW_BYTES_MAX = 64 << 20
 PROMPT_S = 1.0
 LONG_REQUESTS_MAX = 4
-
-Disconnect: TypeAlias = Callable[[str], None]
-"""Closes a connection with the given reason."""
 
 
 class PromptBudget:
@@ -74,33 +70,11 @@ class PromptBudget:
             self._released.set()
 
 
-class RequestMemory:
-    """The memory budgets that all connections share. A connection is identified by its `Disconnect` callback."""
+class RequestMemory(SlowRequests):
+    """The memory budgets that all connections share."""
 
     def __init__(self, prompt_bytes_max: int = PROMPT_BYTES_MAX, slow_bytes_max: int = SLOW_BYTES_MAX) -> None:
         self.prompt = PromptBudget(prompt_bytes_max)
         self.long_requests = FairSemaphore(LONG_REQUESTS_MAX)
         self.unread_responses = UnreadResponses()
-        self.slow_bytes = 0
-        self._slow_bytes_max = slow_bytes_max
-        self._slow: dict[Disconnect, tuple[str, int]] = {}
-        """The host of each connection, and the bytes of its slow requests."""
-
-    def count_slow(self, connection: Disconnect, host: str, size_bytes: int) -> None:
-        """Records the current size of a connection's slow requests, and closes connections if the budget is
-        exceeded."""
-        _, before_bytes = self._slow.pop(connection, ("", 0))
-        self.slow_bytes += size_bytes - before_bytes
-        if size_bytes:
-            self._slow[connection] = host, size_bytes
-        while size_bytes > before_bytes and self.slow_bytes > self._slow_bytes_max:
-            most = self._largest()
-            self.slow_bytes -= self._slow.pop(most)[1]
-            most("the client's slow requests hold memory that other clients need")
-
-    def _largest(self) -> Disconnect:
-        """Returns the largest connection of the host with the most bytes. Other hosts may have larger connections."""
-        hosts: Counter[str] = Counter()
-        for host, size_bytes in self._slow.values():
-            hosts[host] += size_bytes
-        return max(self._slow, key=lambda connection: (hosts[self._slow[connection][0]], self._slow[connection][1]))
+        super().__init__(slow_bytes_max)

@@ -15,7 +15,8 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from magnetar.kafka.network.request_memory import PROMPT_S, Disconnect, RequestMemory
+from magnetar.broker_api.network.slow_requests import Disconnect
+from magnetar.kafka.network.request_memory import PROMPT_S, RequestMemory
 from magnetar.kafka.protocol.requests import Frame, Frames
 
 WAITING_MAX = 16

@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from magnetar.broker_api.lookup import Client
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context
+from magnetar.pulsar.protocol.errors import Refusal
 
 NO_REQUEST = (1 << 64) - 1
 """The request id with which the broker closes a producer or a consumer."""
@@ -51,6 +52,9 @@ class PulsarClient(Client, Protocol):
     def disconnect(self, why: str) -> None:
         """Closes the connection. The client reconnects, and opens its producers and consumers again."""
 
+    def report(self, name: str, refusal: Refusal, topic: str = "") -> None:
+        """Counts and logs a refusal that the handler of a command answers by itself."""
+
     def allows(self, rule: Rule, resource: Resource | None) -> bool:
         """Like `check`, but returns the result and writes nothing to the audit log."""
 
@@ -63,6 +67,7 @@ Handler: TypeAlias = Callable[[Any], Coroutine[Any, Any, None] | None]
 
 If a handler returns a coroutine, it runs as a task while later commands are handled, and is cancelled when the
 connection closes. If either raises a `Refusal` or an operational error, the client gets the command's error response.
+The handler of `send` takes a pair of the body and the frame's content.
 """
 
 Handlers: TypeAlias = dict[str, Handler]

@@ -21,7 +21,6 @@ class ErrorCode(IntEnum):
     CONSUMER_BUSY = 5
     NOT_READY = 6
     QUOTA_HOLDS = 7
-    QUOTA_EXCEEDED = 8
     WRONG_CHECKSUM = 9
     UNSUPPORTED_VERSION = 10
     TOPIC_NOT_FOUND = 11
@@ -44,7 +43,7 @@ _CODES = {
     common_pb2.ERROR_REASON_CONSUMER_BUSY: ErrorCode.CONSUMER_BUSY,
     common_pb2.ERROR_REASON_NOT_AUTHORIZED: ErrorCode.NOT_AUTHORIZED,
     common_pb2.ERROR_REASON_UNAUTHENTICATED: ErrorCode.NOT_AUTHENTICATED,
-    common_pb2.ERROR_REASON_QUOTA_EXCEEDED: ErrorCode.QUOTA_EXCEEDED,
+    common_pb2.ERROR_REASON_QUOTA_EXCEEDED: ErrorCode.QUOTA_HOLDS,
     common_pb2.ERROR_REASON_SCHEMA_MISMATCH: ErrorCode.INCOMPATIBLE_SCHEMA,
 }
 
@@ -74,6 +73,9 @@ def refusal_of(error: Exception) -> Refusal | None:
     if isinstance(error, Refusal):
         return error
     known = rpc_error_of(error)
+    if known is not None and known.reason == common_pb2.ERROR_REASON_NOT_OWNER:
+        # Without these words, the C++ client closes the connection, which its other producers and consumers share.
+        return Refusal(f"Failed to acquire ownership: {known.message}", ErrorCode.NOT_READY)
     return None if known is None else Refusal(known.message, _CODES.get(known.reason, ErrorCode.NOT_ALLOWED))
 
 

@@ -21,6 +21,7 @@ from magnetar.wire import batch as batches
 from magnetar.wire import replicated, selection
 from magnetar.wire.batch import BatchBody, BatchHeader, Columns, MalformedBatch
 from magnetar.wire.entry import EntryBatch
+from magnetar.wire.pulsar.extension import ExtensionSlicer
 from magnetar.wire.replicated import Source
 from magnetar.wire.sparse import kafka_runs
 
@@ -152,7 +153,8 @@ class _Divider:
         self._slots = list(compress(batches.slots(stored.batch, header), mask))
         self._by_slot = sorted(range(len(self._slots)), key=self._slots.__getitem__)
         self._sorted_slots = sorted(self._slots)
-        self._extensions = [e for e in replicated.own_extensions(stored.batch, header) if e[0] != batches.TOMBSTONES]
+        extensions = [e for e in replicated.own_extensions(stored.batch, header) if e[0] != batches.TOMBSTONES]
+        self._extensions = ExtensionSlicer(extensions, header.count)
         positions: Sequence[int] = range(stored.first_offset, stored.end_offset)
         if replicated.is_replicated(stored.batch):
             positions = replicated.positions_of(stored.batch, header)
@@ -174,6 +176,7 @@ class _Divider:
         )
         deleted = bytes(_picked(body.deleted, chosen)) if body.deleted else b""
         tombstones = [(batches.TOMBSTONES, selection.pack(deleted))] if 1 in deleted else []
+        others = self._extensions.of(_picked(body.indices, chosen))
         data = batches.encode_batch(
             columns,
             producer_id=bytes(batches.PRODUCER_ID_SIZE),
@@ -183,7 +186,7 @@ class _Divider:
             slots=array("H", _picked(self._slots, chosen)) if self._header.keyed else None,
             slot=self._header.min_slot,
             codec=self._header.codec,
-            extensions=[replicated.origin_extension(source, positions), *tombstones, *self._extensions],
+            extensions=[replicated.origin_extension(source, positions), *tombstones, *others],
         )
         if len(data) > PIECE_BYTES_MAX:
             raise ValueError(f"a part of the batch is too large (bytes=`{len(data)}` max=`{PIECE_BYTES_MAX}`)")

@@ -382,7 +382,10 @@ class ProducerTable:
         return ready
 
     def stored_elsewhere(self, producer_id: bytes, sequence: int, time_us: int) -> None:
-        """Records that the log has the copy of a message that this named producer has published in another cluster."""
+        """Records that the log has the copy of a message that this named producer has published in another cluster.
+
+        The sequence marks of Pulsar's producers, which likewise have no batches of their own, also rise in this way.
+        """
         producer = self._producers.setdefault(producer_id, _Producer(1, time_us))
         if not producer.in_flight and sequence > producer.persisted:
             producer.persisted = producer.pushed = sequence

@@ -1,7 +1,7 @@
-"""Sends Kafka clients away from a broker that has lost the metadata store while other brokers still reach it.
+"""Sends Kafka and Pulsar clients away from a broker that has lost the metadata store while others still reach it.
 
-Those brokers take over its shards, which this broker cannot see, so it would keep naming itself as the leader. Kafka's
-protocol cannot mark metadata as stale, and a client asks another broker only if its connection fails. If no broker
+Those brokers take over its shards, which this broker cannot see, so it would keep naming itself as the leader. These
+protocols cannot mark metadata as stale, and a client asks another broker only if its connection fails. If no broker
 reaches the store, no shard can move, and the broker keeps serving.
 """
 
@@ -28,7 +28,7 @@ class Isolation:
         self._first = 0
 
     def check_current(self) -> None:
-        """Implements `Authorizer.check_current` for Kafka connections. Raises RpcError(UNAVAILABLE)."""
+        """Implements `Authorizer.check_current` for their connections. Raises RpcError(UNAVAILABLE)."""
         self._broker.authorizer.check_current()
         if self._confirmations >= CONFIRMATIONS and self._broker.lookup.is_cut_off():
             raise unavailable("this broker has no session in the metadata store, but others do: use another broker")

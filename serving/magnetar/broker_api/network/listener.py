@@ -1,4 +1,4 @@
-"""The listener for Kafka clients. TLS and plaintext share one port, so clients can be moved to TLS one by one.
+"""The port for Kafka or Pulsar clients. TLS and plaintext share it, so clients can be moved to TLS one by one.
 
 The first byte distinguishes them: a TLS connection starts with the byte 22, whereas a plaintext request starts with its
 length, whose first byte is at most 2.
@@ -13,11 +13,11 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
+from typing import Any
 
 import structlog
 
-from magnetar.kafka.network.connection import ConnectionProtocol
-from magnetar.kafka.network.connection_limits import ConnectionLimits
+from magnetar.broker_api.network.connection_limits import ConnectionLimits
 from magnetar.node.authorization import PortKind
 from magnetar.node.rpc import ListenError
 from magnetar.rpc.address import split_address
@@ -31,7 +31,7 @@ HANDSHAKE_S = 10.0
 CONNECTIONS_MAX = 10_000
 """The connection limit.
 
-It is also capped at half of the open file limit, so that the process can always open its data files.
+All ports together use at most half of the open file limit, so that the process can always open its data files.
 """
 RETRY_S = 0.1
 REJECTION_LOG_S = 10.0
@@ -48,34 +48,47 @@ SOCKET_OPTIONS = (
 """With these keepalive settings, a client whose host has disappeared is detected within 90 s."""
 TLS_RECORD = b"\x16"
 
-log = structlog.get_logger("magnetar.kafka")
+
+class ClientConnection(asyncio.Protocol):
+    async def closed(self) -> None:
+        """Waits until the socket is closed."""
+        raise NotImplementedError
 
 
-class KafkaPort:
-    """Accepts connections from Kafka clients. `number` is the bound port number.
+class ClientPort:
+    """Accepts connections from the clients of one protocol. `number` is the bound port number.
 
     Args:
         context: Returns the TLS context for each new connection. None disables TLS.
         per_host_max: The maximum number of connections from one host, or 0 for no limit.
         requires_tls: Whether plaintext connections are closed.
+        protocol: The protocol's name, with which the names of its settings begin.
+        ports: The number of such ports in this process.
     """
 
     def __init__(
         self,
         listen: str,
         tasks: Supervisor,
-        new_connection: Callable[[PortKind], ConnectionProtocol],
+        new_connection: Callable[[PortKind], ClientConnection],
         context: Callable[[], ssl.SSLContext] | None,
         per_host_max: int = 0,
         requires_tls: bool = False,
+        *,
+        protocol: str,
+        ports: int = 1,
     ) -> None:
         """Binds the port. Connections are refused until `serve` is called. Raises ListenError."""
         if requires_tls and context is None:
-            raise ListenError("kafka_require_tls needs a certificate: set tls_dir")
+            raise ListenError(f"{protocol.lower()}_require_tls needs a certificate: set tls_dir")
         self._requires_tls = requires_tls
         files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        total_max = CONNECTIONS_MAX if files_max == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files_max // 2)
-        self._limits = ConnectionLimits(total_max, per_host_max)
+        total_max = (
+            CONNECTIONS_MAX if files_max == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files_max // 2 // ports)
+        )
+        self._limits = ConnectionLimits(total_max, per_host_max, protocol)
+        self._protocol = protocol
+        self._log = structlog.get_logger(f"magnetar.{protocol.lower()}")
         self._new_connection = new_connection
         self._context = context
         self._clients = TaskSet()
@@ -83,23 +96,23 @@ class KafkaPort:
         self._accepting: asyncio.Task[None] | None = None
         host, port = split_address(listen)
         try:
-            family, kind, protocol, _name, address = socket.getaddrinfo(
+            family, kind, number, _name, address = socket.getaddrinfo(
                 host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
             )[0]
-            self._socket = socket.socket(family, kind, protocol)
+            self._socket = socket.socket(family, kind, number)
             self._socket.setblocking(False)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             self._socket.bind(address)
         except OSError as error:
             raise ListenError(
-                f"cannot listen for Kafka clients: choose another port (kafka_listen=`{listen}` "
+                f"cannot listen for {protocol} clients: choose another port ({protocol.lower()}_listen=`{listen}` "
                 f"cause=`{(error.strerror or str(error)).lower()}`)"
             ) from None
         self.number: int = self._socket.getsockname()[1]
 
     def serve(self) -> None:
         self._socket.listen(BACKLOG)
-        self._accepting = self._tasks.keep_running(self._accept, "accept Kafka clients")
+        self._accepting = self._tasks.keep_running(self._accept, f"accept {self._protocol} clients")
 
     def notices(self) -> list[str]:
         """Returns the health notices about the port's connection limits."""
@@ -119,17 +132,19 @@ class KafkaPort:
             try:
                 client, address = await loop.sock_accept(self._socket)
             except OSError as error:  # The client disconnected, or the process is out of file descriptors.
-                log.warning("a Kafka client could not connect", problem=str(error))
+                self._log.warning(f"a {self._protocol} client could not connect", problem=str(error))
                 await asyncio.sleep(RETRY_S)
                 continue
             if problem := self._limits.admit(address[0], loop.time()):
                 client.close()
                 if loop.time() - logged_s >= REJECTION_LOG_S:
                     logged_s = loop.time()
-                    log.warning("rejected the connection of a Kafka client", client=address[0], reason=problem)
+                    self._log.warning(
+                        f"rejected the connection of a {self._protocol} client", client=address[0], reason=problem
+                    )
                 await asyncio.sleep(0)  # `sock_accept` does not yield while more connections are waiting.
             else:
-                self._clients.spawn(self._hold(client, address[0]), name="hold a Kafka connection")
+                self._clients.spawn(self._hold(client, address[0]), name=f"hold a {self._protocol} connection")
 
     async def _hold(self, client: socket.socket, host: str) -> None:
         """Sets up a connection, and counts it against the limits until it is closed."""
@@ -139,7 +154,7 @@ class KafkaPort:
         finally:
             self._limits.release(host)
 
-    async def _connect(self, client: socket.socket) -> ConnectionProtocol | None:
+    async def _connect(self, client: socket.socket) -> ClientConnection | None:
         try:
             for level, option, value in SOCKET_OPTIONS:
                 client.setsockopt(level, option, value)
@@ -148,23 +163,27 @@ class KafkaPort:
             if first != TLS_RECORD and not self._requires_tls:
                 return await self._attach(client, PortKind.PLAIN, None)
             if self._context is None:
-                log.warning("a Kafka client requested TLS, but this broker has no certificate: set tls_dir")
+                self._log.warning(
+                    f"a {self._protocol} client requested TLS, but this broker has no certificate: set tls_dir"
+                )
             elif first == TLS_RECORD:
                 return await self._attach(client, PortKind.CLIENTS, self._context())
             elif first:
-                log.warning("rejected a Kafka client that does not use TLS", client=client.getpeername()[0])
+                self._log.warning(
+                    f"rejected a {self._protocol} client that does not use TLS", client=client.getpeername()[0]
+                )
             client.close()
         except (OSError, TimeoutError) as error:
-            log.info("a Kafka client did not finish connecting", problem=str(error) or "the client sent nothing")
+            self._log.info(
+                f"a {self._protocol} client did not finish connecting", problem=str(error) or "the client sent nothing"
+            )
             client.close()
         except asyncio.CancelledError:
             client.close()
             raise
         return None
 
-    async def _attach(
-        self, client: socket.socket, kind: PortKind, context: ssl.SSLContext | None
-    ) -> ConnectionProtocol:
+    async def _attach(self, client: socket.socket, kind: PortKind, context: ssl.SSLContext | None) -> ClientConnection:
         _, protocol = await asyncio.get_running_loop().connect_accepted_socket(
             lambda: self._new_connection(kind),
             client,
@@ -186,3 +205,11 @@ async def _first_byte(client: socket.socket) -> bytes:
             await arrived.wait()
         finally:
             loop.remove_reader(client.fileno())
+
+
+def address_of(address: Any) -> str:
+    """Formats a socket address as `host:port`."""
+    if not isinstance(address, tuple):
+        return ""
+    host, port = address[:2]
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

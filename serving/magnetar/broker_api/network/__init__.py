@@ -1,0 +1,1 @@
+"""What the ports for Kafka's and Pulsar's clients share: TLS and limits. Read `listener.py` first."""

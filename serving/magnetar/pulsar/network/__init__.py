@@ -1,0 +1,1 @@
+"""The connections of Pulsar's clients. Read `connection.py` first."""

@@ -1,0 +1,1 @@
+"""The producers of Pulsar's clients. Read `producer.py` first."""

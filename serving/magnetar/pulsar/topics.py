@@ -1,0 +1,192 @@
+"""Finds, creates and lists topics for Pulsar's clients, and names the owners of their partitions.
+
+1. A topic is created by its first producer or consumer, never by a lookup or by the name of a partition.
+2. From its first use on, a topic's shards never split or merge, as for Kafka's clients (`catalog/partitions.py`).
+3. A topic with one shard is not partitioned, unless it was created through Pulsar's API with one partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import NamedTuple
+
+from magnetar.broker_api.api import BrokerApi
+from magnetar.broker_api.lookup import Client
+from magnetar.catalog.errors import namespace_name, operation_refused, topic_not_found
+from magnetar.catalog.partitions import Partitions, partition_shards
+from magnetar.metadata.model.levels import PULSAR
+from magnetar.metadata.model.records import TopicPurpose, TopicRecord
+from magnetar.node.authorization import Resource, Rule
+from magnetar.node.rpc import RpcError, unavailable
+from magnetar.node.settings import is_every_interface
+from magnetar.pulsar.protocol.client import Handlers, PulsarClient
+from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
+from magnetar.pulsar.protocol.frames import frame
+from magnetar.pulsar.protocol.names import NO_PARTITION, Name, is_reachable, parse_name
+from magnetar.rpc.address import split_address
+from magnetar.v1 import common_pb2
+from magnetar.wire.pulsar import commands_pb2 as pb
+
+LISTED_MAX = 100_000
+"""The maximum number of partitions in the listing of a namespace."""
+
+
+class Partition(NamedTuple):
+    """The shard that a client's name for a topic or partition stands for."""
+
+    record: TopicRecord
+    name: Name
+    shard_id: int
+
+
+def partition_count(record: TopicRecord) -> int:
+    """Returns the number of partitions, which is 0 for a topic that is not partitioned."""
+    count = record.partitions or len(partition_shards(record))
+    return count if count > 1 or record.is_partitioned else 0
+
+
+def names_of(record: TopicRecord) -> list[Name]:
+    """Returns the name of each shard, in the order of the partitions."""
+    return [Name(record.topic, number) for number in range(partition_count(record))] or [Name(record.topic)]
+
+
+class Topics:
+    """Implements the rules in the module docstring. The methods raise Refusal, RpcError or MetadataError."""
+
+    def __init__(self, broker: BrokerApi) -> None:
+        self._broker = broker
+        self._catalog = broker.topics
+
+    async def partition(
+        self, client: Client, text: str, rule: Rule, subscription: str = "", *, may_create: bool = True
+    ) -> Partition:
+        """Resolves the name on which a client opens a producer or consumer, after checking its permission."""
+        name = parse_name(text)
+        client.check(rule, Resource(name.topic, subscription))
+        record = await self.record(client, name.topic, may_create=may_create and name.partition == NO_PARTITION)
+        if name.partition == NO_PARTITION and record.partitions > 1:
+            raise Refusal(f"the topic has partitions now: create the producer or consumer again (topic=`{name}`)")
+        return await self._partition(record, name)
+
+    async def record(self, client: Client, topic: str, *, may_create: bool = False) -> TopicRecord:
+        """Returns the record of a topic, whose shards are fixed from now on. The caller checks permissions."""
+        self._check_level()
+        record = await (
+            self._catalog.get_or_create(topic, caller=client.caller) if may_create else self._catalog.get(topic)
+        )
+        await self._catalog.admit_pulsar(record, marks=False)
+        return await self._broker.admin.partitions.complete(await self._catalog.with_partitions(topic, "Pulsar"))
+
+    async def create(self, client: Client, topic: str, partitions: int) -> TopicRecord:
+        """Creates a topic, which is not partitioned if `partitions` is 0. The caller checks permissions."""
+        self._check_level()
+        settings = Partitions(exact_retention=False, is_partitioned=partitions > 0)
+        return await self._broker.admin.partitions.create(topic, partitions or 1, settings, client.caller)
+
+    async def count(self, client: Client, text: str, may_create: bool = True) -> int:
+        """Returns the number of partitions. With `may_create`, a missing topic has the number that it would get."""
+        name, record = await self._find(client, text)
+        if record is None and not may_create:
+            raise topic_not_found(name.topic)
+        return 0 if record is None or name.partition != NO_PARTITION else partition_count(record)
+
+    async def owner(self, client: Client, text: str, local: str) -> str:
+        """Returns the `host:port` of a partition's broker. `local` is the address that the client has used."""
+        name, record = await self._find(client, text)
+        lookup, me = self._broker.lookup, self._broker.settings.id
+        owner = me if record is None else lookup.owner((await self._partition(record, name)).shard_id)
+        address = next((one.pulsar_address for one in lookup.brokers() if one.owner.broker_id == owner), "")
+        if not address:
+            raise unavailable(
+                f"the topic's broker is not known yet, or has no pulsar_listen setting: try again (topic=`{name}`)"
+            )
+        host, port = split_address(address)
+        return f"{split_address(local)[0]}:{port}" if is_every_interface(host) else address
+
+    async def listing(self, client: Client, namespace: str) -> list[TopicRecord]:
+        """Returns the topics that the client may see, except for schedule topics and dead letter topics."""
+        found, shards, authorize = [], 0, self._broker.authorizer.authorize
+        prefix = f"{namespace_name(namespace or '/')}/"
+        async for record, _ in self._catalog.beginning_with(prefix, last_known=self._broker.lookup.is_cut_off()):
+            if record.is_hidden or record.purpose is not None or not is_reachable(record.topic):
+                continue
+            if authorize(client.caller, Rule.TOPIC, Resource(record.topic)) is None:
+                found.append(record)
+                if (shards := shards + len(record.shards)) > LISTED_MAX:
+                    raise _too_many_topics(namespace)
+        return found
+
+    async def _find(self, client: Client, text: str) -> tuple[Name, TopicRecord | None]:
+        """Returns None for a topic that its first use will create."""
+        name = parse_name(text)
+        client.check(Rule.TOPIC, Resource(name.topic))
+        self._check_level()
+        try:
+            record = await self._catalog.get(name.topic)
+        except RpcError as error:
+            if error.reason != common_pb2.ERROR_REASON_TOPIC_NOT_FOUND or name.partition != NO_PARTITION:
+                raise
+            return name, None
+        if record.purpose is TopicPurpose.SCHEDULE:
+            raise topic_not_found(name.topic)
+        return name, await self._broker.admin.partitions.complete(record)
+
+    async def _partition(self, record: TopicRecord, name: Name) -> Partition:
+        shards = partition_shards(record)
+        if name.partition >= len(shards):  # Another broker may just have told the client of more partitions.
+            record = await self._catalog.read_current(name.topic)
+            shards = partition_shards(record)
+        if name.partition >= len(shards):
+            reason = f"the topic has no such partition (topic=`{name}` partitions=`{partition_count(record)}`)"
+            raise Refusal(reason, ErrorCode.TOPIC_NOT_FOUND)
+        return Partition(record, name, shards[max(name.partition, 0)])
+
+    def _check_level(self) -> None:
+        if PULSAR not in self._broker.features:
+            raise operation_refused(
+                "the cluster's feature level does not allow Pulsar's clients yet: run `magnetar cluster level --raise`"
+            )
+
+    # --- commands ---
+
+    def handlers(self, client: PulsarClient) -> Handlers:
+        writable = asyncio.Event()
+        client.on_writable.append(writable.set)
+        return {
+            "count_partitions": partial(self._count_partitions, client),
+            "find_owner": partial(self._find_owner, client),
+            "list_topics": partial(self._list_topics, client, asyncio.Lock(), writable),
+        }
+
+    async def _count_partitions(self, client: PulsarClient, request: pb.CountPartitions) -> None:
+        count = await self.count(client, request.topic, request.may_create)
+        client.send("partition_count", pb.PartitionCount(request_id=request.request_id, count=count, has_failed=False))
+
+    async def _find_owner(self, client: PulsarClient, request: pb.FindOwner) -> None:
+        if request.listener:
+            raise Refusal("listener names are not supported: remove the client's listener name")
+        address = await self.owner(client, request.topic, client.local)
+        owner = pb.Owner(request_id=request.request_id, outcome=pb.Owner.FOUND, is_final=True)
+        owner.url, owner.tls_url = f"pulsar://{address}", f"pulsar+ssl://{address}"
+        client.send("owner", owner)
+
+    async def _list_topics(
+        self, client: PulsarClient, turn: asyncio.Lock, writable: asyncio.Event, request: pb.ListTopics
+    ) -> None:
+        # A listing can take megabytes, so a connection gets one at a time, and only while the client reads them.
+        async with turn:
+            if not client.is_writable:
+                writable.clear()
+                await writable.wait()
+            is_stored = request.storage != pb.ListTopics.NOT_STORED
+            records = await self.listing(client, request.namespace) if is_stored else []
+            names = [str(name) for record in records for name in names_of(record)]
+            response = frame("topic_list", pb.TopicList(request_id=request.request_id, topics=names))
+            if len(response) > client.frame_bytes_max:
+                raise _too_many_topics(request.namespace)
+            client.write(response)
+
+
+def _too_many_topics(namespace: str) -> Refusal:
+    return Refusal(f"the namespace has too many topics to list: subscribe to them by name (namespace=`{namespace}`)")

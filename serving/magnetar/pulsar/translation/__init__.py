@@ -1,0 +1,1 @@
+"""Translates between Pulsar's messages and stored batches. Read `inward.py` first."""
