@@ -23,6 +23,7 @@ from magnetar.pulsar.network.metrics import PulsarMetrics
 from magnetar.pulsar.producers.session import Producers
 from magnetar.pulsar.protocol.client import Handlers, PulsarClient
 from magnetar.pulsar.protocol.errors import Refusal
+from magnetar.pulsar.schemas.service import Schemas
 from magnetar.pulsar.topics import Topics
 
 _NO_TRANSACTIONS = "Pulsar's transactions are not supported: create the client without transactions"
@@ -84,11 +85,12 @@ class PulsarServer:
         return replace(registration, pulsar_address=self.address)
 
     def _assemble(self, broker: BrokerApi) -> None:
-        topics = Topics(broker)
-        producers = Producers(broker, topics)
+        topics, schemas = Topics(broker), Schemas(broker)
+        producers = Producers(broker, topics, schemas)
         self._metrics.producers.set_function(lambda: len(producers.live))
         self._parts = [
             topics.handlers,
+            schemas.handlers,
             producers.handlers,
         ]
 

@@ -19,6 +19,7 @@ from magnetar.pulsar.producers.producer import Producer, table_id
 from magnetar.pulsar.protocol.client import Handlers, PulsarClient
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
 from magnetar.pulsar.protocol.frames import WrongChecksum, frame, parse_content
+from magnetar.pulsar.schemas.service import Schemas
 from magnetar.pulsar.topics import Partition, Topics
 from magnetar.pulsar.translation.inward import MESSAGES_MAX, NO_ENCRYPTION, translate
 from magnetar.shard.limits.accounts import DEBT_S_MAX
@@ -40,10 +41,11 @@ RATE_CHECK_S = 0.5
 class Producers:
     """The producers of all connections. `live` has them by shard and name."""
 
-    def __init__(self, broker: BrokerApi, topics: Topics) -> None:
+    def __init__(self, broker: BrokerApi, topics: Topics, schemas: Schemas) -> None:
         self.broker = broker
         self.live: dict[tuple[int, str], Producer] = {}
         self._topics = topics
+        self._schemas = schemas
         self._name_prefix = f"{broker.settings.id}-{broker.now_us():x}"
         self._numbers = itertools.count()
 
@@ -66,7 +68,8 @@ class Producers:
         if request.encrypts and (await self.broker.topics.keeping(topic)).compaction is not None:
             raise Refusal(NO_ENCRYPTION)
         await self.broker.topics.admit_pulsar(partition.record, marks=True)
-        version = b""
+        schema = request.schema if request.HasField("schema") else None
+        version = await self._schemas.for_producer(client, partition.record, schema)
         native = broker_pb2.OpenProducer(topic=topic, shard_id=partition.shard_id, producer_id=table_id(request.name))
         return partition, await self.broker.publishing.prepare(client, native), version
 
