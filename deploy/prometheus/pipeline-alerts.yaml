@@ -1,4 +1,4 @@
-# Alert rules for pipelines that run with --http-port. docs/pipelines/deploy.md describes them.
+# Alert rules for pipelines that run with --http-port. docs/reference/pipelines.md describes them.
 groups:
   - name: magnetar-pipelines
     rules:

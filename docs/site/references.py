@@ -36,8 +36,10 @@ def signature(name: str, function: Callable[..., Any], *, is_blocking: bool) -> 
 
 
 def members(name: str, value: type, *, is_blocking: bool) -> Iterator[str]:
-    """Yields a section for each public method and property that Magnetar defines for a class."""
+    """Yields a section for the constructor, and for each public method and property that Magnetar defines."""
     own = {key for base in value.__mro__ if base.__module__.startswith("magnetar") for key in vars(base)}
+    if inspect.isfunction(constructor := vars(value).get("__init__")) and "Args:" in (constructor.__doc__ or ""):
+        yield f"{signature(name, constructor, is_blocking=False)}\n\n{docstring(constructor)}"
     for key in sorted(key for key in own if key[0] != "_"):
         member = getattr(value, key)
         if isinstance(member, property):
@@ -67,13 +69,16 @@ PAGES: dict[str, tuple[str, Callable[[], str]]] = {
     "reference/api-asyncio.md": ("Asyncio client API", partial(api, "magnetar.client", "magnetar.client.admin")),
     "reference/api-blocking.md": (
         "Blocking client API",
-        partial(api, "magnetar.client.sync", "magnetar.client.testing"),
+        partial(api, "magnetar.client.sync", "magnetar.client.app", "magnetar.client.testing"),
     ),
     "reference/api-integrations.md": (
         "Integrations API",
         partial(api, *(f"magnetar.integrations.{name}" for name in ("outbox", "tracing", "taskiq"))),
     ),
     "reference/api-archive.md": ("Archive API", partial(api, "magnetar.archive")),
-    "reference/api-pipelines.md": ("Pipelines API", partial(api, "magnetar.pipelines", "magnetar.pipelines.testing")),
+    "reference/api-pipelines.md": (
+        "Pipelines API",
+        partial(api, "magnetar.pipelines", *(f"magnetar.pipelines.{name}" for name in ("testing", "dlt"))),
+    ),
 }
 """The title and the generator of each page, by its path."""

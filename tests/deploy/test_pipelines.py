@@ -224,7 +224,9 @@ def test_values_that_cannot_work_are_refused(values: str, words: str) -> None:
 
 def test_the_manual_describes_each_value_and_alert() -> None:
     schema = json.loads((CHART / "values.schema.json").read_text())["properties"]["pipelines"]
-    first_cells = re.findall(r"^\| (`[^|]*`) \|", PAGE.read_text(), re.MULTILINE)
+    sections = (ROOT / "docs/reference/pipelines.md").read_text().split("\n## ")
+    tables = "".join(one for one in sections if one.startswith(("Helm values\n", "Alerts\n")))
+    first_cells = re.findall(r"^\| (`[^|]*`) \|", tables, re.MULTILINE)
     assert {*re.findall(r"`(\w+)`", " ".join(first_cells))} == {*schema["additionalProperties"]["properties"], *ALERTS}
 
 

@@ -56,6 +56,9 @@ class TopicSummary:
 class ArchivedTopic:
     """The messages that a topic's archive retained when `open_topic` was called.
 
+    They can include messages that retention or Kafka's DeleteRecords has dropped, because an object is deleted only
+    when all its messages are dropped. A topic that is restored from the archive gets those messages too.
+
     Attributes:
         topic: The full name.
         id: See `TopicSummary`.
@@ -79,6 +82,9 @@ class ArchivedTopic:
 
         The columns are those of `MessageBatch.to_arrow`. Shards are read one after another, with ancestors first, so
         the messages of each key are in order.
+
+        `value` has the fields of all schema versions, with the types of pipelines, and is null for a tombstone. In
+        `properties`, the bytes of a Kafka header that are not UTF-8 appear as U+FFFD, although the archive keeps them.
 
         Args:
             since: Omits the messages that were published before this time.

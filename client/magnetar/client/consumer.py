@@ -387,6 +387,10 @@ class Consumer(Receiver[ValueT_co]):
 
         Messages fetched before the seek are no longer delivered, and acknowledging them has no effect.
 
+        Each shard moves separately, so two consumers that seek at once can leave the shards at different positions.
+        `admin.subscriptions.seek` has no such limit. After a split or merge, the call can return shortly before an old
+        shard has moved, and other consumers can meanwhile receive messages from its former position.
+
         Args:
             position: EARLIEST, LATEST, a time or a message id. A message id moves only the cursor of its own shard, and
                 that message is delivered again.

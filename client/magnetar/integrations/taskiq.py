@@ -48,6 +48,16 @@ class MagnetarBroker(AsyncBroker):
     A task is durable when `kiq` returns, and goes to another worker if its worker is lost before acknowledging it. The
     label `deliver_after` postpones the first run of a task by that many seconds.
 
+    The label `delay` postpones both the first run and the retries of `SmartRetryMiddleware`. In the `@broker.task` of a
+    task that the middleware retries, it postpones only the retries.
+
+    If a middleware raises, the task is delivered again when `ack_timeout` expires or the worker exits. That timeout
+    excludes the time in the buffer of `--max-prefetch`, and does not cancel the running attempt. With
+    `--ack-type when_received`, a killed worker loses its running tasks.
+
+    During an outage, `kiq` raises `SendTaskError` after the client's timeout. If `context.requeue()` cannot store a
+    task, it raises, and the task is delivered again unless it was already acknowledged.
+
     Args:
         servers: The addresses of the cluster, as for `connect`.
         topic: The topic that holds the tasks.

@@ -44,6 +44,19 @@ _tracer: trace.Tracer = trace.NoOpTracer()
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
     """Turns tracing on for the asyncio client and the blocking client. Call it before you create producers.
 
+    `send` and `send_many` record a span `send TOPIC`, which ends when the messages are stored. `send_nowait` and
+    transactions record `create TOPIC`, which does not show whether they were stored. Handlers and `with message:`
+    blocks record `process TOPIC`, which links to the sender, has its baggage, and fails at an exception or a
+    cancellation. Receiving and acknowledging record nothing.
+
+    The configured propagators write the context into the properties, where it counts towards the size limit. A message
+    whose properties already have a context keeps it, and the `send` span links to it.
+
+    Spans contain no payloads, keys or properties. They have `error.type`, and these attributes under `messaging.`,
+    following OpenTelemetry's conventions: `system` ("magnetar"), `operation.name`, `operation.type`,
+    `destination.name`, `destination.subscription.name`, `destination.partition.id` (the shard), `message.id` (the
+    original id), `message.body.size`, `batch.message_count` and `magnetar.redelivery_count`.
+
     Args:
         tracer_provider: The provider that receives the spans. None uses OpenTelemetry's global provider.
     """

@@ -51,6 +51,10 @@ def topics(prefix: str = "", **connection: Any) -> Any:
 
     The value of the primary key becomes the message key. A load that is repeated after a crash stores no duplicates.
 
+    That holds for 7 days, because brokers remember sequence numbers for that long.
+
+    A decimal is published as a JSON string if a double would round it. So are NaN and infinity in an Arrow table.
+
     Args:
         prefix: Text put before the table name, such as `crm-`, or `tenant/namespace/` for topics outside
             `public/default`.
@@ -75,6 +79,10 @@ def rows(topic: str, *, name: str | None = None, start: Start | None = None, **c
     Each row has the columns `_shard` and `_offset`. dlt merges on these columns, so loading a row again changes
     nothing. `_key` holds the message key. If a message is not a JSON object, or has a value that dlt cannot store, the
     message's text is put in `_payload`.
+
+    The run fails if messages were deleted before it read them. `start=EARLIEST` continues at the oldest remaining one.
+    It also fails if the topic has lost loaded messages, as it can in a restore, because new messages reuse their
+    offsets. One run with `start=EARLIEST` replaces the rows at those offsets. To keep them, choose another `name`.
 
     Args:
         topic: The topic to read.

@@ -47,6 +47,10 @@ class Pipeline:
 
     `magnetar run FILE` runs the pipeline that a file defines.
 
+    The keys of a function's `state` are strings or integers. Its values are JSON values, tuples, sets, `Counter`
+    objects or any of the types of a row. Other subclasses, such as `defaultdict`, are read back as their base type.
+    Changes that the function makes to a value in place are saved.
+
     Attributes:
         name: The name under which the pipeline's state is stored. A later run with the same name resumes where the last
             run stopped, on any machine.
@@ -165,6 +169,11 @@ class Pipeline:
     ) -> None:
         """Declares how queries see a topic as a stream. A topic that is read with the defaults needs no declaration.
 
+        Queries see the `time` column as a TIMESTAMP in UTC, unless its schema or declaration makes it a TIMESTAMPTZ.
+
+        Message columns replace payload fields of the same names. `_properties` is a MAP(VARCHAR, VARCHAR). `_key` is a
+        VARCHAR, so a key that is not UTF-8 stops the run unless you declare `columns={"_key": "BLOB"}`.
+
         Args:
             topic: The topic to read.
             name: The name of the stream in SQL. Defaults to the last part of the topic name, with `-` and `.` replaced
@@ -199,6 +208,12 @@ class Pipeline:
 
         A message with an empty payload deletes its key.
 
+        With `key="id"`, the message key of a deletion must be the value of that column, such as `7` or `{"id": 7}`.
+        `magnetar run` reports the first deletion that matches no row.
+
+        The pipeline keeps its own copy of the rows, so the topic is free to delete them. A new pipeline sees only the
+        rows that the topic still has. The copy includes `message_columns`, so adding them later needs a reset.
+
         Args:
             topic: The topic to read.
             name: The name of the table in SQL, as in `stream`.
@@ -217,6 +232,9 @@ class Pipeline:
 
     def view(self, name: str, query: str) -> None:
         """Gives a query a name, under which later queries read its rows. The rows are not published.
+
+        A view becomes a part of each query that reads it, so it sees that query's windows. If it neither groups nor
+        sorts its rows, the query can read `window_start` and `window_end` from it, even if it does not select them.
 
         Example:
             pipeline.view("clean", "SELECT lower(page) AS page FROM clicks WHERE user_id IS NOT NULL")
@@ -250,6 +268,15 @@ class Pipeline:
 
         If an argument is NULL, the function is not called and the result is NULL, unless the parameter's annotation
         allows None.
+
+        A query must pass every argument, including those that have a default. The function receives them with the types
+        that they have in the query, whatever its annotations say. A sum of integers or a `DECIMAL(38,0)` is an `int`,
+        an interval without months is a `timedelta`, and JSON values and UUIDs are text.
+
+        The return annotation can be `bool`, `int`, `float`, `str`, `bytes`, `Decimal` for `DECIMAL(38,9)`, `date`,
+        `time`, `datetime`, `UUID`, `dict` for JSON, or a `list` of one of these. NumPy's numbers and arrays count as
+        Python's numbers and lists. An exception, or a value that does not fit the type exactly, fails the query for
+        that row.
 
         Example:
             @pipeline.function

@@ -97,7 +97,7 @@ gateway:
   # The origins whose web pages may call the gateways, such as https://shop.example.com.
   origins: []
 
-# Pipelines by name, each with a standby. docs/pipelines/deploy.md describes their values. To add one, use
+# Pipelines by name, each with a standby. docs/reference/pipelines.md describes their values. To add one, use
 # --set-file pipelines.NAME.code=FILE.py
 pipelines: {}
 

@@ -62,6 +62,19 @@ async def _wait_for_primary() -> None:
 class Periodic(OnlyAsync):
     """Publishes a message periodically while it is open. Create it with `Client.periodic`; use it with `async with`.
 
+    Each instance sends through the producer `periodic.NAME`, with the time as its sequence number. An instance whose
+    clock is ahead therefore publishes early, and the topic discards messages with earlier times. If a clock was far
+    ahead, change the name. Instances with different expressions publish at the times of both, and two replicated
+    clusters that cannot reach each other can each publish a message.
+
+    During an outage, an instance logs a warning and keeps trying for up to 6 days. Each instance writes to the metadata
+    store at each matching time, so a metadata outage delays the message. For intervals of a few seconds, run only a few
+    instances.
+
+    Daylight saving time neither drops nor repeats a fixed time such as `30 2 * * *`. A skipped time is published right
+    after the change, and a repeated one the first time. An expression with six fields, or whose minute or hour starts
+    with `*`, skips the missing hour and matches in both repeated hours.
+
     Attributes:
         topic: The full topic name.
         name: The name that all instances of this periodic message share.

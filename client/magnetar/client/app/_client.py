@@ -34,6 +34,9 @@ class SharedClient:
     """A blocking client that lives as long as its process. Get it with `shared`.
 
     It connects on first use, and again after a fork or `close`. When the process exits, it flushes its producers.
+
+    It also flushes and disconnects before a fork. A child cannot connect if it was forked during `run`, inside
+    `connection()`, or during a call that did not end within 5 s.
     """
 
     def __init__(self, connect: Callable[[], sync.Client]) -> None:
@@ -104,6 +107,9 @@ class SharedClient:
         """Runs a worker for each consumer, until a stop signal arrives, a consumer is stopped or a worker fails.
 
         The call waits for a cluster that is unavailable. Each worker behaves as in `magnetar.client.QueueConsumer.run`.
+
+        `/readyz` fails while a consumer reaches none of its shards, and during a shutdown. `/livez` fails only if all
+        threads of a worker hang. For an `async def` handler, the context manager of `around` may be asynchronous.
 
         Args:
             handlers: The handler of each consumer.

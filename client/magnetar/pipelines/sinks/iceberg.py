@@ -42,6 +42,11 @@ _SUBSTITUTES = {"uint64": pa.decimal128(20, 0), str(INTERVAL): pa.string(), str(
 class Iceberg:
     """A sink that writes rows to an Iceberg table in pyiceberg's default catalog, creating the table if necessary.
 
+    A catalog that is stored in a database also needs `pyiceberg[sql-postgres]` or `pyiceberg[sql-sqlite]`.
+
+    Always read the table through the catalog, because its directory does not show which files belong to it. pyiceberg
+    reads a null in a list or map column that contains structs as an empty list or map.
+
     Example:
         Iceberg("shop.orders", key="order_id")
     """

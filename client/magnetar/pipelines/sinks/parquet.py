@@ -44,6 +44,8 @@ class Parquet:
     Read the files with the pattern `*.parquet`. A pipeline's newest file records its position and must stay in place.
     Older files can be moved or deleted.
 
+    Later files can have more columns, so read them in DuckDB with `read_parquet('out/*.parquet', union_by_name=true)`.
+
     Example:
         Parquet("out/clicks")
 
