@@ -166,8 +166,8 @@ class ChangeFanOut:
 
     def _subscription_changed(self, topic: str, name: str, record: SubscriptionRecord | None) -> None:
         for shard in self._served.of_topic(topic):
-            changed = partial(shard.subscription_changed, name, record)
-            self._retry(changed, "subscription changed")
+            if record is None or not shard.concerns_others(record):
+                self._retry(partial(shard.subscription_changed, name, record), "subscription changed")
         if record is None:
             self._retry(partial(self._drop_cursors, topic, name), "subscription deleted")
         elif (layout := self._topics.known_layout(topic)) is not None:

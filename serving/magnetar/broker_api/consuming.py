@@ -6,7 +6,7 @@ its permission meanwhile, the protocol makes `is_opening` false, and the attempt
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Protocol
 
 from magnetar.broker_api.lookup import Client, Lookup
@@ -18,6 +18,7 @@ from magnetar.metadata.model.records import SubscriptionType
 from magnetar.metadata.txns.subscriptions import is_from_before_restore
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import invalid_argument, unavailable
+from magnetar.shard.dispatch.dispatcher import LoadedBatch
 from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.limits.accounts import Accounts
 from magnetar.shard.limits.pacer import ConsumerPacer
@@ -64,6 +65,13 @@ class ShardConsumer:
         elif self.reader is not None:
             self.reader.credit(messages, size_bytes)
 
+    def keep_whole(self, is_unit: Callable[[LoadedBatch], bool]) -> None:
+        """See `Dispatch.keep_whole`."""
+        if self.subscription is not None:
+            self.subscription.keep_whole(self._port, is_unit)
+        elif self.reader is not None:
+            self.reader.keep_whole(is_unit)
+
     def has_capacity(self, capacity: bool) -> None:
         if self.subscription is not None:
             self.subscription.has_capacity(self._port, capacity)
@@ -94,9 +102,21 @@ class Consuming:
         self._lookup, self._accounts, self._features = lookup, accounts, features
 
     async def subscribe(
-        self, client: Client, request: broker_pb2.OpenSubscription, port: OpeningPort, knows: Container[str]
+        self,
+        client: Client,
+        request: broker_pb2.OpenSubscription,
+        port: OpeningPort,
+        knows: Container[str],
+        *,
+        alone: bool = False,
+        admit: Callable[[Subscription], None] = lambda subscription: None,
     ) -> ShardConsumer | None:
-        """Attaches a consumer, and creates its subscription if the request allows that. Raises RpcError."""
+        """Attaches a consumer, and creates its subscription if the request allows that. Raises RpcError.
+
+        Args:
+            alone: Whether the consumer treats the shard as a topic of its own. See `SubscribedShard.prepare_alone`.
+            admit: Called immediately before the consumer attaches. It raises an error to refuse the consumer.
+        """
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
         client.check(Rule.CONSUME, Resource(topic, name))
         kind = _checked_type(request)
@@ -112,7 +132,9 @@ class Consuming:
         # Check the limits first, because a rejected consumer must not create a subscription.
         consumer = ShardConsumer(shard, port, client, self._accounts, knows_limits=LIMITS in knows)
         try:
-            await self._attach(consumer, kind, request, port, knows)
+            if alone:
+                await shard.prepare_alone(name, kind, start_position_from_message(request.start))
+            await self._attach(consumer, kind, request, port, knows, admit)
         finally:
             if consumer.subscription is None:
                 consumer.close()
@@ -125,6 +147,7 @@ class Consuming:
         request: broker_pb2.OpenSubscription,
         port: OpeningPort,
         knows: Container[str],
+        admit: Callable[[Subscription], None],
     ) -> None:
         shard, name, start = consumer.shard, request.subscription, start_position_from_message(request.start)
         if (wrong_role := shard.consumer_refusal(name)) is not None:
@@ -153,6 +176,7 @@ class Consuming:
             if output := _dead_letter_topic(request):
                 shard.note_output(name, output)
         if port.is_opening:
+            admit(subscription)
             consumer.attached = subscription.attach(
                 port,
                 key_ordered=key_ordered,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Container
 from dataclasses import replace
 
@@ -52,6 +53,8 @@ class SubscriptionRecords:
         self._ids = ids
         self._topics = topics
         self._now_us = now_us
+        # All partitions of a topic change the same record at once, and would use up each other's attempts.
+        self._amending = asyncio.Lock()
 
     async def get(self, topic: str, name: str) -> SubscriptionRecord | None:
         found = await self._store.get(self._keyspace.subscription(topic, name))
@@ -142,6 +145,7 @@ class SubscriptionRecords:
         *,
         is_local: bool = False,
         where: Filter = (),
+        excluded_shards: tuple[int, ...] = (),
     ) -> SubscriptionRecord:
         """Creates a subscription. The record is durable on return.
 
@@ -159,6 +163,7 @@ class SubscriptionRecords:
         record = SubscriptionRecord(
             topic, name, number, kind, start, self._now_us(), seek_marks=marks, is_local=is_local, where=where
         )
+        record = replace(record, excluded_shards=excluded_shards)
         for _ in range(CAS_ATTEMPTS):
             stored = await self._topics.read_usable(topic)
             problem = why_foreign(stored.record, dict(start.offsets)) if isinstance(start, AtOffsets) else ""
@@ -234,9 +239,7 @@ class SubscriptionRecords:
         Raises RpcError(SUBSCRIPTION_NOT_FOUND or CONSUMER_BUSY) or MetadataUnavailable.
         """
 
-        def change(record: SubscriptionRecord | None) -> SubscriptionRecord:
-            if record is None or record.subscription_id != subscription_id:
-                raise subscription_not_found(topic, name)
+        def change(record: SubscriptionRecord) -> SubscriptionRecord:
             if record.is_key_order_protected and not key_ordered and not can_inherit:
                 raise RpcError(
                     common_pb2.ERROR_REASON_CONSUMER_BUSY,
@@ -245,10 +248,36 @@ class SubscriptionRecords:
                 )
             return record.with_key_order(key_ordered, protects=can_inherit)
 
+        return await self._update(topic, name, subscription_id, change)
+
+    async def set_type(self, record: SubscriptionRecord, kind: SubscriptionType) -> SubscriptionRecord:
+        """Changes the type. Raises RpcError(SUBSCRIPTION_NOT_FOUND) or MetadataUnavailable."""
+        return await self._update(
+            record.topic, record.name, record.subscription_id, lambda one: replace(one.with_key_order(False), type=kind)
+        )
+
+    async def set_excluded(self, record: SubscriptionRecord, shard_id: int, *, is_excluded: bool) -> SubscriptionRecord:
+        """Adds a shard to `excluded_shards` or removes it. Raises the same errors as `set_type`."""
+
+        def change(current: SubscriptionRecord) -> SubscriptionRecord:
+            others = tuple(one for one in current.excluded_shards if one != shard_id)
+            return replace(current, excluded_shards=(*others, shard_id) if is_excluded else others)
+
+        async with self._amending:
+            return await self._update(record.topic, record.name, record.subscription_id, change)
+
+    async def _update(
+        self, topic: str, name: str, subscription_id: int, change: Callable[[SubscriptionRecord], SubscriptionRecord]
+    ) -> SubscriptionRecord:
+        def checked(record: SubscriptionRecord | None) -> SubscriptionRecord:
+            if record is None or record.subscription_id != subscription_id:
+                raise subscription_not_found(topic, name)
+            return change(record)
+
         updater = RecordUpdater(
             self._store, self._keyspace, "subscription", decode_subscription, encode_subscription, None
         )
-        changed, _ = await updater.update(self._keyspace.subscription(topic, name), name, change)
+        changed, _ = await updater.update(self._keyspace.subscription(topic, name), name, checked)
         assert changed is not None
         return changed
 

@@ -74,6 +74,11 @@ def ledger_id(shard: ShardRecord) -> int:
     return (shard.created_us // 1000 + restores << _TIME_SHIFT) + (own << _LOSS_BITS) + losses
 
 
+def predates(ledger: int, shard: ShardRecord) -> bool:
+    """Returns whether a ledger id is from before the shard was created."""
+    return ledger >> _TIME_SHIFT < shard.created_us // 1000
+
+
 def offset_from_earlier(shard: ShardRecord, tails: Sequence[LostTail], ledger: int, offset: int) -> int | None:
     """Lowers the offset of an id from before a restore or a loss, so that no message at a reused offset is skipped.
 

@@ -17,14 +17,14 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import itemgetter
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner
 from magnetar.managed_log.errors import ArchiveDamaged, LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.metadata.model.records import NOT_COMPACTED, Anchor, StartPosition
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
-from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, EndReached, Notice
+from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, EndReached, LoadedBatch, Notice
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.flow import InvalidCredit, Pacer
 from magnetar.shard.dispatch.stream import StreamDispatch
@@ -189,6 +189,16 @@ class ShardReader:
     def pace(self, pacer: Pacer) -> None:
         """Subjects the deliveries to rate limits."""
         self._core.pace(_ONLY_CONSUMER, pacer)
+
+    def keep_whole(self, is_unit: Callable[[LoadedBatch], bool]) -> None:
+        """See `Dispatch.keep_whole`."""
+        self._core.keep_whole(_ONLY_CONSUMER, is_unit)
+
+    def rewind(self, offset: int) -> None:
+        """Delivers the messages from this offset onward again."""
+        self._core.refund(_ONLY_CONSUMER, *self._port.drop_deliveries())
+        self._core.seek(offset)
+        self._task.wake()
 
     def has_capacity(self, capacity: bool) -> None:
         self._core.pause(_ONLY_CONSUMER, not capacity)

@@ -877,6 +877,7 @@ def encode_subscription(record: SubscriptionRecord) -> bytes:
         key_order_changes=record.key_order_changes,
         is_key_order_protected=record.is_key_order_protected,
         where=filter_to_messages(record.where),
+        excluded_shards=record.excluded_shards,
     ).SerializeToString(deterministic=True)
 
 
@@ -901,6 +902,7 @@ def decode_subscription(data: bytes) -> SubscriptionRecord:
         key_order_changes=message.key_order_changes,
         is_key_order_protected=message.is_key_order_protected,
         where=tuple((condition.property, tuple(condition.values)) for condition in message.where),
+        excluded_shards=tuple(message.excluded_shards),
     )
 
 

@@ -857,6 +857,8 @@ class SubscriptionRecord:
         is_key_order_protected: Whether a client that can inherit key order has asked for it. Older clients then cannot
             turn it off, because they send the same request if the application says nothing about the order.
         where: The filter. Only messages that match it are delivered.
+        excluded_shards: The shards in which the subscription has no cursor, and so retains no messages. Pulsar's
+            clients subscribe to and unsubscribe from one partition at a time.
     """
 
     topic: str
@@ -876,6 +878,7 @@ class SubscriptionRecord:
     key_order_changes: int = 0
     is_key_order_protected: bool = False
     where: Filter = ()
+    excluded_shards: tuple[int, ...] = ()
 
     @property
     def is_key_ordered(self) -> bool:

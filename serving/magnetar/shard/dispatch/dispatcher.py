@@ -37,7 +37,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right, insort
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
 from typing import NamedTuple, Protocol
 
@@ -282,6 +282,7 @@ class DispatchConsumer:
         suspects_max: The maximum number of suspects that it may hold. A low limit isolates the message that is at
             fault.
         last_delivery: For a queue, the sequence number of the last delivery to this consumer.
+        is_unit: See `Dispatch.keep_whole`.
     """
 
     __slots__ = (
@@ -290,6 +291,7 @@ class DispatchConsumer:
         "credits",
         "id",
         "is_lost",
+        "is_unit",
         "last_delivery",
         "pacer",
         "paused",
@@ -310,6 +312,13 @@ class DispatchConsumer:
         self.suspects: set[int] = set()
         self.suspects_max = 1
         self.last_delivery = 0
+        self.is_unit: Callable[[LoadedBatch], bool] | None = None
+
+    def portion(self, batch: LoadedBatch, bits: int, messages_max: int) -> int:
+        """Returns how many of these messages to deliver: `messages_max`, or all if they are an intact unit."""
+        if self.is_unit is not None and 0 < messages_max < bits.bit_count() == batch.count and self.is_unit(batch):
+            return batch.count
+        return messages_max
 
 
 class Dispatch:
@@ -360,6 +369,10 @@ class Dispatch:
     def pace(self, consumer: int, pacer: Pacer) -> None:
         """Subjects the consumer's deliveries to rate limits."""
         self.consumers[consumer].pacer = pacer
+
+    def keep_whole(self, consumer: int, is_unit: Callable[[LoadedBatch], bool]) -> None:
+        """Lets the batches that are units for this consumer overdraw its message credit, and no other batches."""
+        self.consumers[consumer].is_unit = is_unit
 
     def pause(self, consumer: int, paused: bool) -> None:
         """Records whether the consumer's outgoing buffer is full."""

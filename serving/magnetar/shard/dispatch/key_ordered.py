@@ -368,7 +368,8 @@ class KeyOrderedDispatch(QueueDispatch):
     def _admit(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> tuple[int, int]:
         """Returns the messages to deliver to the consumer now, and the messages that its per-slot limit withholds."""
         start, limit = batch.first_offset, self.limits.get(consumer.id)
-        allowed = consumer.pacer.allow(max(min(self._allowance(consumer), bits.bit_count()), 0), batch.message_bytes)
+        most = consumer.portion(batch, bits, max(min(self._allowance(consumer), bits.bit_count()), 0))
+        allowed = consumer.pacer.allow(most, batch.message_bytes)
         if limit is None:
             return lowest(bits, allowed), 0
         chosen, excess = limit.admit(start, bits, allowed)

@@ -482,7 +482,8 @@ class QueueDispatch(Dispatch):
                 bits = self._within_suspects(consumer, batch, bits)
                 if not bits:
                     return None
-            bits = lowest(bits, min(allowed, left if bits.bit_count() > time_slice else time_slice))
+            most = min(allowed, left if bits.bit_count() > time_slice else time_slice)
+            bits = lowest(bits, consumer.portion(batch, bits, most))
             if bits:
                 if not (bits := self._paced(consumer, batch, bits)):
                     return None
@@ -495,7 +496,8 @@ class QueueDispatch(Dispatch):
             free = self._within_suspects(consumer, batch, bits) if self.cursor.returned.lost else bits
             if bits and not free:
                 return None
-            chosen = lowest(free, min(allowed, left if free.bit_count() > time_slice else time_slice))
+            most = min(allowed, left if free.bit_count() > time_slice else time_slice)
+            chosen = lowest(free, consumer.portion(batch, free, most))
             if chosen and not (chosen := self._paced(consumer, batch, chosen)):
                 return None
             rest = bits ^ chosen

@@ -17,7 +17,8 @@ from magnetar.shard.dispatch.dispatcher import (
     Waiting,
     WaitReason,
 )
-from magnetar.shard.dispatch.offset_set import OffsetSet, first_bit
+from magnetar.shard.dispatch.flow import TIME_SLICE_MESSAGES_MAX
+from magnetar.shard.dispatch.offset_set import OffsetSet, first_bit, lowest
 
 
 class StreamDispatch(Dispatch):
@@ -176,7 +177,11 @@ class StreamDispatch(Dispatch):
             bits = self._unseen(batch)
             if active.pending:
                 bits &= ~active.pending.window(batch.first_offset, batch.count)
-            chosen = self._paced(active, batch, bits)
+            chosen = bits
+            if active.is_unit is not None:
+                most = min(active.credits.messages, TIME_SLICE_MESSAGES_MAX)
+                chosen = lowest(bits, active.portion(batch, bits, most))
+            chosen = self._paced(active, batch, chosen)
             if chosen == bits:
                 self.position = batch.end_offset
                 self.batches.discard(batch)

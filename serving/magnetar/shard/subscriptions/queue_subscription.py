@@ -279,7 +279,7 @@ class QueueSubscription(Subscription):
     def _why_conflicting(self, tag: bytes, ranges: Sequence[Range]) -> str:
         return queue_conflict(self._cursor, tag, ranges)
 
-    def _redeliver_to(self, port: ConsumerPort) -> None:
+    def redeliver_to(self, port: ConsumerPort) -> None:
         consumer = self._ids.get(port)
         if consumer is not None:
             self._core.refund(consumer, *port.drop_deliveries())

@@ -2,7 +2,8 @@
 the metadata store.
 
 1. Every subscription of the topic has a cursor in the shard. The cursor is created at the subscription's start
-   position, and moved by a seek of the whole subscription, which increments `seeks` in the record.
+   position, and moved by a seek of the whole subscription, which increments `seeks` in the record. The exception is
+   a record that excludes the shard. The first consumer in the shard ends the exclusion.
 2. For a sealed shard (one that a split or merge has replaced), the broker records which subscriptions have fully
    consumed it. The shards created by the split or merge wait for that record. The rules are in `lineage.py`.
 """
@@ -13,6 +14,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
@@ -52,7 +54,7 @@ from magnetar.shard.subscriptions.lineage import ancestors, is_born_later, left_
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.sealed_cursors import DrainedRecorder, DrainProgress
 from magnetar.shard.subscriptions.stream_subscription import StreamSubscription
-from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Subscription
+from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Subscription, consumer_busy
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
 from magnetar.wire.filters import Filter
@@ -195,9 +197,76 @@ class SubscribedShard:
             began_us = self._now_us()
             record = await load()
             if self._cold_start_us(record) is None:
-                return await self._open_subscription(record, began_us)
+                return await self._open_subscription(await self._include(record, start), began_us)
         async with self._changing(load) as record:
-            return await self._open_subscription(record, began_us)
+            return await self._open_subscription(await self._include(record, start), began_us)
+
+    async def prepare_alone(self, name: str, kind: SubscriptionType, start: StartPosition) -> None:
+        """Precedes `subscription` for a consumer that treats this shard as a topic of its own.
+
+        A missing subscription is created without the other shards. One that has no consumer here gets the given type.
+        """
+        records, applied = self._topics.subscriptions, self._applied_records.get(name)
+        if applied is not None and applied.type is kind:
+            return
+        async with self._subscription_changes:
+            record, known = await records.current(self.topic, name), self.subscriptions.get(name)
+            if record is None:
+                layout = await self._topics.get(self.topic)
+                others = tuple(shard.shard_id for shard in layout.shards if shard.shard_id != self.shard_id)
+                try:
+                    await records.create(self.topic, name, kind, start, excluded_shards=others)
+                except RpcError as refused:
+                    if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
+                        raise
+            elif record.type is not kind and (known is None or not known.ports):
+                await records.set_type(record, kind)
+
+    async def unsubscribe_alone(self, subscription: Subscription) -> None:
+        """Deletes the subscription's cursor in this shard, and the subscription itself if no other shard has one."""
+        records = self._topics.subscriptions
+        async with self._subscription_changes:
+            if self.subscriptions.get(subscription.name) is not subscription:
+                self.check_served()
+                raise subscription_not_found(self.topic, subscription.name)
+            await self.confirm_owner()
+            record = self._applied_records[subscription.name]
+            record = await records.set_excluded(record, self.shard_id, is_excluded=True)
+            await self._forget_subscription(record.name)
+            layout = await self._topics.get(self.topic)
+            is_empty = {shard.shard_id for shard in layout.shards} <= set(record.excluded_shards)
+            if is_empty and await self._topics.is_current(layout):
+                await records.replace(record, None)
+
+    async def _include(self, record: SubscriptionRecord, start: StartPosition) -> SubscriptionRecord:
+        """Ends the exclusion of this shard. The cursor is stored first, because the record has another start."""
+        if self.shard_id not in record.excluded_shards:
+            return record
+        await self._ensure_cursor(record)
+        if record.name not in self.log.cursors:
+            floor = await self.position(start)
+            await self.log.create_cursor(record.name, record.subscription_id, record.type, floor, record.seeks)
+            self._cursor_changed(record.name)
+        return await self._topics.subscriptions.set_excluded(record, self.shard_id, is_excluded=False)
+
+    async def _apply_exclusion(self, record: SubscriptionRecord) -> bool:
+        """Returns whether a record that excludes this shard is right. If so, drops a cursor that a failure has left."""
+        if self.is_sealed:
+            return False  # The shard's descendants wait for its cursor.
+        if record.name in self.log.cursors:
+            current = await self._topics.subscriptions.current(self.topic, record.name)
+            if current is None or self.shard_id not in current.excluded_shards:
+                return False
+            await self._forget_subscription(record.name)
+        self._applied_records[record.name] = record
+        return True
+
+    def concerns_others(self, record: SubscriptionRecord) -> bool:
+        """Returns whether a record differs from the applied one only in which other shards it excludes."""
+        applied, excluded = self._applied_records.get(record.name), record.excluded_shards
+        if applied is None or not excluded or (self.shard_id in excluded) == (record.name in self.log.cursors):
+            return False
+        return replace(applied, excluded_shards=excluded) == record
 
     def _matching(self, name: str, kind: SubscriptionType, where: Filter, *, is_local: bool) -> Subscription | None:
         """Returns the open subscription if a consumer with these options can attach without reading its record."""
@@ -230,7 +299,8 @@ class SubscribedShard:
         if record.name not in self.log.cursors and record.created_us < began_us:
             # A stale record would revive a deleted subscription, whose cursor would then block trimming.
             current = await self._topics.subscriptions.current(self.topic, record.name)
-            if current is None or current.subscription_id != record.subscription_id:
+            is_same = current is not None and current.subscription_id == record.subscription_id
+            if not is_same or (current is not None and self.shard_id in current.excluded_shards):
                 raise unavailable(
                     f"the metadata store returned stale data: try again (subscription=`{record.name}`)",
                     retry_after_ms=RETRY_AFTER_MS,
@@ -475,7 +545,7 @@ class SubscribedShard:
         # Read the current record. A stale record could hide an earlier seek of the whole subscription, which would then
         # be applied later and undo this seek.
         async with self._changing(partial(self._topics.subscriptions.current, self.topic, name)) as record:
-            if record is None:
+            if record is None or self.shard_id in record.excluded_shards:
                 raise subscription_not_found(self.topic, name)
             await self._ensure_cursor(record)
             if mark and mark in self._seek_marks:
@@ -613,6 +683,8 @@ class SubscribedShard:
                     retry_after_ms=RETRY_AFTER_MS,
                 )
             cursor = None
+        if self.shard_id in record.excluded_shards and await self._apply_exclusion(record):
+            return None
         self._unused.record_changed(record)
         self._note_replication(record)
         self.filtering.filters.set(record.name, record.where)
@@ -695,6 +767,13 @@ class SubscribedShard:
     def _subscription(self, record: SubscriptionRecord) -> Subscription:
         self.check_served()
         known = self.subscriptions.get(record.name)
+        if known is not None and known.type is not record.type:
+            if known.ports:
+                raise consumer_busy(
+                    f"the subscription has consumers of another type: close them first (subscription=`{record.name}`)"
+                )
+            known.close(unavailable("the subscription's type has changed: open the consumer again"))
+            known = None
         if known is None:
             known = self._new_subscription(record)
             known.record_changed(record)
@@ -733,6 +812,10 @@ class SubscribedShard:
             return False
         if cursor is not None and name == LINK:
             await self.log.link_deleted(cursor.floor)
+        await self._forget_subscription(name)
+        return True
+
+    async def _forget_subscription(self, name: str) -> None:
         self._unused.forget(name)
         self.filtering.filters.set(name, ())
         self._applied_records.pop(name, None)
@@ -744,11 +827,10 @@ class SubscribedShard:
         subscription = self.subscriptions.pop(name, None)
         if subscription is not None:
             subscription.close(subscription_not_found(self.topic, name))
-        if cursor is not None:
+        if name in self.log.cursors:
             self._hidden_records.pop(name, None)
             await self.log.delete_cursor(name)
             self._cursor_changed(name)
-        return True
 
     # --- replicated subscriptions ---
 

@@ -98,6 +98,11 @@ class StreamSubscription(Subscription):
     def _active_port(self) -> ConsumerPort | None:
         return None if self._core.active is None else self._ports.get(self._core.active)
 
+    def appoint(self, port: ConsumerPort) -> None:
+        """Makes this consumer the active one, without waiting for the active consumer to finish its messages."""
+        self._core.appoint(self._ids[port])
+        self._task.wake()
+
     def nack(self, port: ConsumerPort, given: NackedMessages, positions: int | None = None) -> asyncio.Future[None]:
         raise invalid_argument(
             "stream subscriptions do not support negative acknowledgements: use a queue subscription "
@@ -127,7 +132,7 @@ class StreamSubscription(Subscription):
 
     # --- position ---
 
-    def _redeliver_to(self, port: ConsumerPort) -> None:
+    def redeliver_to(self, port: ConsumerPort) -> None:
         if port is self._active_port:
             self.restart()
 
@@ -159,8 +164,7 @@ class StreamSubscription(Subscription):
             return
         wait_s = max(UNITED_AFTER_S, self._ports[active].release_timeout_ms / 1000)
         if asyncio.get_running_loop().time() - since >= wait_s:
-            self._core.appoint(self._ids[port])
-            self._task.wake()
+            self.appoint(port)
 
     def _bar(self, slots: int) -> None:
         super()._bar(slots)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import ClassVar, Protocol
@@ -247,6 +247,11 @@ class Subscription(ABC):
         """
 
     @property
+    def ports(self) -> Collection[ConsumerPort]:
+        """The attached consumers, in attach order."""
+        return self._ports.values()
+
+    @property
     def active_consumer(self) -> str:
         """The name of a stream's active consumer, or "" if there is none or it has no name."""
         return ""
@@ -310,6 +315,10 @@ class Subscription(ABC):
         """Subjects the consumer's deliveries to rate limits."""
         if (consumer := self._ids.get(port)) is not None:
             self._core.pace(consumer, pacer)
+
+    def keep_whole(self, port: ConsumerPort, is_unit: Callable[[LoadedBatch], bool]) -> None:
+        """See `Dispatch.keep_whole`."""
+        self._core.keep_whole(self._ids[port], is_unit)
 
     def has_capacity(self, port: ConsumerPort, capacity: bool) -> None:
         """Records that the consumer's outgoing buffer is full or has capacity again."""
@@ -480,11 +489,11 @@ class Subscription(ABC):
         The consumer's messages are redelivered, because the consumer discards everything received before this response.
         Messages held by other consumers are not affected.
         """
-        self._redeliver_to(port)
+        self.redeliver_to(port)
         return replace(self._attached(), next_offset=self._cursor.floor)
 
     @abstractmethod
-    def _redeliver_to(self, port: ConsumerPort) -> None:
+    def redeliver_to(self, port: ConsumerPort) -> None:
         """Redelivers the messages that this consumer holds."""
 
     def restart(self) -> Attached:

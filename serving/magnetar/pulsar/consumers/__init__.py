@@ -1,0 +1,1 @@
+"""Pulsar's consumers and readers, on native subscriptions. Start with `session.py`."""
