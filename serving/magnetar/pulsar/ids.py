@@ -26,8 +26,8 @@ from collections.abc import Sequence
 from magnetar.metadata.model.records import EPOCHS_SKIPPED, LostTail, ShardRecord
 from magnetar.metadata.model.restored_ends import surviving_offset
 
-NO_ID = (1 << 64) - 1
-"""The ledger or entry id -1, as the protocol's unsigned fields carry it. Two of them name the earliest message."""
+NO_ID = -1
+"""The ledger or entry id of no message. Two of them name the earliest message."""
 
 LATEST_ID = (1 << 63) - 1
 
@@ -46,7 +46,7 @@ def lone_entry(offset: int) -> int:
 
 def entry_before(offset: int) -> int:
     """Returns an entry id above those of all earlier messages, and below both ids of the message at this offset."""
-    return 8 * offset - 1 if offset else NO_ID
+    return 8 * offset - 1
 
 
 def offset_of(entry: int) -> int:

@@ -11,6 +11,8 @@ Rules:
 3. Due times are rounded up (`due_at`). Messages that failed together are therefore redelivered together, and a cursor
    has few distinct due times.
 4. A *lease* is a delay with an id. It hides a message while a worker has it, and its expiry needs no write.
+5. A message is *postponed* if its producer has asked for a later delivery. Such a delay holds up no other message. It
+   ends one microsecond after a multiple of DUE_STEP_US, by which the shard's next owner recognizes it.
 
 Pure: this module does no I/O.
 """
@@ -96,6 +98,12 @@ def due_at(now_us: int, delay_us: int, steps: int = 16) -> int:
     while 2 * steps * step <= delay_us:
         step *= 2
     return -(-(now_us + delay_us) // step) * step
+
+
+def postponed_until(now_us: int, deliver_at_us: int) -> int:
+    """Returns the end of a delay for a postponed message. A long delay ends early, and must then be renewed."""
+    left_us = min(deliver_at_us - now_us, DELAY_MAX_US)
+    return due_at(now_us, left_us if left_us < 32 * DUE_STEP_US else left_us - left_us // 16) + 1
 
 
 class Redeliveries:
@@ -278,6 +286,12 @@ class Redeliveries:
     def leased_count(self) -> int:
         """How many of the messages in `delayed` are leased."""
         return self.leases.offsets.intersection_cardinality(self.delayed)
+
+    @property
+    def postponed(self) -> BitMap64:
+        """The messages in `delayed` that are postponed."""
+        marked = (offsets for due_us, offsets in self.delays.items() if due_us % DUE_STEP_US == 1)
+        return BitMap64.union(BitMap64(), *marked) - self.leases.offsets
 
     @property
     def is_full(self) -> bool:

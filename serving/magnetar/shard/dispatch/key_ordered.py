@@ -25,7 +25,7 @@ its slot. Rules:
 7. A consumer may limit how many messages of one slot it holds (see `slot_limit.py`). The excess is withheld too.
 8. A delayed message withholds nothing if its consumer reported that the message has no key. The broker cannot tell
    whether a message has a key, because it does not unpack batches. The report is not stored, so a new owner withholds
-   the later messages of the slot until the delay ends.
+   the later messages of the slot until the delay ends. A postponed message always counts as having no key.
 9. The header of a batch from a Kafka client has only one slot, so the slots of its records are derived from their keys.
    Older brokers use the header's slot, and store it with delays and leases. Deriving therefore begins only when all
    brokers support it, and only while no message is tracked under the header's slot.
@@ -144,7 +144,7 @@ class KeyOrderedDispatch(QueueDispatch):
         self.blocked = bytearray(b"0" * SLOTS)
         self.unknown = OffsetSet()
         self.delayed: dict[int, BitMap64] = {}
-        self.keyless = BitMap64()
+        self.keyless = cursor.returned.postponed
         self.delayed_count = 0
         self.limits: dict[int, SlotLimit] = {}
         self.busy: set[int] = set()

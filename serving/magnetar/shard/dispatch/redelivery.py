@@ -10,14 +10,16 @@ from enum import StrEnum
 from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.cursor import joined
-from magnetar.managed_log.cursors.redeliveries import RESET_EXCUSED, CursorRedelivery, due_at
+from magnetar.managed_log.cursors.redeliveries import RESET_EXCUSED, CursorRedelivery, due_at, postponed_until
 from magnetar.managed_log.log import ManagedLog
 from magnetar.node.rpc import RpcError
 from magnetar.shard.dispatch import leases
+from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.v1 import common_pb2
+from magnetar.wire import selection
 
 SUSPECT_DELAY_US = 10_000_000
 """Redelivery delay for a suspect (a possible poison message) whose consumer disconnected yet again. The messages behind
@@ -115,6 +117,18 @@ class RedeliveryQueue:
         suspects = NackedMessages(core.suspects_of(consumer), delay_us, excused=RESET_EXCUSED if excuses else 0)
         self.add(core, consumer, suspects, ReturnCause.LOST)
         self.add(core, consumer, NackedMessages([(0, self._log.end_offset)], excused=int(excuses)), ReturnCause.LOST)
+
+    def postpone(self, core: QueueDispatch, delivery: Deliver, deliver_at_us: int) -> None:
+        """Takes back a delivery that was not sent because it is not due yet. Errors from the log propagate."""
+        batch, now_us = delivery.batch, self._log.time_us()
+        offsets = BitMap64(batch.first_offset + index for index in selection.indices(delivery.selection, batch.count))
+        due_us = postponed_until(now_us, deliver_at_us)
+        self._persist(CursorRedelivery(offsets, due_us=due_us, slots=core.slots_of(offsets), time_us=now_us))
+        ranges = joined((offset, offset + 1) for offset in offsets)
+        core.note_keyless(delivery.consumer, ranges)
+        for start, end in ranges:
+            core.nack(delivery.consumer, start, end)
+        core.refund(delivery.consumer, delivery.messages, len(batch.data))
 
     def take_leases(self, core: QueueDispatch, consumer: int, request: LeaseRequest) -> dict[int, int]:
         """Leases the requested messages that are pending at the consumer, and returns their lease ids by offset.

@@ -33,6 +33,7 @@ from magnetar.shard.subscriptions.subscription import (
     Subscription,
     consumer_busy,
 )
+from magnetar.wire.pulsar.extension import deliver_at_us
 
 DISCONNECTED_HOLD_S = 1.0
 """How long a queue reserves a disconnected consumer's messages, so that the consumer can reconnect and continue."""
@@ -215,8 +216,12 @@ class QueueSubscription(Subscription):
     # --- messages ---
 
     def _send(self, port: ConsumerPort, effect: Deliver | Notice) -> None:
-        super()._send(port, effect)
-        if isinstance(effect, Deliver):
+        if not isinstance(effect, Deliver):
+            super()._send(port, effect)
+        elif (due_us := deliver_at_us(effect.batch.data)) and due_us > self._log.time_us():
+            self._returned.postpone(self._core, effect, due_us)
+        else:
+            port.deliver(effect)
             self._returned.watch_suspects()
 
     def _check_floor(self, floor: int) -> None:

@@ -136,7 +136,7 @@ class SubscribedShard:
         self._cursor_moves = asyncio.Lock()
         self._seek_marks = deque[bytes](maxlen=MARKS_KEPT)
         self._drained = DrainedRecorder(self.shard_id, self._record_consumed, shard_log.tasks)
-        self.expiry = Expiry(shard_log, self.subscriptions, metrics.keeping, self._is_served)
+        self.expiry = Expiry(shard_log, self.subscriptions, metrics.keeping, self._is_served, self._has_due_times)
         self.quota = Quota(shard_log, self.expiry, metrics.keeping)
         self._unused = UnusedSubscriptions(record.topic, shard_log.shard_id, topics)
         self.filtering = FilteringTask(shard_log, self.acknowledge, self._is_served, self._rejected)
@@ -412,6 +412,10 @@ class SubscribedShard:
             await self.expiry.note_expired()
         elif self.log.keeping.ttl_us:
             self.note_consumed(await self.expiry.expire())
+
+    def _has_due_times(self) -> bool:
+        layout = self._topics.known_layout(self.topic)
+        return layout is None or layout.used_by_pulsar
 
     def _rejected(self, name: str, messages: int) -> None:
         """Called after a subscription's filter has acknowledged messages."""

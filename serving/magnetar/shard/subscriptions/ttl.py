@@ -1,7 +1,7 @@
 """Drops messages from subscriptions according to the topic's TTL or backlog quota (see `backlog_quota.py`).
 
 The messages are acknowledged for every subscription, whether or not it has consumers. The TTL does not drop messages
-that queue consumers currently hold.
+that queue consumers currently hold, and counts from the due time of a message that has one (`due_times.py`).
 
 In a replicated topic, three rules keep the two copies equal:
 
@@ -27,8 +27,9 @@ from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.shard.metrics import RetentionMetrics
+from magnetar.shard.scheduling.due_times import DueTimes
 from magnetar.shard.subscriptions.copied_ages import CopiedAges
-from magnetar.shard.subscriptions.subscription import Subscription, ranges_around
+from magnetar.shard.subscriptions.subscription import Range, Subscription, ranges_around
 from magnetar.wire.names import LINK, is_hidden, retains_messages
 
 
@@ -38,6 +39,7 @@ class Expiry:
     Args:
         subscriptions: The subscriptions that have or had consumers. Other subscriptions have only a cursor.
         is_served: Returns whether this cluster serves the consumers of a subscription now.
+        has_due_times: Returns whether the topic may have messages with a due time.
 
     Attributes:
         lost: The number of messages that each subscription has lost in this shard.
@@ -53,13 +55,16 @@ class Expiry:
         subscriptions: Mapping[str, Subscription],
         metrics: RetentionMetrics,
         is_served: Callable[[str], bool],
+        has_due_times: Callable[[], bool],
     ) -> None:
         self._log = shard_log
         self._subscriptions = subscriptions
         self._metrics = metrics
         self._is_served = is_served
+        self._has_due_times = has_due_times
+        self._due_times: DueTimes | None = None
         self._ages: CopiedAges | None = None
-        self._noted: tuple[int, RetentionRules] | None = None
+        self._noted: tuple[int, RetentionRules, list[Range] | None] | None = None
         self.lost: dict[str, int] = {}
         self.lost_at = -math.inf
         self.copies_end = 0
@@ -81,7 +86,8 @@ class Expiry:
         floor, before_us, lost = min(floors, default=end), self._log.expiry_time_us() - rules.ttl_us, set[str]()
         with suppress(ReadFailed, OffsetTrimmed):  # The next round tries again.
             if floor < end and not self._log.is_younger(floor, before_us):
-                lost = self.pass_below(await self._log.offset_at(before_us), rules, spares_pending=True)
+                offset, within = await self._find_expired(floor, before_us)
+                lost = self.pass_below(offset, rules, spares_pending=True, within=within)
             if self.copies_end and (copies := await self._expired_copies(before_us)) and rules == self._log.keeping:
                 edges = iter(copies ^ copies.shift(1))
                 lost |= self._drop(self._cursors(), list(zip(edges, edges, strict=True)), spares_pending=True)
@@ -94,23 +100,41 @@ class Expiry:
         before_us = self._log.expiry_time_us() - rules.ttl_us
         if rules.ttl_us and floor < self._log.end_offset and not self._log.is_younger(floor, before_us):
             with suppress(ReadFailed, OffsetTrimmed):
-                self._noted = await self._log.offset_at(before_us), rules
+                offset, within = await self._find_expired(floor, before_us)
+                self._noted = offset, rules, within
+
+    async def _find_expired(self, floor: int, before_us: int) -> tuple[int, list[Range] | None]:
+        """Returns the end of the old messages, and the expired ranges among them unless all have expired."""
+        offset, floor, known = await self._log.offset_at(before_us), max(floor, self._log.start_offset), self._due_times
+        if not self._has_due_times():
+            return offset, None
+        if known is None or floor < known.first_offset or known.ttl_us != self._log.keeping.ttl_us:
+            known = self._due_times = DueTimes(self._log, floor)
+        return offset, await known.expired(floor, offset, before_us)
 
     def drop_noted(self, name: str) -> set[str]:
         """Drops from one subscription what `note_expired` has found. It does not wait, so it can precede delivery."""
         if self._noted is not None and (cursor := self._log.cursors.get(name)) is not None:
             with suppress(LogReleased):
-                return self.pass_below(*self._noted, spares_pending=True, only=cursor)
+                offset, rules, within = self._noted
+                return self.pass_below(offset, rules, spares_pending=True, only=cursor, within=within)
         return set()
 
     def pass_below(
-        self, offset: int, rules: RetentionRules, *, spares_pending: bool, only: Cursor | None = None
+        self,
+        offset: int,
+        rules: RetentionRules,
+        *,
+        spares_pending: bool,
+        only: Cursor | None = None,
+        within: Sequence[Range] | None = None,
     ) -> set[str]:
         """Acknowledges everything below the offset for every subscription. Returns the ones that lost messages.
 
         Args:
             rules: The rules from which the offset was computed. If the policy has changed since, nothing is dropped.
             only: If given, only the subscription with this cursor loses messages.
+            within: If given, only these ranges below the offset are acknowledged.
         """
         if rules != self._log.keeping:
             return set()
@@ -118,7 +142,7 @@ class Expiry:
         if rules.compaction is None and (only is None or is_hidden(only.name)) and self.hidden_cursors():
             self._log.hidden_floor = max(self._log.hidden_floor, offset)
         cursors = [one for one in self._cursors() if only is None or one is only]
-        return self._drop(cursors, [(0, offset)], spares_pending=spares_pending)
+        return self._drop(cursors, [(0, offset)] if within is None else within, spares_pending=spares_pending)
 
     def _drop(self, cursors: Sequence[Cursor], ranges: Sequence[tuple[int, int]], *, spares_pending: bool) -> set[str]:
         lost = set()
