@@ -92,6 +92,7 @@ __all__ = [
     "count_of",
     "decode_batch",
     "encode_batch",
+    "extension_of",
     "extensions",
     "kafka_records_of",
     "may_have_tombstones",
@@ -156,6 +157,7 @@ _CHECKED_FROM = _START.size
 _COUNT = struct.Struct(">I")
 _COUNT_AT = 16
 _FLAGS_AND_BODY_OFFSET = struct.Struct(">H54xI")
+_FLAGS_COUNT_AND_BODY_OFFSET = struct.Struct(">H2xI48xI")
 _FLAGS_AT = 12
 _EXTENSION = struct.Struct(">HI")
 _DIRECTORY = struct.Struct(">HH")
@@ -351,6 +353,18 @@ def extensions(data: bytes | memoryview, header: BatchHeader) -> list[tuple[int,
     return found
 
 
+def extension_of(data: bytes | memoryview, kind: int) -> bytes:
+    """Returns the last extension of this type in a validated batch, or b"". It is much faster than `extensions`."""
+    flags, count, body_offset = _FLAGS_COUNT_AND_BODY_OFFSET.unpack_from(data, _FLAGS_AT)
+    position, found = HEADER_SIZE + (count * _SLOT_SIZE if flags & KEYED else 0), b""
+    while position < body_offset:
+        other, size = _EXTENSION.unpack_from(data, position)
+        position += _EXTENSION.size + size
+        if other == kind:
+            found = bytes(data[position - size : position])
+    return found
+
+
 def with_extension(data: bytes, kind: int, value: bytes) -> bytes:
     """Returns a copy of a validated batch with one more extension. The body must not be a Kafka record batch."""
     added, view = _EXTENSION.pack(kind, len(value)) + value, memoryview(data)
@@ -370,8 +384,7 @@ def only_subscription(data: bytes | memoryview, count: int) -> str:
     flags, body_offset = _FLAGS_AND_BODY_OFFSET.unpack_from(data, _FLAGS_AT)
     if body_offset == HEADER_SIZE + (count * _SLOT_SIZE if flags & KEYED else 0) or kafka_records_of(data) is not None:
         return ""
-    found = dict(extensions(data, parse_header(data, check=False))).get(FOR_SUBSCRIPTION, b"")
-    return found.decode(errors="replace")
+    return extension_of(data, FOR_SUBSCRIPTION).decode(errors="replace")
 
 
 def may_have_tombstones(data: bytes | memoryview) -> bool:

@@ -18,6 +18,7 @@ from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.network.isolation import CHECK_S, Isolation
 from magnetar.broker_api.network.listener import ClientPort
 from magnetar.metadata.model.records import BrokerRegistration
+from magnetar.pulsar.consumers.session import Consumers
 from magnetar.pulsar.network.connection import Connection, Shared
 from magnetar.pulsar.network.metrics import PulsarMetrics
 from magnetar.pulsar.producers.session import Producers
@@ -92,6 +93,7 @@ class PulsarServer:
             topics.handlers,
             schemas.handlers,
             producers.handlers,
+            Consumers(broker, topics, schemas).handlers,
         ]
 
     def _handlers(self, client: PulsarClient) -> Handlers:

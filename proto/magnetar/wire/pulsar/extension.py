@@ -17,7 +17,7 @@ from hashlib import blake2b
 from io import BytesIO
 from typing import NamedTuple
 
-from magnetar.wire.batch import DELIVER_AT, PRODUCER_ID_SIZE, PULSAR, MalformedBatch, extensions, parse_header
+from magnetar.wire.batch import DELIVER_AT, PRODUCER_ID_SIZE, PULSAR, MalformedBatch, extension_of
 
 DUE_TIME = struct.Struct(">q")
 """The content of the extension DELIVER_AT, in microseconds since the epoch."""
@@ -97,13 +97,13 @@ class ExtensionSlicer:
 
 def is_send(batch: bytes | memoryview) -> bool:
     """Returns whether a validated batch has all the messages of one Send."""
-    data = _extension(batch, PULSAR)
+    data = extension_of(batch, PULSAR)
     return len(data) >= _HEAD.size and bool(data[0] & _COMPLETE)
 
 
 def deliver_at_us(batch: bytes | memoryview) -> int:
     """Returns when queues may deliver the messages of a validated batch, or 0 if they are not delayed."""
-    data = _extension(batch, DELIVER_AT)
+    data = extension_of(batch, DELIVER_AT)
     return max(DUE_TIME.unpack(data)[0], 0) if len(data) == DUE_TIME.size else 0
 
 
@@ -121,7 +121,3 @@ def sequence_marks(producer_id: bytes, found: Sequence[tuple[int, bytes]]) -> It
         if kind == PULSAR and len(data) >= _HEAD.size and data[0] & _DEDUPLICATED:
             return zip(mark_ids(producer_id), _HEAD.unpack_from(data)[1:3], strict=True)
     return ()
-
-
-def _extension(batch: bytes | memoryview, kind: int) -> bytes:
-    return dict(extensions(batch, parse_header(batch, check=False))).get(kind, b"")

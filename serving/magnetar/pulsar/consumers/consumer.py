@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-import structlog
 from pyroaring import BitMap64
 
 from magnetar.pulsar import ids
@@ -26,8 +25,6 @@ from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.subscription import Range
 from magnetar.wire.pulsar import commands_pb2 as pb
-
-log = structlog.get_logger("magnetar.pulsar")
 
 
 class OpenConsumer:
@@ -78,8 +75,9 @@ class OpenConsumer:
     def _keep(self, ranges: Sequence[Range], why: str) -> Refusal:
         for start, end in ranges:
             self._damaged.add_range(start, end)
-        log.error("a Pulsar consumer cannot decode messages", topic=self.shard.topic, offsets=ranges[:10], why=why)
-        return Refusal("the broker keeps a message that the client could not decode")
+        return Refusal(
+            f"the client cannot decode messages, so they stay unacknowledged (offsets=`{ranges[:10]}` why=`{why}`)"
+        )
 
     def _around_damage(self, floor: int) -> list[Range]:
         covered = BitMap64()
@@ -90,8 +88,8 @@ class OpenConsumer:
 
     def nack(self, named: Sequence[pb.MessageId], sizes: Mapping[int, int]) -> None:
         """Returns entries to a queue at once, because the client has already waited for its redelivery delay."""
-        assert self.subscription is not None
-        self.subscription.nack(self.port, NackedMessages(acks.entries(named, sizes)))
+        if self.subscription is not None and self.subscription.is_attached(self.port):
+            self.subscription.nack(self.port, NackedMessages(acks.entries(named, sizes)))
 
     def redeliver_all(self) -> None:
         """Returns all messages to a queue, or rewinds a stream or a reader to its first unacknowledged message."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.consuming import ShardConsumer
+from magnetar.catalog.errors import checked_name
 from magnetar.metadata.model.codec import start_position_to_message
 from magnetar.metadata.model.levels import LEASES
-from magnetar.metadata.model.records import Anchor, AtOffset, AtTime, StartPosition
+from magnetar.metadata.model.records import Anchor, AtOffset, AtTime, StartPosition, SubscriptionType
+from magnetar.node.authorization import Resource, Rule
 from magnetar.pulsar import ids
 from magnetar.pulsar.consumers.port import PulsarPort
 from magnetar.pulsar.consumers.positions import offset_at_id
@@ -35,6 +37,7 @@ def check_supported(request: pb.Subscribe) -> None:
 async def attach(
     broker: BrokerApi, client: PulsarClient, partition: Partition, request: pb.Subscribe, port: PulsarPort
 ) -> ShardConsumer | None:
+    await broker.topics.admit_pulsar(partition.record, marks=True)
     is_queue = request.type in _QUEUES
     native = broker_pb2.OpenSubscription(
         topic=partition.record.topic,
@@ -47,6 +50,14 @@ async def attach(
         dead_letter_topic="",
     )
     return await broker.consuming.subscribe(client, native, port, _FEATURES, alone=True, admit=port.admit)
+
+
+async def create_initial(broker: BrokerApi, client: PulsarClient, shard: ServedShard, name: str) -> None:
+    """Creates the subscription that a producer of dead letters asks for, so that the topic retains them."""
+    client.check(Rule.CONSUME, Resource(shard.topic, checked_name("subscription", name)))
+    if name not in shard.log.cursors:
+        await broker.topics.subscriptions.open(shard.topic, name, SubscriptionType.UNDECIDED, Anchor.EARLIEST)
+        await shard.subscription_changed(name)
 
 
 async def open_reader(

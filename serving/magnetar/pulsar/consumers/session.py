@@ -26,10 +26,12 @@ from magnetar.pulsar.consumers.outbox import Translations
 from magnetar.pulsar.consumers.port import PortState, PulsarPort
 from magnetar.pulsar.consumers.positions import batch_sizes, offset_at_id
 from magnetar.pulsar.protocol.client import NO_REQUEST, Handlers, PulsarClient
-from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
+from magnetar.pulsar.protocol.errors import ErrorCode, Refusal, refusal_of
+from magnetar.pulsar.schemas.service import Schemas
 from magnetar.pulsar.topics import Topics
 from magnetar.runtime.shielding import shield
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
+from magnetar.v1 import admin_pb2
 from magnetar.wire.pulsar import commands_pb2 as pb
 
 CONSUMERS_MAX = 10_000
@@ -39,6 +41,7 @@ READ_TIMEOUT_S = 5.0
 """How long a connection's commands wait while the broker reads the batches that an acknowledgement names."""
 
 Later = Coroutine[Any, Any, None]
+Sizes = Mapping[int, int]
 
 
 class Returning(NamedTuple):
@@ -51,11 +54,11 @@ class Returning(NamedTuple):
 class Consumers:
     """The consuming part of a broker's listener."""
 
-    def __init__(self, broker: BrokerApi, topics: Topics) -> None:
-        self._broker, self._topics = broker, topics
+    def __init__(self, broker: BrokerApi, topics: Topics, schemas: Schemas) -> None:
+        self._broker, self._topics, self._schemas = broker, topics, schemas
 
     def handlers(self, client: PulsarClient) -> Handlers:
-        session = ConsumerSession(self._broker, self._topics, client)
+        session = ConsumerSession(self._broker, self._topics, self._schemas, client)
         return {
             "subscribe": session.subscribe,
             "permits": session.permits,
@@ -70,8 +73,10 @@ class Consumers:
 
 
 class ConsumerSession:
-    def __init__(self, broker: BrokerApi, topics: Topics, client: PulsarClient) -> None:
-        self._broker, self._topics, self._client = broker, topics, client
+    """Handles the commands of one connection, as `Handler` describes."""
+
+    def __init__(self, broker: BrokerApi, topics: Topics, schemas: Schemas, client: PulsarClient) -> None:
+        self._broker, self._topics, self._schemas, self._client = broker, topics, schemas, client
         self._translations = Translations(client)
         self._ports: dict[int, PulsarPort] = {}
         """All consumers, including those that are being opened."""
@@ -100,6 +105,9 @@ class ConsumerSession:
             partition = await self._topics.partition(
                 client, request.topic, Rule.CONSUME, name, may_create=request.may_create_topic
             )
+            await self._schemas.for_consumer(
+                client, partition.record, request.schema if request.HasField("schema") else None
+            )
             if request.durable:
                 source = await opening.attach(broker, client, partition, request, port)
             else:
@@ -116,11 +124,13 @@ class ConsumerSession:
         if not client.allows(Rule.CONSUME, port.reads):  # The grant was revoked meanwhile.
             self._end(port)
 
+    def _is_open(self, consumer_id: int) -> bool:
+        return consumer_id in self._open and self._ports[consumer_id].state is PortState.OPEN
+
     def _consumer(self, consumer_id: int) -> OpenConsumer:
-        consumer = self._open.get(consumer_id)
-        if consumer is None or consumer.port.state is not PortState.OPEN:
+        if not self._is_open(consumer_id):
             raise Refusal("the consumer is not open: try again when it has reconnected", ErrorCode.CONSUMER_NOT_FOUND)
-        return consumer
+        return self._open[consumer_id]
 
     # --- messages ---
 
@@ -129,59 +139,66 @@ class ConsumerSession:
             port.permit(request.count)
 
     def ack(self, request: pb.Ack) -> Later | None:
-        wants_result = request.HasField("request_id")
-        if request.consumer_id not in self._open and not wants_result:
+        if not request.HasField("request_id") and not self._is_open(request.consumer_id):
             return None  # The messages are delivered again when the consumer has reconnected.
         if request.transaction_low or request.transaction_high:
             raise Refusal("transactions are not supported for Pulsar's clients: acknowledge without one")
         consumer = self._consumer(request.consumer_id)
         named = consumer.own(request.ids)
-        reading = self._with_sizes(consumer, named, partial(consumer.ack, request, named))
-        return self._confirm_ack(consumer, request, len(named), reading) if wants_result else reading
+        return self._with_sizes(consumer, named, partial(self._ack, consumer, request, named))
 
-    async def _confirm_ack(self, consumer: OpenConsumer, request: pb.Ack, accepted: int, reading: Later | None) -> None:
-        if reading is not None:
-            await reading
-        if accepted < sum(one.entry >= 0 for one in request.ids):
-            raise Refusal("the message id is from another partition, or from before a seek or a restore")
+    def _ack(
+        self, consumer: OpenConsumer, request: pb.Ack, named: Sequence[pb.MessageId], sizes: Sizes
+    ) -> Later | None:
+        try:
+            self._check_open(consumer)
+            consumer.ack(request, named, sizes)
+            if len(named) < len(request.ids) and len(named) < sum(one.entry >= 0 for one in request.ids):
+                raise Refusal("the message id is from another partition, or from before a seek or a restore")
+        except (Refusal, RpcError) as error:
+            if request.HasField("request_id") or (refusal := refusal_of(error)) is None:
+                raise
+            self._client.report("ack", refusal, consumer.shard.topic)
+        return self._confirm_ack(consumer, request) if request.HasField("request_id") else None
+
+    async def _confirm_ack(self, consumer: OpenConsumer, request: pb.Ack) -> None:
         if consumer.subscription is not None:
             await shield(consumer.subscription.flushed())
         self._client.send("ack_result", pb.AckResult(request_id=request.request_id, consumer_id=request.consumer_id))
 
-    def redeliver(self, request: pb.Redeliver) -> Later | None:
+    def redeliver(self, request: pb.Redeliver) -> None:
         if (port := self._ports.get(request.consumer_id)) is not None and request.HasField("epoch"):
             # The client discards the frames of older epochs. The new epoch must begin exactly with the rewind, or a
             # cumulative acknowledgement would cover messages that the application never saw.
             port.outbox.template.epoch = max(port.outbox.template.epoch, request.epoch)
-        if (consumer := self._open.get(request.consumer_id)) is None:
-            return None
+        if not self._is_open(request.consumer_id):
+            return
+        consumer = self._open[request.consumer_id]
         if request.ids and isinstance(consumer.subscription, QueueSubscription):
             named = consumer.own(request.ids)
-            return self._with_sizes(consumer, named, partial(consumer.nack, named))
-        consumer.redeliver_all()
-        return None
+            self._with_sizes(consumer, named, partial(consumer.nack, named))
+        else:
+            consumer.redeliver_all()
 
     def _with_sizes(
-        self, consumer: OpenConsumer, named: Sequence[pb.MessageId], act: Callable[[Mapping[int, int]], None]
+        self, consumer: OpenConsumer, named: Sequence[pb.MessageId], act: Callable[[Sizes], Later | None]
     ) -> Later | None:
-        """Calls `act` with the sizes of the named batches: now, or in the returned coroutine if some must be read."""
+        """Calls `act` with the sizes of the named batches. Those from before a reconnection are read from the log."""
         sizes = consumer.port.outbox.sizes
         firsts = [ids.offset_of(one.entry) for one in named if ids.floor_after(one.entry) is None]
         if consumer.subscription is None or all(map(sizes.__contains__, firsts)):
-            act(sizes)
-            return None
-        finished = asyncio.Event()
+            return act(sizes)
 
         async def read() -> None:
             try:
-                found = await batch_sizes(consumer.shard, firsts)
-                self._check_open(consumer)
-                act(found)
-            finally:
-                finished.set()
+                async with asyncio.timeout(READ_TIMEOUT_S):
+                    if (rest := act(await batch_sizes(consumer.shard, firsts))) is not None:
+                        await rest
+            except TimeoutError:
+                raise Refusal("the topic's storage does not respond: try again", ErrorCode.NOT_READY) from None
 
-        self._client.hold(_wait(finished))  # A command that closes the consumer must not overtake this one.
-        return read()
+        self._client.hold(read())  # A command that closes the consumer must not overtake this one.
+        return None
 
     # --- positions ---
 
@@ -251,7 +268,11 @@ class ConsumerSession:
         self._remove(port)  # If the deletion closed the consumer, its client would subscribe again.
         if subscription is not None:
             try:
-                await consumer.shard.unsubscribe_alone(subscription)
+                audited = admin_pb2.DeleteSubscriptionRequest(
+                    topic=consumer.shard.topic, subscription=subscription.name
+                )
+                with self._client.context("Unsubscribe").auditing(audited):
+                    await consumer.shard.unsubscribe_alone(subscription)
             except Exception:
                 self._tell_closed(port)
                 raise
@@ -302,8 +323,3 @@ class ConsumerSession:
 
 def _id_before(port: PulsarPort, offset: int) -> pb.MessageId:
     return pb.MessageId(ledger=port.ledger, entry=ids.entry_before(offset))
-
-
-async def _wait(finished: asyncio.Event) -> None:
-    with suppress(TimeoutError):
-        await asyncio.wait_for(finished.wait(), READ_TIMEOUT_S)

@@ -15,6 +15,7 @@ from typing import Any
 from magnetar.broker_api.api import BrokerApi
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import RpcError, unavailable
+from magnetar.pulsar.consumers.opening import create_initial
 from magnetar.pulsar.producers.producer import Producer, table_id
 from magnetar.pulsar.protocol.client import Handlers, PulsarClient
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
@@ -70,6 +71,9 @@ class Producers:
         await self.broker.topics.admit_pulsar(partition.record, marks=True)
         schema = request.schema if request.HasField("schema") else None
         version = await self._schemas.for_producer(client, partition.record, schema)
+        if request.initial_subscription:
+            shard = await self.broker.lookup.shard(topic, partition.shard_id)
+            await create_initial(self.broker, client, shard, request.initial_subscription)
         native = broker_pb2.OpenProducer(topic=topic, shard_id=partition.shard_id, producer_id=table_id(request.name))
         return partition, await self.broker.publishing.prepare(client, native), version
 
