@@ -15,8 +15,10 @@ from magnetar.client import EARLIEST, AlreadyExists, ArchiveDamaged, OrderRefuse
 from magnetar.metadata.model.schema_records import SchemaRecord, SchemaReference, SchemaType
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import Context
+from magnetar.pulsar.schemas import stored
 from magnetar.tier.objects import decode_head
 from magnetar.tier.store import StoreUnavailable
+from magnetar.wire.pulsar import commands_pb2
 from testing.broker_world import TOPIC, eventually
 from testing.minio_server import Minio
 from testing.minio_server import minio as minio
@@ -228,3 +230,17 @@ async def test_a_schema_id_with_another_meaning_is_refused(archived: ArchivedClu
     with pytest.raises(OrderRefused, match="schema_id=`1`"):
         await empty.admin.tier.restore(archived.tier, "orders")
     assert await empty.broker.topics.find(TOPIC) is None
+
+
+@pytest.mark.slow
+async def test_pulsar_schemas_keep_their_versions(archived: ArchivedCluster, empty: ArchivedCluster) -> None:
+    text, number = (stored.to_record(commands_pb2.Schema(type=kind, name="", definition=b"")) for kind in (1, 9))
+    context, schemas = Context(Caller(), None), empty.broker.api.schemas
+    await archived.broker.api.schemas.add(context, TOPIC, text, 1)
+    await archived.publish(1)
+    await archived.evict()
+    await empty.admin.tier.restore(archived.tier, "orders", as_topic="copy")
+    assert (await schemas.version(context, "public/default/copy", 1)).schema == text
+    await schemas.add(context, TOPIC, number, 1)
+    with pytest.raises(OrderRefused, match="under another name"):
+        await empty.admin.tier.restore(archived.tier, "orders")

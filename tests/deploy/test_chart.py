@@ -70,6 +70,7 @@ def test_servers_have_settings_that_they_take_and_ports_that_they_open(variant: 
             settings.http_address,
             getattr(settings, "tls_listen", ""),
             getattr(settings, "kafka_listen", ""),
+            getattr(settings, "pulsar_listen", ""),
         )
         if address
     }
@@ -226,7 +227,8 @@ def test_clients_outside_reach_each_broker_by_the_name_that_it_announces() -> No
         split_address(address) for address in (settings.tls_advertised_address, settings.kafka_advertised_address)
     ]
     assert announced == [(names[0], 7750), (names[0], 9092)]
-    assert ports == {7750, 9092}
+    assert split_address(settings.pulsar_advertised_address) == (names[0], 6650)
+    assert ports == {7750, 9092, 6650}
     assert services[0]["spec"]["selector"]["statefulset.kubernetes.io/pod-name"] == "magnetar-broker-0"
     assert "*.mq.example.com" in of_kind("outside", "Certificate")["magnetar-broker"]["spec"]["dnsNames"]
     assert split_address(settings.advertised_address)[0].endswith(".svc"), "servers stay within"

@@ -44,6 +44,8 @@ START = "magnetar standalone\n"
 KAFKA_PORT = "9092"
 KAFKA_START = f"magnetar standalone --kafka-port {KAFKA_PORT}\n"
 """In the page for Kafka clients."""
+PULSAR_PORT = "6650"
+PULSAR_START = f"magnetar standalone --pulsar-port {PULSAR_PORT}\n"
 HTTP_PORT = "7651"
 GATEWAY_PORT = "7630"
 PAGE_S = 300
@@ -59,6 +61,8 @@ def server(page: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dic
     arguments = [*START.split()[1:], "--port", "0", "--http-port", "0", "--output", "json"]
     if KAFKA_START in [block.text for block in blocks_of(page)]:
         arguments += ["--kafka-port", "0"]
+    if PULSAR_START in [block.text for block in blocks_of(page)]:
+        arguments += ["--pulsar-port", "0"]
     if any(block.is_run and f"localhost:{GATEWAY_PORT}" in block.text for block in blocks_of(page)):
         arguments += ["--gateway-port", "0"]
     folder = tmp_path_factory.mktemp("server")
@@ -103,8 +107,10 @@ def session(blocks: list[Block], folder: Path, server: dict[str, str]) -> str:
         ports[GATEWAY_PORT] = server["gateway"].rpartition(":")[2]
     if "kafka" in server:
         ports[KAFKA_PORT] = server["kafka"].rpartition(":")[2]
+    if "pulsar" in server:
+        ports[PULSAR_PORT] = server["pulsar"].rpartition(":")[2]
     for block in blocks:
-        if not block.is_run or block.text in (START, KAFKA_START):
+        if not block.is_run or block.text in (START, KAFKA_START, PULSAR_START):
             continue
         commands = block.text if block.language == "sh" else ""
         if block.language == "python":

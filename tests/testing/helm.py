@@ -37,6 +37,7 @@ VARIANTS: dict[str, list[str]] = {
     "outside": [
         "--set",
         "security.issuer=ca,metadata.kind=single,brokers.autoscale.replicas=3,brokers.kafka=true,"
+        "brokers.pulsar=true,"
         "outside.domain=mq.example.com,outside.networks={203.0.113.0/24},outside.annotations.kind=internal,"
         "console.url=https://console.example.com,console.ingress.tlsSecret=console",
     ],

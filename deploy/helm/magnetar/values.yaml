@@ -46,6 +46,8 @@ brokers:
   settings: {}
   # If true, Kafka clients can connect to port 9092.
   kafka: false
+  # If true, Pulsar's clients can connect to port 6650.
+  pulsar: false
   # If autoscale.replicas is above `replicas`, brokers are added up to that number while their CPU usage exceeds
   # `cpuPercent` of `cpu`. This needs the Kubernetes metrics server.
   autoscale: {replicas: 0, cpuPercent: 80}

@@ -1,12 +1,7 @@
-"""Authenticates requests to the schema registry's REST API, and converts errors to Confluent's codes.
-
-Callers authenticate with a token, sent either as a Bearer token or as the password of Basic authentication.
-"""
+"""Serves the schema registry's REST API, and converts errors to Confluent's codes."""
 
 from __future__ import annotations
 
-import base64
-import binascii
 import json
 import re
 import socket
@@ -16,10 +11,9 @@ from typing import TYPE_CHECKING
 import structlog
 
 from magnetar.catalog.errors import rpc_error_of
+from magnetar.http_api.callers import context_of
 from magnetar.http_api.formats import HttpRequest, error_body
 from magnetar.http_api.routes import Call, Handler
-from magnetar.node.authorization import ANONYMOUS, Caller, PortKind, bearer_token
-from magnetar.node.rpc import Context, RpcError
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.v1 import common_pb2
 
@@ -61,7 +55,7 @@ class SchemaRest:
         # Imported here so that only brokers load Starlette and uvicorn.
         from magnetar.http_api.server import BrokerHttpServer
 
-        return BrokerHttpServer(listener, probes, self.respond).stop
+        return BrokerHttpServer(listener, probes, self.respond, self._started).stop
 
     async def respond(self, handler: Handler, request: HttpRequest) -> tuple[int, bytes]:
         """Authenticates the caller, runs the handler, and returns the status and the body of the response."""
@@ -73,7 +67,7 @@ class SchemaRest:
 
     async def _outcome(self, handler: Handler, request: HttpRequest) -> tuple[int, bytes]:
         try:
-            broker, context = self._broker, await self._context(request)
+            broker, context = self._broker, await context_of(self._broker, request, "schemas")
             if broker.is_cut_off and not _OF_SERIALIZERS.fullmatch(f"{request.method} {request.path}"):
                 raise SchemaProblem(RegistryCode.NOT_READY, f"{broker.problems()[0]}: try again")
             with broker.registries.available() as registry:
@@ -88,28 +82,3 @@ class SchemaRest:
                 return 500, error_body(RegistryCode.STORE, "internal error: the server's log has the details")
             status, code = _CODES.get(rpc_error.reason, (503, 50301))
             return status, error_body(code, rpc_error.message)
-
-    async def _context(self, request: HttpRequest) -> Context:
-        """Authenticates the caller and returns the request's context. Raises RpcError."""
-        authorizer = self._broker.authorizer
-        port = PortKind.CLIENTS if request.is_encrypted else PortKind.PLAIN
-        caller = Caller(ANONYMOUS, request.peer, port, f"{request.method} {request.path.partition('/')[0]}")
-        if self._broker.access.is_enforced and not request.is_encrypted:
-            raise RpcError(
-                common_pb2.ERROR_REASON_NOT_AUTHORIZED,
-                "access control is enforced, so schemas are not sent in plain text: use https",
-            )
-        authorizer.check_current()
-        if token := _token(request.authorization):
-            caller = await authorizer.authenticate(token, caller)
-        return Context(caller, authorizer.authorize, decided=authorizer.decided, administered=authorizer.administered)
-
-
-def _token(authorization: str) -> str:
-    kind, _, value = authorization.partition(" ")
-    if kind.lower() != "basic":
-        return bearer_token([("authorization", authorization)])
-    try:
-        return base64.b64decode(value, validate=True).decode().partition(":")[2]
-    except (binascii.Error, UnicodeDecodeError):
-        return ""

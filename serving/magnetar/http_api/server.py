@@ -1,7 +1,7 @@
-"""The HTTP port of a broker: the schema registry, /metrics and the probes.
+"""The HTTP port of a broker: the schema registry, Pulsar's HTTP API, /metrics and the probes.
 
 The port has its own thread and event loop, so that the probes respond while the broker's loop is busy. Only the
-registry's handlers run in the broker's loop.
+handlers of the two APIs run in the broker's loop.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
+from magnetar.http_api import pulsar
 from magnetar.http_api.formats import HttpRequest, error_body
 from magnetar.http_api.routes import ROUTES, Handler
 from magnetar.rpc.http_listener import HttpListener, is_local_host
@@ -30,6 +31,7 @@ from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.schema_text import SCHEMA_BYTES_MAX
 
 if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
     from magnetar.node.telemetry import HttpServer
 
 CONTENT_TYPE = "application/vnd.schemaregistry.v1+json"
@@ -40,12 +42,15 @@ BODIES_BYTES_MAX = 32 * BODY_BYTES_MAX
 RESPONSE_S = 30.0
 
 Respond: TypeAlias = Callable[[Handler, HttpRequest], Coroutine[Any, Any, tuple[int, bytes]]]
+Work: TypeAlias = Callable[[Request, HttpRequest], Coroutine[Any, Any, Response]]
 
 
 class BrokerHttpServer:
     """Serves a listening socket from a new thread. Create it in the broker's event loop."""
 
-    def __init__(self, listener: socket.socket, probes: HttpServer, respond: Respond) -> None:
+    def __init__(
+        self, listener: socket.socket, probes: HttpServer, respond: Respond, broker: Callable[[], Broker | None]
+    ) -> None:
         self._listener = listener
         self._probes = probes
         self._respond = respond
@@ -53,7 +58,12 @@ class BrokerHttpServer:
         self._is_loopback = ipaddress.ip_address(listener.getsockname()[0]).is_loopback
         self._body_bytes: dict[str, int] = {}
         """The size of the bodies in flight, by host."""
-        routes = [Route(path, self._endpoint(handler), methods=[method]) for method, path, handler in ROUTES]
+        routes = [Route(path, self._of_registry(handler), methods=[method]) for method, path, handler in ROUTES]
+        of_pulsar = self._endpoint(
+            lambda received, request: pulsar.respond(broker(), received, request),
+            lambda code, message: pulsar.refusal(code.status, message),
+        )
+        routes += [Route(path, of_pulsar, methods=pulsar.METHODS) for path in pulsar.PATHS]
         routes += [Route(path, self._probe) for path in ("/metrics", "/livez", "/readyz")]
         self._app = Starlette(routes=routes, exception_handlers={HTTPException: _no_route})
         self._stopping: Future[None] = Future()
@@ -91,20 +101,30 @@ class BrokerHttpServer:
         status, content_type, body = await asyncio.to_thread(respond) if is_slow else respond()
         return Response(body, status, {"content-type": content_type})
 
-    def _endpoint(self, handler: Handler) -> Callable[[Request], Awaitable[Response]]:
+    def _of_registry(self, handler: Handler) -> Callable[[Request], Awaitable[Response]]:
+        async def work(_received: Request, request: HttpRequest) -> Response:
+            status, data = await self._respond(handler, request)
+            return Response(data, status, media_type=CONTENT_TYPE)
+
+        return self._endpoint(work, _error)
+
+    def _endpoint(
+        self, work: Work, refuse: Callable[[RegistryCode, str], Response]
+    ) -> Callable[[Request], Awaitable[Response]]:
+        """Returns an endpoint that checks and reads a request, and then runs `work` in the broker's loop."""
+
         async def endpoint(request: Request) -> Response:
             host, body = request.client.host if request.client else "", bytearray()
             try:
                 self._check_host(request)
                 await self._read_body(request, host, body)
-                call = self._respond(handler, _converted(request, bytes(body)))
+                call = work(request, _converted(request, bytes(body)))
                 async with asyncio.timeout(RESPONSE_S):
-                    status, data = await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, self._broker_loop))
-                return Response(data, status, media_type=CONTENT_TYPE)
+                    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, self._broker_loop))
             except SchemaProblem as problem:
-                return _error(problem.code, problem.message)
+                return refuse(problem.code, problem.message)
             except (TimeoutError, ClientDisconnect):
-                return _error(RegistryCode.NOT_READY, "the request timed out: try again")
+                return refuse(RegistryCode.NOT_READY, "the request timed out: try again")
             finally:
                 if remaining := self._body_bytes.pop(host, 0) - len(body):
                     self._body_bytes[host] = remaining

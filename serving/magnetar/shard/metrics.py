@@ -222,6 +222,11 @@ def schema_requests(registry: CollectorRegistry) -> Counter:
     return Counter("magnetar_broker_schema_requests", text, ("method", "status"), registry=registry)
 
 
+def pulsar_admin_requests(registry: CollectorRegistry) -> Counter:
+    text = "Requests to Pulsar's HTTP API, by method and status"
+    return Counter("magnetar_broker_pulsar_admin_requests", text, ("method", "status"), registry=registry)
+
+
 class LimitMetrics:
     """The metrics of the namespaces and principals that have limits and use this broker."""
 
@@ -300,6 +305,7 @@ class BrokerMetrics:
         self.tasks = TaskMetrics(registry)
         self.keeping = RetentionMetrics(registry)
         self.schema_requests = schema_requests(registry)
+        self.pulsar_admin_requests = pulsar_admin_requests(registry)
         self.hand_offs = _by_outcome(registry, "hand_offs", "Shard hand-offs by outcome")
         self.hand_off_pause = Histogram(
             "magnetar_broker_hand_off_pause_seconds",

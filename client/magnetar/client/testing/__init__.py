@@ -88,11 +88,20 @@ class StandaloneServer:
         ...  # connect(server.address)
         server.stop()
         server.start()  # at the same address, with the same data
+
+    With `pulsar=True`, Pulsar's clients can connect to `pulsar_url`.
     """
 
-    def __init__(self, *, bookies: int = 1, data_dir: str | os.PathLike[str] | None = None) -> None:
+    def __init__(
+        self, *, bookies: int = 1, data_dir: str | os.PathLike[str] | None = None, pulsar: bool = False
+    ) -> None:
         self.address = ""
         """The address to pass to `connect`. Empty before the first start."""
+        self.pulsar_url = ""
+        """With `pulsar=True`, the service URL for Pulsar's clients."""
+        self.http_url = ""
+        """The URL of the schema registry and of Pulsar's admin routes. It changes with each start."""
+        self._pulsar = pulsar
         self._bookies = bookies
         self._data_dir = data_dir
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
@@ -136,7 +145,8 @@ class StandaloneServer:
             self.stop()
             output = log.read_text(errors="replace").strip()
             raise ServerFailed(f"the server did not start (exit_code=`{exit_code}` output=`{output}`)")
-        self.address = str(json.loads(ready)["server"])
+        where = json.loads(ready)
+        self.address, self.http_url, self.pulsar_url = str(where["server"]), where["http"], where.get("pulsar", "")
 
     def stop(self) -> None:
         """Stops the server with SIGTERM and waits for it to exit. Does nothing if the server is not running."""
@@ -172,7 +182,9 @@ class StandaloneServer:
         assert self._temporary is not None
         port = self.address.rpartition(":")[2] or "0"
         data_dir = self._data_dir or Path(self._temporary.name, "data")
-        options = ("--port", port, "--http-port", "0", "--bookies", str(self._bookies), "--output", "json")
+        options = ["--port", port, "--http-port", "0", "--bookies", str(self._bookies), "--output", "json"]
+        if self._pulsar:
+            options += ["--pulsar-port", self.pulsar_url.rpartition(":")[2] or "0"]
         return [sys.executable, "-m", "magnetar.cli.main", "standalone", "--data-dir", str(data_dir), *options]
 
     def _clean_up(self) -> None:

@@ -27,6 +27,9 @@ spec:
     {{- if $.Values.brokers.kafka }}
     - {name: kafka, port: 9092}
     {{- end }}
+    {{- if $.Values.brokers.pulsar }}
+    - {name: pulsar, port: 6650}
+    {{- end }}
     {{- if $headless }}
     - {name: http, port: 7651}
     {{- end }}
@@ -62,6 +65,9 @@ spec:
     - {name: clients, port: 7750}
     {{- if $.Values.brokers.kafka }}
     - {name: kafka, port: 9092}
+    {{- end }}
+    {{- if $.Values.brokers.pulsar }}
+    - {name: pulsar, port: 6650}
     {{- end }}
 ---
 {{- end }}
@@ -142,6 +148,10 @@ spec:
             {{- $_ := set $settings "kafka_listen" "0.0.0.0:9092" }}
             {{- $_ := set $settings "kafka_advertised_address" (printf "%s:9092" $clients) }}
             {{- end }}
+            {{- if .Values.brokers.pulsar }}
+            {{- $_ := set $settings "pulsar_listen" "0.0.0.0:6650" }}
+            {{- $_ := set $settings "pulsar_advertised_address" (printf "%s:6650" $clients) }}
+            {{- end }}
             {{- if (.Values.jwt).kubernetes }}
             {{- $_ := set $settings "jwt_keys" "https://kubernetes.default.svc/openid/v1/jwks" }}
             {{- $_ := set $settings "jwt_keys_ca_file" "/etc/magnetar/kubernetes/ca.crt" }}
@@ -157,6 +167,9 @@ spec:
             {{- end }}
             {{- if .Values.brokers.kafka }}
             - {name: kafka, containerPort: 9092}
+            {{- end }}
+            {{- if .Values.brokers.pulsar }}
+            - {name: pulsar, containerPort: 6650}
             {{- end }}
             - {name: http, containerPort: 7651}
           {{- include "magnetar.probes" (dict "ready" "/readyz") | nindent 10 }}

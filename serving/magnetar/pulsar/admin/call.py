@@ -1,0 +1,123 @@
+"""What the handler of an HTTP route knows of its request."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
+from magnetar.broker_api.api import BrokerApi
+from magnetar.catalog.errors import namespace_name
+from magnetar.catalog.partitions import partition_shards
+from magnetar.metadata.model.records import TopicRecord
+from magnetar.node.authorization import Resource, Rule
+from magnetar.node.rpc import Context
+from magnetar.pulsar.protocol.names import NO_PARTITION, Name, parse_name
+from magnetar.pulsar.topics import Topics
+
+M = TypeVar("M", bound=Message)
+T = TypeVar("T")
+
+BODY_BYTES_MAX = 64 << 10
+NUMBER_MAX = (1 << 31) - 1
+
+_KINDS = {bool: "true or false", int: "a whole number", str: "a string in quotes", dict: "an object"}
+
+
+class HttpProblem(Exception):
+    """A request is refused. Pulsar's tools expect status 412 for an invalid argument or an unmet condition."""
+
+    def __init__(self, reason: str, status: HTTPStatus = HTTPStatus.PRECONDITION_FAILED) -> None:
+        super().__init__(reason)
+        self.status = status
+
+
+def unsupported(reason: str) -> HttpProblem:
+    return HttpProblem(reason, HTTPStatus.NOT_IMPLEMENTED)
+
+
+@dataclass(frozen=True, slots=True)
+class AdminRequest:
+    """A request whose body has been read. `path` is not decoded, and `local` is the address that the client used."""
+
+    method: str
+    path: str
+    query: Mapping[str, str]
+    body: bytes
+    local: str
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """An authenticated request. `variables` has the decoded variables of its path."""
+
+    broker: BrokerApi
+    context: Context
+    request: AdminRequest
+    variables: Mapping[str, str]
+
+    @property
+    def topics(self) -> Topics:
+        return Topics(self.broker)
+
+    @property
+    def namespace(self) -> str:
+        return namespace_name(f"{self.variables['tenant']}/{self.variables['namespace']}")
+
+    @property
+    def name(self) -> Name:
+        return parse_name(f"{self.namespace}/{self.variables['topic']}")
+
+    def whole_topic(self) -> str:
+        """Returns the topic of a request that would affect all partitions even if it named only one."""
+        if self.name.partition != NO_PARTITION:
+            raise unsupported(f"this cannot be done to a single partition: name its topic (topic=`{self.name.topic}`)")
+        return self.name.topic
+
+    async def record(self) -> TopicRecord:
+        """Returns the topic's current record. Unlike a producer or consumer, this does not fix the topic's shards."""
+        self.context.check(Rule.DESCRIBE, Resource(self.name.topic))
+        return await self.broker.topics.read_current(self.name.topic)
+
+    async def shard_id(self) -> int:
+        """Returns the shard of the named partition, or 0 if the request names a whole topic."""
+        shards, number = partition_shards(await self.record()), self.name.partition
+        if number >= len(shards):
+            raise HttpProblem(f"the topic has no such partition (topic=`{self.name}`)", HTTPStatus.NOT_FOUND)
+        return 0 if number == NO_PARTITION else shards[number]
+
+    async def native(self, request: Message, response: type[M]) -> M:
+        """Calls the native admin service, which checks the caller's permission and writes the audit log."""
+        return await self.broker.admin.call(self.context, request, response)
+
+    def flag(self, name: str) -> bool:
+        return self.request.query.get(name, "").lower() == "true"
+
+    def path_number(self, name: str) -> int:
+        if not re.fullmatch("[0-9]{1,15}", self.variables[name]):
+            raise HttpProblem(f"the {name} must be a whole number of at most 15 digits")
+        return int(self.variables[name])
+
+    def body(self, kind: type[T], default: T | None = None) -> T:
+        """Returns the JSON value in the body, or the default if there is none."""
+        if len(self.request.body) > BODY_BYTES_MAX:
+            raise HttpProblem(f"the body may have at most {BODY_BYTES_MAX} bytes", HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+        try:
+            value: Any = json.loads(self.request.body) if self.request.body else None
+        except (ValueError, RecursionError):
+            raise HttpProblem(f"the body is not JSON: send {_KINDS[kind]}", HTTPStatus.BAD_REQUEST) from None
+        value = default if value is None else value
+        if type(value) is not kind:
+            raise HttpProblem(f"the body must be {_KINDS[kind]}", HTTPStatus.BAD_REQUEST)
+        return value
+
+
+def number_from(least: int, value: object, what: str) -> int:
+    if type(value) is not int or not least <= value <= NUMBER_MAX:
+        raise HttpProblem(f"{what} must be a whole number from {least} to {NUMBER_MAX}")
+    return value

@@ -1,0 +1,65 @@
+"""The routes that list, create, move and delete subscriptions."""
+
+from __future__ import annotations
+
+from magnetar.node.authorization import Resource, Rule
+from magnetar.pulsar.admin.call import Call, HttpProblem, unsupported
+from magnetar.pulsar.ids import LATEST_ID
+from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1.metadata_pb2 import StartPosition
+
+
+async def listing(call: Call) -> list[str]:
+    shard_id = await call.shard_id()
+    records = await call.broker.topics.subscriptions.all(call.name.topic)
+    return [record.name for record in records if shard_id not in record.excluded_shards]
+
+
+async def create(call: Call) -> None:
+    """Creates a subscription, and the topic if necessary. The first consumer decides the type."""
+    topic, name = call.whole_topic(), call.variables["subscription"]
+    call.context.check(Rule.CONSUME, Resource(topic, name))
+    if call.flag("replicated"):
+        raise unsupported("the subscriptions of Pulsar's clients cannot be geo-replicated: pass replicated=false")
+    start = _position(call.body(dict, {"ledgerId": LATEST_ID}))
+    await call.topics.record(call.context, topic, may_create=True)
+    request = pb.CreateSubscriptionRequest(topic=topic, subscription=name, start=start)
+    await call.native(request, pb.CreateSubscriptionResponse)
+
+
+async def delete(call: Call) -> None:
+    topic, name = call.whole_topic(), call.variables["subscription"]
+    if not call.flag("force"):
+        found = await describe(call, name)
+        if found.consumers or found.uncounted_shards:
+            raise HttpProblem("the subscription may have consumers: close them, or pass force=true")
+    await call.native(pb.DeleteSubscriptionRequest(topic=topic, subscription=name), pb.DeleteSubscriptionResponse)
+
+
+async def describe(call: Call, name: str) -> pb.SubscriptionDescription:
+    request = pb.DescribeSubscriptionRequest(topic=call.name.topic, subscription=name)
+    return (await call.native(request, pb.DescribeSubscriptionResponse)).subscription
+
+
+async def skip_all(call: Call) -> None:
+    await _seek(call, StartPosition(earliest=False))
+
+
+async def reset_to_time(call: Call) -> None:
+    await _seek(call, StartPosition(time_us=call.path_number("time") * 1000))
+
+
+async def reset_to_id(call: Call) -> None:
+    await _seek(call, _position(call.body(dict)))
+
+
+async def _seek(call: Call, position: StartPosition) -> None:
+    topic, name, shard_id = call.name.topic, call.variables["subscription"], await call.shard_id()
+    request = pb.SeekSubscriptionRequest(topic=topic, subscription=name, position=position, shard_id=shard_id)
+    await call.native(request, pb.SeekSubscriptionResponse)
+
+
+def _position(message_id: dict[str, object]) -> StartPosition:
+    if message_id.get("ledgerId") not in (-1, LATEST_ID):
+        raise unsupported("the position must be the earliest or latest message: for another id, let a consumer seek")
+    return StartPosition(earliest=message_id["ledgerId"] == -1)
