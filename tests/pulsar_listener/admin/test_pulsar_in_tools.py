@@ -25,8 +25,7 @@ async def stuck(broker, dial):
 
 async def test_why_names_the_consumer_that_asks_for_no_messages(stuck, native):
     [cause] = await native.admin.subscriptions.explain(TOPIC, "billing")
-    print(cause)
-    assert "ann" in cause.text
+    assert (cause.code, cause.consumer) == ("no-credit", "ann")
 
 
 async def test_the_console_shows_the_consumer_and_its_library(stuck, native, monkeypatch):
@@ -43,14 +42,13 @@ async def test_the_console_shows_the_consumer_and_its_library(stuck, native, mon
 async def test_the_metrics_count_clients_and_their_messages(stuck, registry):
     stuck.tell("permits", consumer_id=0, count=10)
     await stuck.receive("delivery")
-    print(
-        [
-            (s.name, s.labels, s.value)
-            for f in registry.collect()
-            for s in f.samples
-            if ("pulsar" in s.name or "messages" in s.name) and "created" not in s.name
-        ]
+    names = (
+        "pulsar_connections",
+        "pulsar_producers",
+        "broker_published_messages_total",
+        "broker_delivered_messages_total",
     )
+    assert [registry.get_sample_value(f"magnetar_{name}") for name in names] == [1, 1, 3, 3]
 
 
 @pytest.mark.process

@@ -151,6 +151,15 @@ async def test_a_request_for_one_partition_leaves_the_backlog_of_the_others(ask,
     assert [await ask(f"DELETE {BILLING}") for _ in range(2)] == [204, 404]
 
 
+async def test_a_subscription_appears_only_in_the_partitions_that_it_covers(ask, raw):
+    await ask(f"PUT {ORDERS}/partitions", 2)
+    await raw.ask("subscribe", topic=f"{NAME}-partition-1", subscription="billing")
+    assert await ask(f"POST {BILLING}/skip_all") == 204
+    for ending, names in (("", ["billing"]), ("-partition-0", []), ("-partition-1", ["billing"])):
+        assert await ask(f"GET {ORDERS}{ending}/subscriptions") == names
+        assert list((await ask(f"GET {ORDERS}{ending}/stats"))["subscriptions"]) == names
+
+
 async def test_deleting_needs_force_while_there_are_consumers_and_removes_the_schemas(ask, raw):
     await raw.producer(NAME, schema=pb.Schema(type=15, name="", definition=b'\0\0\0\0\0\0\0\x0e{"type":"int"}'))
     await raw.ask("subscribe", topic=NAME, subscription="billing", type="SHARED", consumer_name="ann")

@@ -54,7 +54,8 @@ def _stats(
     shards: Sequence[pb.ShardDescription], subscriptions: Sequence[pb.SubscriptionDescription]
 ) -> dict[str, Any]:
     ids = {shard.shard_id for shard in shards}
-    described = {one.subscription: _subscription(one, ids) for one in subscriptions}
+    covering = [one for one in subscriptions if any(cursor.shard_id in ids for cursor in one.shards)]
+    described = {one.subscription: _subscription(one, ids) for one in covering}
     return {
         "storageSize": sum(one.evicted_bytes + sum(segment.bytes for segment in one.segments) for one in shards),
         "backlogSize": max((one["backlogSize"] for one in described.values()), default=0),
