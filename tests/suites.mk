@@ -49,9 +49,9 @@ suite-full-size: $(VENV)/.dev etcd ## Run the full-size tests: Kafka clients wit
 suite-soak: $(VENV)/.dev ## Run one cluster with a fault every minute, and check every message and that its use of resources levels off; MINUTES=60, SEED=x
 	PYTHONPATH=tests $(BIN)/python -m soak.run --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED))
 
-suite-fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests and Kafka records with atheris; FUZZ_S=300 sets the seconds per decoder
+suite-fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests, Kafka records and Pulsar frames with atheris; FUZZ_S=300 sets the seconds per decoder
 	$(BIN)/python -m pip install -q 'atheris>=3,<4'
-	for target in $(or $(ONLY),batch requests records); do $(BIN)/python tests/fuzz/run.py $$target $(or $(FUZZ_S),300) || exit; done
+	for target in $(or $(ONLY),batch requests records pulsar); do $(BIN)/python tests/fuzz/run.py $$target $(or $(FUZZ_S),300) || exit; done
 
 suite-mirror: $(VENV)/.dev ## Mirror PostgreSQL under pgbench with 20 kills, and compare the copies in DuckDB and Delta with it; KILLS=n, SEED=x
 	$(BIN)/python tests/performance/mirror.py --kills $(or $(KILLS),20) --seed $(or $(SEED),1)

@@ -18,6 +18,7 @@ MEMORY_MIB_MAX = 512
 
 
 def main(name: str, seconds: str) -> None:
+    sys.path.append(str(Path(__file__).parents[1]))  # The seeds use the package `testing`.
     with atheris.instrument_imports(include=["magnetar"]):
         from targets import TARGETS
 

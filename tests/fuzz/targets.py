@@ -7,16 +7,22 @@ checksums first, because the fuzzer could otherwise never get past them.
 from __future__ import annotations
 
 import struct
+import zlib
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+import cramjam
 from fastcrc import crc32
 
 from magnetar.kafka.groups.consumer_protocol import subscribed_topics
 from magnetar.kafka.protocol import requests, sasl
-from magnetar.wire import batch, entry
+from magnetar.pulsar.protocol.errors import Refusal
+from magnetar.pulsar.protocol.frames import MalformedFrame, parse_content, parse_frame
+from magnetar.pulsar.translation.inward import translate
+from magnetar.pulsar.translation.outward import Outgoing
+from magnetar.wire import batch, compression, entry
 from magnetar.wire.batch import BatchBody, Codec, Columns, MalformedBatch
 from magnetar.wire.kafka.codec import FORMATS, MalformedMessage, encode_request
 from magnetar.wire.kafka.fields import Field
@@ -26,6 +32,8 @@ from magnetar.wire.kafka_encoding import records_of_body
 from magnetar.wire.kafka_messages import block_of_records
 from magnetar.wire.kafka_records import RECORDS_HEADER_SIZE, parse_records_header
 from magnetar.wire.kafka_validation import largest_timestamp_delta
+from magnetar.wire.pulsar.extension import encode_details
+from testing.pulsar import batch_payload, command, messages_in, properties, send_content
 
 BODY_BYTES_MAX = 1 << 20
 """Lower than a broker's limit, so that a decoder that ignores its limit exceeds the fuzzer's memory limit."""
@@ -190,8 +198,48 @@ def _example(field: Field, kind: str) -> Any:
     return b"n,,n=user,r=nonce" if field.name == "auth_bytes" else b"\0\1\0\0\0\1\0\6orders"
 
 
+# --- Pulsar's frames ---
+
+
+def decode_pulsar(data: bytes) -> None:
+    """Takes the bytes as a stored extension, and as a frame. Every Send that is accepted must be deliverable."""
+    with suppress(MalformedBatch):
+        Outgoing(batch.encode_batch(MESSAGE_SETS[1], **SENDER, extensions=[(batch.PULSAR, data)]), 0, 1 << 30).whole()
+    try:
+        envelope, payload = parse_content(parse_frame(data)[2])
+        incoming = translate(envelope, payload, 1 << 16)
+    except (MalformedFrame, Refusal):
+        return
+    extensions = [*incoming.extensions, (batch.PULSAR, encode_details(incoming.details))]
+    stored = batch.encode_batch(incoming.columns, **SENDER | {"last": 1 << 20}, extensions=extensions)
+    content = Outgoing(stored, 0, 1 << 30).whole()
+    assert envelope.encryption_keys or [value for _, value in messages_in(content)] == incoming.columns.payloads
+
+
+def pulsar_seeds() -> Iterator[bytes]:
+    full = {
+        "key": b"a2V5",
+        "key_is_base64": True,
+        "ordering_key": b"o",
+        "event_time_ms": 5,
+        "properties": properties(a="b"),
+    }
+    messages = [b"one", {"value": b"two" * 9, "sequence": 9, **full}, {"value_is_null": True}]
+    plain = batch_payload(messages)
+    lz4, zstd = (compression.compress(codec, plain) for codec in (Codec.LZ4, Codec.ZSTD))
+    contents = [send_content(b"lone", deliver_at_ms=7, **full), send_content(b"secret", encryption_keys=[b"k"])]
+    for codec, payload in enumerate(
+        [plain, lz4, zlib.compress(plain), zstd, bytes(cramjam.snappy.compress_raw(plain))]
+    ):
+        contents.append(send_content(payload, batch_size=3, codec=codec, plain_bytes=len(plain)))
+    for content in contents:
+        yield command("send", content[6:], producer_id=0, sequence=0)[4:]  # The checksum is optional.
+    yield encode_details(translate(*parse_content(memoryview(send_content(messages))), 1 << 16).details)
+
+
 TARGETS = {
     "batch": Target(decode_batch, batch_seeds),
     "requests": Target(decode_request, request_seeds),
     "records": Target(decode_records, record_seeds),
+    "pulsar": Target(decode_pulsar, pulsar_seeds),
 }

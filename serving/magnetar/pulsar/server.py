@@ -23,14 +23,13 @@ from magnetar.pulsar.network.connection import Connection, Shared
 from magnetar.pulsar.network.metrics import PulsarMetrics
 from magnetar.pulsar.producers.session import Producers
 from magnetar.pulsar.protocol.client import Handlers, PulsarClient
-from magnetar.pulsar.protocol.errors import Refusal
+from magnetar.pulsar.protocol.errors import NO_TRANSACTIONS, Refusal
 from magnetar.pulsar.schemas.service import Schemas
 from magnetar.pulsar.topics import Topics
 
-_NO_TRANSACTIONS = "Pulsar's transactions are not supported: create the client without transactions"
 _REFUSED = {
-    "open_coordinator": _NO_TRANSACTIONS,
-    "begin_transaction": _NO_TRANSACTIONS,
+    "open_coordinator": NO_TRANSACTIONS,
+    "begin_transaction": NO_TRANSACTIONS,
     "watch_topics": "watching a namespace is not supported: let the client poll for new topics",
 }
 

@@ -1,6 +1,7 @@
 """Finds, creates and lists topics for Pulsar's clients, and names the owners of their partitions.
 
-1. A topic is created by its first producer or consumer, never by a lookup or by the name of a partition.
+1. A topic is created by its first producer or consumer, if that client may produce to it. A lookup and the name of a
+   partition create nothing.
 2. From its first use on, a topic's shards never split or merge, as for Kafka's clients (`catalog/partitions.py`).
 3. A topic with one shard is not partitioned, unless it was created through Pulsar's API with one partition.
 """
@@ -72,6 +73,9 @@ class Topics:
     async def record(self, client: Client, topic: str, *, may_create: bool = False) -> TopicRecord:
         """Returns the record of a topic, whose shards are fixed from now on. The caller checks permissions."""
         self._check_level()
+        may_create = (
+            may_create and self._broker.authorizer.authorize(client.caller, Rule.PRODUCE, Resource(topic)) is None
+        )
         record = await (
             self._catalog.get_or_create(topic, caller=client.caller) if may_create else self._catalog.get(topic)
         )

@@ -303,7 +303,7 @@ class MessageProperty(_message.Message):
     def __init__(self, name: _Optional[bytes] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class Envelope(_message.Message):
-    __slots__ = ("producer", "sequence", "highest_sequence", "publish_time_ms", "deliver_at_ms", "schema_version", "batch_size", "codec", "plain_bytes", "properties", "key", "key_is_base64", "key_is_null", "ordering_key", "event_time_ms", "value_is_null", "encryption_keys", "source_cluster", "marker", "transaction_low", "transaction_high", "chunk_count")
+    __slots__ = ("producer", "sequence", "highest_sequence", "publish_time_ms", "deliver_at_ms", "schema_version", "external_schema", "batch_size", "codec", "plain_bytes", "properties", "key", "key_is_base64", "key_is_null", "ordering_key", "event_time_ms", "value_is_null", "encryption_keys", "source_cluster", "marker", "transaction_low", "transaction_high", "chunk_count")
     class Codec(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         PLAIN: _ClassVar[Envelope.Codec]
@@ -322,6 +322,7 @@ class Envelope(_message.Message):
     PUBLISH_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     DELIVER_AT_MS_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_VERSION_FIELD_NUMBER: _ClassVar[int]
+    EXTERNAL_SCHEMA_FIELD_NUMBER: _ClassVar[int]
     BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
     CODEC_FIELD_NUMBER: _ClassVar[int]
     PLAIN_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -344,6 +345,7 @@ class Envelope(_message.Message):
     publish_time_ms: int
     deliver_at_ms: int
     schema_version: bytes
+    external_schema: bytes
     batch_size: int
     codec: Envelope.Codec
     plain_bytes: int
@@ -360,7 +362,7 @@ class Envelope(_message.Message):
     transaction_low: int
     transaction_high: int
     chunk_count: int
-    def __init__(self, producer: _Optional[str] = ..., sequence: _Optional[int] = ..., highest_sequence: _Optional[int] = ..., publish_time_ms: _Optional[int] = ..., deliver_at_ms: _Optional[int] = ..., schema_version: _Optional[bytes] = ..., batch_size: _Optional[int] = ..., codec: _Optional[_Union[Envelope.Codec, str]] = ..., plain_bytes: _Optional[int] = ..., properties: _Optional[_Iterable[bytes]] = ..., key: _Optional[bytes] = ..., key_is_base64: bool = ..., key_is_null: bool = ..., ordering_key: _Optional[bytes] = ..., event_time_ms: _Optional[int] = ..., value_is_null: bool = ..., encryption_keys: _Optional[_Iterable[bytes]] = ..., source_cluster: _Optional[bytes] = ..., marker: _Optional[int] = ..., transaction_low: _Optional[int] = ..., transaction_high: _Optional[int] = ..., chunk_count: _Optional[int] = ...) -> None: ...
+    def __init__(self, producer: _Optional[str] = ..., sequence: _Optional[int] = ..., highest_sequence: _Optional[int] = ..., publish_time_ms: _Optional[int] = ..., deliver_at_ms: _Optional[int] = ..., schema_version: _Optional[bytes] = ..., external_schema: _Optional[bytes] = ..., batch_size: _Optional[int] = ..., codec: _Optional[_Union[Envelope.Codec, str]] = ..., plain_bytes: _Optional[int] = ..., properties: _Optional[_Iterable[bytes]] = ..., key: _Optional[bytes] = ..., key_is_base64: bool = ..., key_is_null: bool = ..., ordering_key: _Optional[bytes] = ..., event_time_ms: _Optional[int] = ..., value_is_null: bool = ..., encryption_keys: _Optional[_Iterable[bytes]] = ..., source_cluster: _Optional[bytes] = ..., marker: _Optional[int] = ..., transaction_low: _Optional[int] = ..., transaction_high: _Optional[int] = ..., chunk_count: _Optional[int] = ...) -> None: ...
 
 class Item(_message.Message):
     __slots__ = ("value_bytes", "sequence", "properties", "key", "key_is_base64", "key_is_null", "ordering_key", "event_time_ms", "value_is_null")

@@ -12,7 +12,16 @@ from zlib import crc32
 from magnetar.catalog.partitions import partition_shards
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.v1 import compaction_pb2 as pb
-from magnetar.wire.batch import BODY_BYTES_MAX, BatchBody, MalformedBatch, kafka_records_of, parse_header
+from magnetar.wire.batch import (
+    BODY_BYTES_MAX,
+    PULSAR,
+    BatchBody,
+    BatchHeader,
+    MalformedBatch,
+    extensions,
+    kafka_records_of,
+    parse_header,
+)
 from magnetar.wire.kafka_messages import keys_of_records
 from magnetar.wire.slots import murmur2_of_all, slots_of_hashes
 
@@ -60,13 +69,22 @@ def followed_by_batch(batch: bytes | memoryview, place: pb.PartitionPlace, candi
     try:
         if (records := kafka_records_of(batch)) is not None:
             keys = keys_of_records(records, header.count, BODY_BYTES_MAX)
-        elif header.keyed and candidates & NATIVE and _has_slots(place, header.min_slot, header.max_slot):
+        elif (
+            candidates & NATIVE
+            and _has_key_slots(batch, header)
+            and _has_slots(place, header.min_slot, header.max_slot)
+        ):
             return NATIVE
         else:
             keys = [key for key in BatchBody(batch, header).keys or () if key is not None]
     except MalformedBatch:
         return 0  # The full comparison reports the error.
     return followed_by(keys, place, candidates) if keys else None
+
+
+def _has_key_slots(batch: bytes | memoryview, header: BatchHeader) -> bool:
+    """The slots of a Pulsar client's messages are folded into the shard, so they do not show where the keys belong."""
+    return header.keyed and PULSAR not in dict(extensions(batch, header))
 
 
 def _has_slots(place: pb.PartitionPlace, lowest: int, highest: int) -> bool:

@@ -10,6 +10,8 @@ from magnetar.pulsar.protocol.frames import frame
 from magnetar.v1 import common_pb2
 from magnetar.wire.pulsar import commands_pb2 as pb
 
+NO_TRANSACTIONS = "Pulsar's transactions are not supported: create the client without transactions"
+
 
 class ErrorCode(IntEnum):
     """Clients repeat a request after UNKNOWN, NOT_READY and TOO_MANY_REQUESTS until it times out."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
+from magnetar.pulsar.protocol.errors import NO_TRANSACTIONS, ErrorCode, Refusal
 from magnetar.wire.names import InvalidName, TopicName
 
 NO_PARTITION = -1
 
 _SCHEME = "persistent://"
+_COORDINATORS = "pulsar/system/transaction_coordinator_assign"
+"""A client with transactions looks up this topic when it starts."""
 _PARTITION = re.compile(r"(.+)-partition-(0|[1-9][0-9]{0,8})")
 
 
@@ -29,6 +31,8 @@ def parse_name(text: str) -> Name:
     if text.startswith("non-" + _SCHEME):
         raise Refusal("non-persistent topics are not supported: use a name that begins with persistent://")
     text = text.removeprefix(_SCHEME)
+    if text == _COORDINATORS:
+        raise Refusal(NO_TRANSACTIONS)
     found = _PARTITION.fullmatch(text)
     try:
         topic = str(TopicName.parse(found[1] if found else text))

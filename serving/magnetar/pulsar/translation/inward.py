@@ -106,16 +106,13 @@ def _readable(envelope: pb.Envelope, payload: memoryview, is_compacted: bool) ->
     keys, routing_keys = _keys(messages, union)
     times = [one.event_time_ms for one in messages] if has("event_time_ms") else []
     columns = Columns(values, keys, _properties(messages) if union.properties else None, _event_times(times))
-    extensions, deletes_empty = [], is_compacted and b"" in values
-    if deletes_empty or has("value_is_null"):
-        mask = bytes(
-            not value and (is_compacted or one.value_is_null) for one, value in zip(messages, values, strict=True)
-        )
-        extensions = [(TOMBSTONES, selection.pack(mask))] if 1 in mask else []
-    is_unusual = (
-        has("ordering_key") or has("key_is_null") or has("value_is_null") or max(times, default=0) > TIME_MS_MAX
+    may_delete = has("value_is_null") or (is_compacted and b"" in values)
+    extensions = _tombstones(messages, values, is_compacted) if may_delete else []
+    has_extras = (
+        any(map(has, ("ordering_key", "key_is_null", "value_is_null")))
+        or max(times, default=0) > TIME_MS_MAX
+        or (has("key_is_base64") and any(one.key_is_base64 for one in messages))  # Java also sends False.
     )
-    has_extras = is_unusual or (has("key_is_base64") and any(one.key_is_base64 for one in messages))
     extras = list(map(_extras, messages)) if has_extras else ()
     details = SendDetails(_shared_fields(envelope), sequences, max(envelope.highest_sequence, max(sequences)), extras)
     return Incoming(columns, routing_keys, Codec(codec), details, extensions)
@@ -181,18 +178,23 @@ class _Pairs(dict[bytes, tuple[str, str]]):
         return pair
 
 
+def _tombstones(messages: Sequence[Described], values: list[bytes], is_compacted: bool) -> list[tuple[int, bytes]]:
+    mask = bytes(not value and (is_compacted or one.value_is_null) for one, value in zip(messages, values, strict=True))
+    return [(TOMBSTONES, selection.pack(mask))] if 1 in mask else []
+
+
 def _event_times(times_ms: Sequence[int]) -> list[int | None] | None:
     return [time * 1000 if 0 < time <= TIME_MS_MAX else None for time in times_ms] or None
 
 
 def _extras(one: Described) -> bytes:
-    return pb.Item(
-        ordering_key=one.ordering_key if one.HasField("ordering_key") else None,
-        key_is_base64=one.key_is_base64 or None,
-        key_is_null=one.key_is_null or None,
-        value_is_null=one.value_is_null or None,
-        event_time_ms=one.event_time_ms if one.event_time_ms > TIME_MS_MAX else None,
-    ).SerializePartialToString()
+    extras = pb.Item()
+    for name in ("ordering_key", "key_is_base64", "key_is_null", "value_is_null"):
+        if one.HasField(name):
+            setattr(extras, name, getattr(one, name))
+    if one.event_time_ms > TIME_MS_MAX:
+        extras.event_time_ms = one.event_time_ms
+    return extras.SerializePartialToString()
 
 
 def _shared_fields(envelope: pb.Envelope) -> bytes:
@@ -201,5 +203,6 @@ def _shared_fields(envelope: pb.Envelope) -> bytes:
         publish_time_ms=envelope.publish_time_ms,
         deliver_at_ms=envelope.deliver_at_ms or None,
         schema_version=envelope.schema_version or None,
+        external_schema=envelope.external_schema or None,
         batch_size=envelope.batch_size or None,
     ).SerializePartialToString()

@@ -91,8 +91,11 @@ class Outgoing:
 
     @cached_property
     def _properties(self) -> list[list[bytes]]:
-        stored = self._body.encoded_properties or ()
-        translated = {one: _encoded_pairs(one) for one in dict.fromkeys(stored)}
+        stored = self._body.encoded_properties
+        if not stored:
+            return []
+        encoded = _EncodedPairs().__getitem__
+        translated = {one: list(map(encoded, decode_properties(one).items())) if one else [] for one in set(stored)}
         return list(map(translated.__getitem__, stored))
 
     def _envelope(self, sequence: int) -> pb.Envelope:
@@ -102,10 +105,17 @@ class Outgoing:
         return envelope
 
     def _batched(self, part: slice) -> bytes:
-        values, sequences, new_item = self._body.payloads[part], self._details.sequences[part], pb.Item
-        items = [new_item(value_bytes=len(value), sequence=one) for value, one in zip(values, sequences, strict=True)]
-        self._describe(items, part)
-        heads = [item.SerializeToString() for item in items]
+        body = self._body
+        values, sequences = body.payloads[part], self._details.sequences[part]
+        if body.keys or self._properties or body.event_times or body.deleted or self._details.extras:
+            items = [pb.Item() for _ in values]
+            self._describe(items, part)
+        else:
+            items = [pb.Item()] * len(values)  # Creating an item costs more than changing and encoding it.
+        heads = []
+        for item, size, sequence in zip(items, map(len, values), sequences, strict=True):
+            item.value_bytes, item.sequence = size, sequence
+            heads.append(item.SerializePartialToString())
         envelope = self._envelope(sequences[0])
         envelope.batch_size = len(items)
         sizes = map(_SIZE.pack, map(len, heads))
@@ -144,11 +154,12 @@ class Outgoing:
         return compressed if len(compressed) <= self._content_bytes_max else plain
 
 
-def _encoded_pairs(stored: bytes) -> list[bytes]:
-    return [
-        pb.MessageProperty(name=property_bytes(name), value=property_bytes(value)).SerializeToString()
-        for name, value in (decode_properties(stored).items() if stored else ())
-    ]
+class _EncodedPairs(dict[tuple[str, str], bytes]):
+    """Encodes each distinct property of a batch once."""
+
+    def __missing__(self, pair: tuple[str, str]) -> bytes:
+        one = pb.MessageProperty(name=property_bytes(pair[0]), value=property_bytes(pair[1]))
+        return self.setdefault(pair, one.SerializePartialToString())
 
 
 def _is_text(key: bytes) -> bool:
