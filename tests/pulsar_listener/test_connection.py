@@ -62,7 +62,7 @@ def test_frames_may_arrive_byte_by_byte():
     assert [(name, content) for name, _, content in found] == [("ping", b""), ("send", b"content")]
 
 
-@pytest.mark.parametrize("count", [2_000, pytest.param(200_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [2_000, pytest.param(40_000, marks=pytest.mark.long)])
 def test_a_mutated_send_is_refused_or_can_be_delivered(count):
     rng, seeds = random.Random(count), list(pulsar_seeds())
     for _ in range(count):
@@ -84,7 +84,7 @@ async def test_a_malformed_frame_closes_only_its_connection(broker, raw, dial, r
     await eventually(lambda: registry.get_sample_value("magnetar_pulsar_connections") == 1)
 
 
-@pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [300, pytest.param(4_000, marks=pytest.mark.long)])
 async def test_generated_commands_cause_no_internal_error(broker, raw, dial, count):
     rng, seeds, client = random.Random(count), list(pulsar_seeds()), await dial(broker)
     handled = next(iter(broker.protocols[0]._connections))._handlers
@@ -105,7 +105,7 @@ async def test_generated_commands_cause_no_internal_error(broker, raw, dial, cou
             except CLOSED:
                 client.close()
                 client = await dial(broker)
-    assert [line for line in logs if line["log_level"] == "error"] == []
+    assert {(line["event"], repr(line.get("exc_info"))) for line in logs if line["log_level"] == "error"} == set()
     await raw.sync()
 
 

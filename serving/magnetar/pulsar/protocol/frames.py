@@ -25,6 +25,14 @@ NAMES: dict[int, str] = {field.number: field.name for field in pb.Command.DESCRI
 """The name of each kind of command, which is that of its field in `Command`."""
 
 _KINDS = {name: kind for kind, name in NAMES.items()}
+_ENUMS = {
+    command.name: [
+        (one.name, set(one.enum_type.values_by_number)) for one in command.message_type.fields if one.enum_type
+    ]
+    for command in pb.Command.DESCRIPTOR.fields
+    if command.message_type
+}
+"""For each command, its fields that are enums, with their known values."""
 _SIZE = struct.Struct(">I")
 _SIZES = struct.Struct(">II")
 _CHECKSUM = struct.Struct(">2sI")
@@ -87,7 +95,11 @@ def parse_frame(data: bytes) -> tuple[str, Any, memoryview]:
         raise MalformedFrame(f"the broker does not support this command (number=`{command.kind}`)")
     if not command.HasField(name) and name not in ("ping", "pong"):
         raise MalformedFrame(f"the command has no body (command=`{name}`)")
-    return name, getattr(command, name), content
+    body = getattr(command, name)
+    for field, known in _ENUMS[name]:
+        if getattr(body, field) not in known:
+            raise MalformedFrame(f"the command has an unknown value (command=`{name}` field=`{field}`)")
+    return name, body, content
 
 
 def content_of(envelope: bytes, payload: bytes) -> bytes:
