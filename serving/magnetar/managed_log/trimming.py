@@ -90,6 +90,8 @@ class Trimmer:
         self.is_held = True
         self.rules = DEFAULT_RULES
         self.knows_rules = False
+        self.newest_rules: Callable[[], RetentionRules | None] = lambda: None
+        """Returns the rules as the broker last saw them, or None. `rules` follows them only every few seconds."""
         self.awaits_compaction = False
         self.awaits_ancestors = False
         self.following_bytes = 0
@@ -323,6 +325,7 @@ class Trimmer:
         await self._shard.change(build)
 
     def _may_drop(self, boundary: int, rules: RetentionRules) -> bool:
+        self.rules = self.newest_rules() or self.rules
         floor = self.floor
         return self.rules == rules and not self.awaited_cursors and (floor is None or floor >= boundary)
 

@@ -122,6 +122,7 @@ class SubscribedShard:
         self.grace_ends_at = 0.0
         self.begin_grace()
         self._topics = topics
+        shard_log.trimmer.newest_rules = lambda: topics.known_retention(self.topic)
         self._metrics = metrics
         self._now_us = now_us
         self._has_session = has_session
