@@ -387,3 +387,25 @@ def test_a_bookie_that_reports_nothing_in_time_gets_what_is_written_back_at_the_
     recovery.read("b", have(5), DENIED)
     recovery.stored("a")
     assert recovery.stored("b") == [send(3, "c", 5), Recovered(closed(RECORD, 5, 60), entry(5))]
+
+
+@pytest.mark.parametrize(
+    ("returned", "lacking"),
+    [
+        ((have(5), have(6)), []),
+        ((have(5), DENIED), [Unreplicated(2, "c", 6, 6)]),
+        ((UNKNOWN, have(6)), [Unreplicated(2, "c", 5, 6)]),
+        ((have(5), EntryReply(EntryOutcome.HAVE, entry(6)[:-1])), [Unreplicated(2, "c", 6, 6)]),
+    ],
+)
+def test_the_slowest_bookie_is_repaired_only_from_the_first_entry_that_it_did_not_return(make, returned, lacking):
+    recovery = make()
+    recovery.begin()
+    for bookie in "abc":
+        recovery.lac(bookie, lac(4, 6))
+    for bookie in "ab":
+        recovery.read(bookie, have(5), have(6), DENIED)
+    recovery.read("c", *returned)
+    recovery.stored("a")
+    assert recovery.stored("b") == [Recovered(closed(RECORD, 6, 70), entry(6))]
+    assert recovery.core.unreplicated() == lacking

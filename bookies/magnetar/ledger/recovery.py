@@ -30,6 +30,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum
 from math import inf
@@ -140,6 +141,7 @@ class RecoveryCore:
         frontier: The lowest undecided entry. All entries between the starting point and this entry are recoverable.
         end: The ledger's last entry, once it is known.
         _held: The last entry that each member reported, including in late responses.
+        _returned: For each member, the entry up to which it has returned every entry after the starting point.
         _unwritten: Write-back requests that are held until their bookie has reported its LAC and last entry. If the
             requests were sent first, the reported last entry would be a written-back one, which would hide that the
             bookie had missed earlier entries.
@@ -164,6 +166,7 @@ class RecoveryCore:
         self.end: int | None = None
         self._known = 0
         self._held: dict[str, int] = {}
+        self._returned: dict[str, int] = {}
         self._unwritten: dict[str, list[Send]] = {}
         self._horizon = 0
         fragments_max = max(FRAGMENTS_MAX, len(record.fragments)) + self.limits.fragments_added_max
@@ -224,6 +227,8 @@ class RecoveryCore:
         for entry_id, response in enumerate(result.responses, first):
             if entry_id >= self.frontier or self.phase is RecoveryPhase.TAIL:
                 self._count(witness, entry_id, response.outcome, response.entry, result.message)
+            if response.outcome is EntryOutcome.HAVE and response.entry is not None:
+                self._note_returned(witness.bookie, entry_id, response.entry)
         witness.next_entry = max(witness.next_entry, first + len(result.responses))
         last = first + max(len(result.responses), 1) - 1
         if result.responses and result.responses[-1].outcome is EntryOutcome.HAVE:
@@ -311,6 +316,12 @@ class RecoveryCore:
                     tally.data, tally.length = data, length
                 return
         tally.unknown |= witness.bit
+
+    def _note_returned(self, bookie: str, entry_id: int, data: bytes) -> None:
+        if entry_id == self._returned.get(bookie, self.start) + 1:
+            with suppress(envelope.DamagedEnvelope):
+                envelope.verify(data, self.record.ledger_id, entry_id)
+                self._returned[bookie] = entry_id
 
     def _decide(self, now: float) -> None:
         """Advances the frontier past recoverable entries, until it reaches the ledger's end or an undecided entry."""
@@ -410,12 +421,15 @@ class RecoveryCore:
         These are the entries that were written back but not acknowledged. If a member reported no entry at or after the
         recovery's starting point, its earlier entries are included too, because it may lack all of them. For the other
         members, any gaps in earlier entries are left to the periodic scrub (`repair/scrub.py`).
+
+        Entries that the member itself returned are left out. A recovery ends before the last member has acknowledged
+        the write-back, so every recovered ledger would otherwise be repaired.
         """
         assert self.end is not None
         found = []
         for gap in self._writer.unreplicated():
             proven = self._held.get(gap.bookie, NO_ENTRY) >= self.start
-            first = max(gap.first_entry, self.start + 1) if proven else gap.first_entry
+            first = max(gap.first_entry, self._returned.get(gap.bookie, self.start) + 1) if proven else gap.first_entry
             last = min(gap.last_entry, self.end)
             if first <= last:
                 found.append(replace(gap, first_entry=first, last_entry=last))
