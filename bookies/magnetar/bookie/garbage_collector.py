@@ -52,6 +52,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import compress
 
 import structlog
 
@@ -80,6 +81,8 @@ from magnetar.runtime.shielding import shield
 
 TOMBSTONE_US = 7 * 24 * 3600 * 1_000_000
 DELETIONS_PER_PASS_MAX = 10_000
+DELETIONS_AT_ONCE = 64
+"""Concurrent deletions share their calls to the metadata store, and their fsyncs."""
 LEDGERS_PER_INTERVAL = 20_000
 """A pass lists all ledgers, so the time between passes grows by one `gc_interval_s` for this many local ledgers."""
 INTERVALS_MAX = 10
@@ -196,7 +199,7 @@ class Collector:
         del needless[DELETIONS_PER_PASS_MAX:]
         if not keep_below:
             holds.append(absent(self._keyspace.restored()))
-        deleted = [i for i, revision in needless if await self._delete(i, revision, holds)]
+        deleted = await self._delete_all(needless, holds)
         if deleted:
             self._metrics.collected.inc(len(deleted))
             log.info(
@@ -281,6 +284,14 @@ class Collector:
 
     def _names_me(self, item: KeyValue) -> bool:
         return self._bookie_id in decode_ledger(item.value).roles()
+
+    async def _delete_all(self, needless: Sequence[tuple[int, int]], holds: Sequence[Compare]) -> list[int]:
+        deleted: list[int] = []
+        for start in range(0, len(needless), DELETIONS_AT_ONCE):
+            some = needless[start : start + DELETIONS_AT_ONCE]
+            results = await asyncio.gather(*(self._delete(ledger_id, revision, holds) for ledger_id, revision in some))
+            deleted += compress((ledger_id for ledger_id, _ in some), results)
+        return deleted
 
     async def _delete(self, ledger_id: int, revision: int, holds: Sequence[Compare] = ()) -> bool:
         self.collecting.add(ledger_id)
