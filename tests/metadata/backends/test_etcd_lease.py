@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends import etcd_lease
 from magnetar.metadata.backends.etcd import EtcdMetadata
-from magnetar.metadata.backends.etcd_channel import Times
+from magnetar.metadata.backends.etcd_channel import EtcdStream, Times
 from magnetar.metadata.backends.etcd_lease import LeaseTerm
 from magnetar.metadata.store import Changes, MetadataUnavailable, Put
 
@@ -229,3 +229,22 @@ async def test_revoking_a_lease_without_an_answer_has_an_unknown_outcome(alone: 
         with pytest.raises(MetadataUnavailable):
             await lease.revoke()
         assert lease.lost
+
+
+async def test_a_late_renewal_keeps_the_connection_to_an_endpoint_that_serves_requests(etcd, clock, monkeypatch):
+    receive, renewed = EtcdStream.receive, asyncio.Event()
+
+    async def late(stream):
+        until = time.monotonic() + 1.5  # Twice the timeout of a renewal.
+        while time.monotonic() < until:
+            await store.get("key")
+        response = await receive(stream)
+        renewed.set()
+        return response
+
+    monkeypatch.setattr(EtcdStream, "receive", late)
+    async with await EtcdMetadata.open(f"etcd://{etcd.address}", clock=clock) as store:
+        connection = await store._channel.connected(None)
+        await store.grant_lease(3)
+        await asyncio.wait_for(renewed.wait(), WAIT_S)
+        assert not connection.disconnected.is_set()

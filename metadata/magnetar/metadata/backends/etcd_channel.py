@@ -260,6 +260,8 @@ class Connection:
         self.endpoint = endpoint
         self.identity = identity
         self.disconnected = asyncio.Event()
+        self.served = 0
+        """The number of responses to reads and transactions, which only a member with a leader can give."""
         self._channel = open_channel(endpoint, CHANNEL_OPTIONS, tls)
         self._login = login
         self._streams: set[EtcdStream[Any]] = set()
@@ -326,6 +328,7 @@ class Connection:
             raise _closed_or(error, cancels) from None
         response = parse(data, method.from_bytes)
         self.identity.check(response.header)
+        self.served += method.path in LINEARIZABLE
         return response
 
     def stream(self, method: Method[ResponseT]) -> EtcdStream[ResponseT]:

@@ -8,9 +8,17 @@ from contextlib import suppress
 import structlog
 
 from magnetar.etcd import etcd_pb2 as pb
-from magnetar.metadata.backends.etcd_channel import LEASE_KEEP_ALIVE, LEASE_REVOKE, EtcdChannel, EtcdStream, NoResponse
+from magnetar.metadata.backends.etcd_channel import (
+    LEASE_KEEP_ALIVE,
+    LEASE_REVOKE,
+    Connection,
+    EtcdChannel,
+    EtcdStream,
+    NoResponse,
+)
 from magnetar.metadata.backends.etcd_codec import BadResponse
 from magnetar.metadata.store import LeaseExpired, MetadataError, MetadataUnavailable
+from magnetar.runtime.timeouts import stepped_timeout
 
 MARGIN = 0.1
 """The safety margin, as a fraction of the TTL.
@@ -159,7 +167,7 @@ class EtcdLease:
         try:
             stream = connection.stream(LEASE_KEEP_ALIVE)
             while not self.lost:
-                await self._keep_alive(stream)
+                await self._keep_alive(connection, stream)
         except TimeoutError:
             self._channel.disconnect(connection, reason, is_timeout=True)
         except (NoResponse, BadResponse) as error:
@@ -170,12 +178,12 @@ class EtcdLease:
             if stream is not None:
                 stream.close()
 
-    async def _keep_alive(self, stream: EtcdStream[pb.LeaseKeepAliveResponse]) -> None:
+    async def _keep_alive(self, connection: Connection, stream: EtcdStream[pb.LeaseKeepAliveResponse]) -> None:
         await asyncio.sleep(self._term.pause_s(self._channel.clock()))
         sent_at = self._channel.clock()
-        async with asyncio.timeout(
-            min(self._term.response_s, self._channel.times.attempt_s) * self._channel.timeout_factor
-        ):
+        timeout_s = min(self._term.response_s, self._channel.times.attempt_s) * self._channel.timeout_factor
+        # An endpoint that serves other requests is only busy. A new connection would take longer than its response.
+        async with stepped_timeout(timeout_s, lambda: None if self.lost else connection.served):
             await stream.send(pb.LeaseKeepAliveRequest(id=self._lease_id))
             response = await stream.receive()
         if response.id != self._lease_id:
