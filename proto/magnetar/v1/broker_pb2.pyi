@@ -223,16 +223,24 @@ class ClaimTopicResponse(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., outdated: bool = ...) -> None: ...
 
 class ProduceRequest(_message.Message):
-    __slots__ = ("hello", "open", "batches", "close")
+    __slots__ = ("hello", "open", "batches", "close", "changes")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     OPEN_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     CLOSE_FIELD_NUMBER: _ClassVar[int]
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
     hello: _common_pb2.Hello
     open: OpenProducer
     batches: ProduceBatches
     close: CloseProducer
-    def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., open: _Optional[_Union[OpenProducer, _Mapping]] = ..., batches: _Optional[_Union[ProduceBatches, _Mapping]] = ..., close: _Optional[_Union[CloseProducer, _Mapping]] = ...) -> None: ...
+    changes: ProducerChanges
+    def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., open: _Optional[_Union[OpenProducer, _Mapping]] = ..., batches: _Optional[_Union[ProduceBatches, _Mapping]] = ..., close: _Optional[_Union[CloseProducer, _Mapping]] = ..., changes: _Optional[_Union[ProducerChanges, _Mapping]] = ...) -> None: ...
+
+class ProducerChanges(_message.Message):
+    __slots__ = ("requests",)
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    requests: _containers.RepeatedCompositeFieldContainer[ProduceRequest]
+    def __init__(self, requests: _Optional[_Iterable[_Union[ProduceRequest, _Mapping]]] = ...) -> None: ...
 
 class OpenProducer(_message.Message):
     __slots__ = ("handle", "topic", "shard_id", "producer_id", "epoch", "name", "exclusive_epoch")

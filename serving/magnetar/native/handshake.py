@@ -12,6 +12,9 @@ from magnetar.v1 import common_pb2
 PROTOCOL_MIN = 2
 PROTOCOL_MAX = 2
 
+PRODUCER_CHANGES_MAX = 256
+"""The maximum number of producers that one frame opens or closes."""
+
 
 def handshake(hello: common_pb2.Hello, stream: ServerStream, broker: BrokerApi) -> common_pb2.HelloReply:
     """Returns the reply to a client's Hello, selecting the newest protocol version that both sides support.
@@ -31,6 +34,7 @@ def handshake(hello: common_pb2.Hello, stream: ServerStream, broker: BrokerApi) 
         max_message_bytes=broker.publishing.max_message_bytes,
         max_frame_bytes=MESSAGE_BYTES_MAX,
         address=stream.address_for(broker.lookup.own_address()),
+        max_producer_changes=PRODUCER_CHANGES_MAX,
     )
 
 

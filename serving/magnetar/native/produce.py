@@ -34,7 +34,7 @@ from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import operation_refused, rpc_error_of, topic_name
 from magnetar.catalog.geo_roles import for_client
 from magnetar.metadata.model.levels import ELASTIC, GEO, LIMITS, SCHEDULE_SENDERS
-from magnetar.native.handshake import handshake, violation
+from magnetar.native.handshake import PRODUCER_CHANGES_MAX, handshake, violation
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, malformed, parse
 from magnetar.rpc.wakeup import Wakeup
@@ -330,14 +330,8 @@ class ProduceSession:
             kind = frame.WhichOneof("frame")
             if kind == "batches":
                 await self._accept_batches(frame.batches)
-            elif kind == "open":
-                self._open(frame.open)
-            elif kind == "close":
-                self._close(frame.close.handle)
             else:
-                raise violation(
-                    "every frame after the hello frame must set one of the fields `open`, `batches` or `close`"
-                )
+                self._open_and_close(frame.changes.requests if kind == "changes" else [frame])
 
     async def _read_frame(self) -> broker_pb2.ProduceRequest | None:
         data = await self._stream.read()
@@ -480,6 +474,19 @@ class ProduceSession:
             producer.fail(refused, sequence)
 
     # --- opening and closing ---
+
+    def _open_and_close(self, requests: Sequence[broker_pb2.ProduceRequest]) -> None:
+        if len(requests) > PRODUCER_CHANGES_MAX:
+            raise violation(f"a frame opens or closes too many producers: split it (max=`{PRODUCER_CHANGES_MAX}`)")
+        for request in requests:
+            if request.HasField("open"):
+                self._open(request.open)
+            elif request.HasField("close"):
+                self._close(request.close.handle)
+            else:
+                raise violation(
+                    "every frame after the hello frame must set one of the fields `open`, `batches` or `close`"
+                )
 
     def _open(self, request: broker_pb2.OpenProducer) -> None:
         handle = request.handle

@@ -15,6 +15,8 @@ from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_channel import Connection
 from magnetar.metadata.server.server import MetadataServer
 from magnetar.metadata.store import Delete
+from magnetar.native import handshake
+from magnetar.native.produce import ProduceSession
 from magnetar.placement import opening_queue
 from magnetar.placement.transfer import failover, incoming
 from magnetar.runtime import batcher
@@ -174,3 +176,23 @@ async def test_shards_are_handed_off_together_whatever_happens_to_the_batch(clus
     assert {shard.shard_id: shard.log.record.epoch for shard in b.served} == dict.fromkeys(shards, 2)
     alone = {"none": UNBATCHED_MAX, "old target": 12, "one is slow": UNBATCHED_MAX + 1}
     assert methods["ReceiveShard"] == alone[problem]
+
+
+@pytest.mark.parametrize(("announced", "frames"), [(8, [8, 4]), (0, [1] * 12)], ids=["current broker", "older broker"])
+async def test_the_producers_of_many_shards_are_opened_with_few_frames(cluster, monkeypatch, announced, frames):
+    sizes, handle = [], ProduceSession._open_and_close
+
+    def count(session, requests):
+        sizes.append(len(requests))
+        handle(session, requests)
+
+    monkeypatch.setattr(handshake, "PRODUCER_CHANGES_MAX", announced)
+    monkeypatch.setattr(ProduceSession, "_open_and_close", count)
+    a = await cluster.start_broker("a", **QUIET)
+    record = await a.topics.create(TOPICS[0], 12)
+    await asyncio.gather(*(a.shard(TOPICS[0], shard.shard_id) for shard in record.shards))
+    await eventually(lambda: all(a.view.address(shard.shard_id) for shard in record.shards))
+    async with connect(a.address, timeout=PATIENCE_S) as client, client.producer(TOPICS[0]) as producer:
+        await producer.send_many([b""] * 500, list(map(str, range(500))))
+        assert sizes == frames
+    assert sum(shard.log.end_offset for shard in a.served) == 500

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Container
@@ -36,6 +37,7 @@ from magnetar.client._transport.broker_error import (
 )
 from magnetar.client._transport.rpc import BROKER_SERVICE, BrokerRpc, RpcStream
 from magnetar.rpc.wakeup import Wakeup
+from magnetar.runtime.timeouts import stepped_timeout
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import bytes_fields, message_field
 
@@ -138,6 +140,8 @@ class BrokerStream(ABC, Generic[HandleT]):
         self.cluster = ""
         self.features: frozenset[str] = frozenset()
         """The features that the cluster's feature level allows. Set by the handshake."""
+        self.received_at = -math.inf
+        """When the last frame after the handshake arrived."""
         self._rpc = rpc
         self._ended = ended
         self._handles: dict[int, HandleT] = {}
@@ -236,7 +240,7 @@ class BrokerStream(ABC, Generic[HandleT]):
 
     async def _handshake(self, stream: RpcStream) -> None:
         try:
-            async with asyncio.timeout(HANDSHAKE_S_MAX):
+            async with stepped_timeout(HANDSHAKE_S_MAX):
                 await stream.write(self._hello_frame())
                 frame = await stream.read()
         except TimeoutError:
@@ -283,6 +287,7 @@ class BrokerStream(ABC, Generic[HandleT]):
             frame = await stream.read()
             if frame is None:
                 raise unavailable(f"the broker ended the stream (broker=`{self.address}`)")
+            self.received_at = self._loop.time()
             self._receive(frame)
 
     def _end(self, refused: BrokerError) -> None:
@@ -306,6 +311,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
 
     def __init__(self, rpc: BrokerRpc, address: str, ended: Callable[[], None]) -> None:
         self._control: deque[broker_pb2.ProduceRequest] = deque()
+        self._changes_max = 0
         self._waiting: deque[int] = deque()
         self._queued: set[int] = set()
         self._unanswered: dict[int, float] = {}
@@ -376,11 +382,19 @@ class ProduceStream(BrokerStream[ProducerHandle]):
 
     def _parse_hello(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
         response = broker_pb2.ProduceResponse.FromString(frame)
+        self._changes_max = response.hello.max_producer_changes
         return response.hello, response.error if response.HasField("error") else None
+
+    def _control_frame(self) -> broker_pb2.ProduceRequest:
+        """Combines the open and close requests, because a broker that is taking over shards reads few frames."""
+        if (count := min(len(self._control), self._changes_max)) <= 1:
+            return self._control.popleft()
+        requests = [self._control.popleft() for _ in range(count)]
+        return broker_pb2.ProduceRequest(changes=broker_pb2.ProducerChanges(requests=requests))
 
     def _next_frame(self) -> bytes | None:
         if self._control:
-            return self._control.popleft().SerializeToString()
+            return self._control_frame().SerializeToString()
         handles: list[int] = []
         batches: list[bytes] = []
         tags: list[bytes] | None = None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,6 +20,7 @@ from magnetar.client._transport.broker_error import UNSUPPORTED, BrokerError
 from magnetar.client._transport.bulk_lookups import OLD_BROKERS_S
 from magnetar.client._transport.rpc import BROKER_SERVICE, RpcStream
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.timeouts import stepped_timeout
 from magnetar.v1 import broker_pb2
 
 RETRY_S_MAX = 1.0
@@ -77,7 +79,7 @@ class _Stream:
     async def _talk(self, stream: RpcStream) -> None:
         writer = asyncio.create_task(self._write(stream), name=f"follow layouts {self.address} writer")
         try:
-            async with asyncio.timeout(ATTEMPT_S_MAX):
+            async with stepped_timeout(ATTEMPT_S_MAX):
                 frame = await stream.read()
             while frame is not None:
                 response = broker_pb2.FollowLayoutsResponse.FromString(frame)
@@ -114,6 +116,8 @@ class LayoutFeed:
         self, brokers: Brokers, pushed: Callable[[broker_pb2.Layout], None], supported: Callable[[bool], None]
     ) -> None:
         self.is_supported = True
+        self.received_at = -math.inf
+        """When the main stream or the spare stream last had a response."""
         self._brokers = brokers
         self._pushed = pushed
         self._supported = supported
@@ -211,6 +215,8 @@ class LayoutFeed:
         if response is None and stream.task.cancelled():  # The program has cancelled all tasks.
             self._close()
             return
+        if response is not None:
+            self.received_at = asyncio.get_running_loop().time()
         if stream is main and response is not None:
             self._receive(main, response)
             if self._main is not main:  # A listener has removed the last topic.

@@ -18,7 +18,7 @@ from functools import cached_property, partial
 from typing import NamedTuple
 
 from magnetar.client._transport.bootstrap import ATTEMPT_S_MAX, Brokers
-from magnetar.client._transport.bulk_lookups import Lookups
+from magnetar.client._transport.bulk_lookups import ALONE_MAX, Lookups
 from magnetar.client._transport.layout_feed import LayoutFeed
 from magnetar.client._transport.layout_watch import LayoutWatch
 from magnetar.client._transport.rpc import BROKER_SERVICE
@@ -35,6 +35,13 @@ topics, the client requests the layout when something fails.
 
 CONFIRM_S = 0.5
 """How long a broker has to confirm that it owns a shard. After that the client assumes that the broker hangs."""
+
+SLOW_LOOKUP_S = 1.5
+OVERLOADED_S = 5.0
+"""After a slow lookup, stalls cause no lookups of pushed layouts for this long, because they would add to the load."""
+
+PUSHING_S = 5.0
+"""A broker that has pushed anything within this time is taken to be working on further pushes."""
 
 CLOCKS_DIFFER_US = 3_600_000_000
 """How far the clocks of different brokers may be apart."""
@@ -149,6 +156,7 @@ class Layouts:
         self._pushed: dict[str, Layout] = {}
         self._watches: dict[str, tuple[LayoutWatch, asyncio.Task[None]]] = {}
         self._can_watch = True
+        self._overloaded_until = -math.inf
 
     async def get(
         self,
@@ -221,7 +229,8 @@ class Layouts:
 
     def suspect(self, topic: str) -> None:
         """Handles a stall: requests the layout, and checks that an older broker that pushes it responds."""
-        self.ask(topic)
+        if not (self._feed.source(topic) and asyncio.get_running_loop().time() < self._overloaded_until):
+            self.ask(topic)
         if (watched := self._watches.get(topic)) is not None:
             watched[0].suspect()
 
@@ -254,7 +263,10 @@ class Layouts:
         await asyncio.gather(*tasks, self._feed.stop(), self._lookups.stop(), return_exceptions=True)
 
     async def _refresh(self, topic: str) -> Layout:
+        began_at = (now := asyncio.get_running_loop().time)()
         resolved = await self._lookups.resolve(broker_pb2.ResolveRequest(topic=topic, accepts_stale=True), math.inf)
+        if now() - began_at > SLOW_LOOKUP_S:
+            self._overloaded_until = now() + OVERLOADED_S
         layout = self._learn(resolved.layout)
         self._notify(topic, layout)
         return layout
@@ -280,6 +292,11 @@ class Layouts:
         """Returns the last pushed layout, if a broker is known to push the topic's changes."""
         source = self._feed.source(topic)
         return PushedLayout(self._pushed[topic], source) if source else None
+
+    def is_push_faster(self, topic: str) -> bool:
+        """Returns whether a lookup would have to queue while pushes are arriving, as after the failure of a broker."""
+        is_pushing = asyncio.get_running_loop().time() - self._feed.received_at < PUSHING_S
+        return is_pushing and len(self._refreshing) >= ALONE_MAX and bool(self._feed.source(topic))
 
     def survives_a_hang(self, topic: str) -> bool:
         """Returns whether the topic's layout continues to be pushed if any one broker hangs."""

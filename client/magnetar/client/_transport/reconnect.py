@@ -81,6 +81,8 @@ SPREAD_LINKS_MIN = 100
 SPREAD_S_PER_LINK = 0.05
 SPREAD_S_MAX = 60.0
 """In a client with many links, idle producers spread their reconnections over a time that grows with the number."""
+SPREADS_MAX = 3
+"""An idle producer waits up to this many times while other links are still waiting for their handles."""
 
 LIMIT_REFUSALS_MAX = 3
 """A new producer or consumer fails after a broker has rejected it this many times because of a connection limit. The
@@ -103,6 +105,8 @@ class Recoveries:
     """`last_at` is when a link last made progress after it had waited at least SILENCE_S for a new handle."""
 
     last_at: float = -math.inf
+    waiting_at: float = -math.inf
+    """When a link with pending work was last found to be waiting for a new handle."""
     links: int = 0
     """The number of running links."""
 
@@ -319,9 +323,12 @@ class ShardLink(ABC, Generic[StreamT]):
         """Waits for a random time or until there is work, so that brokers first open the shards that have messages."""
         spread_s = min(SPREAD_S_PER_LINK * self._cluster.recoveries.links, SPREAD_S_MAX)
         known_owner, self._needed = self._known_owner, asyncio.Event()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(at_least_s + random.uniform(spread_s / 2, spread_s)):
-                await self._needed.wait()
+        for _ in range(SPREADS_MAX):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(at_least_s + random.uniform(spread_s / 2, spread_s)):
+                    await self._needed.wait()
+            if self._needed.is_set() or self._loop.time() - self._cluster.recoveries.waiting_at > 2 * SILENCE_S:
+                break
         self._needed = None
         if self._known_owner != known_owner:
             self._owner = self._known_owner
@@ -376,7 +383,8 @@ class ShardLink(ABC, Generic[StreamT]):
     async def _resolve(self) -> str:
         self._resolves += 1
         pushed = self._cluster.layouts.pushed(self.topic)
-        may_wait = self._resolves % LOOKUP_EVERY and self._last_error.reason in (UNAVAILABLE, NOT_OWNER)
+        is_turn = self._resolves % LOOKUP_EVERY == 0 and not self._cluster.layouts.is_push_faster(self.topic)
+        may_wait = not is_turn and self._last_error.reason in (UNAVAILABLE, NOT_OWNER)
         if pushed is not None and may_wait and pushed.layout.shard(self.shard_id) is not None:
             self._layout_changed(pushed.layout)
             return self._known_owner or pushed.source
@@ -461,6 +469,15 @@ class ShardLink(ABC, Generic[StreamT]):
         began = max(self._progress_at, self._cluster.recoveries.last_at) if self._attempts else self._progress_at
         return min(began + timeout_s, self._progress_at + TIMEOUTS_MAX * timeout_s)
 
+    def _needs_lookup(self, now: float) -> bool:
+        """Returns whether a link without progress may have missed a change of the owner."""
+        layouts, stream = self._cluster.layouts, self._stream
+        is_responsive = stream is not None and now - stream.received_at < LOOKUP_EVERY * SILENCE_S
+        if is_responsive and self._attempts and layouts.pushed(self.topic):
+            return False  # The broker is opening other shards first, and thousands of lookups would slow it down.
+        is_turn = int((now - self._progress_at) / SILENCE_S) % LOOKUP_EVERY == 0
+        return (is_turn or not layouts.survives_a_hang(self.topic)) and not layouts.is_push_faster(self.topic)
+
     def _check_progress(self) -> None:
         self._timer = None
         if self._stopped or not self._waiting():
@@ -478,9 +495,10 @@ class ShardLink(ABC, Generic[StreamT]):
             self._timed_out(self._cause())
             self._progress_at, remaining_s = now, self._cluster.timeout_s
         elif now - self._progress_at >= SILENCE_S:
+            if self._attempts:
+                self._cluster.recoveries.waiting_at = now
             # A hung broker does not close its connections. So ask the other brokers whether the shard has a new owner.
-            is_turn = int((now - self._progress_at) / SILENCE_S) % LOOKUP_EVERY == 0
-            if is_turn or not self._cluster.layouts.survives_a_hang(self.topic):
+            if self._needs_lookup(now):
                 self._cluster.layouts.suspect(self.topic)
             report(now - self._progress_at, self._describe_wait)
         if self._waiting() and not self._stopped:

@@ -19,7 +19,7 @@ from magnetar.node.rpc import Context, RpcError, ServerStream, parse
 from magnetar.v1 import broker_pb2
 from magnetar.wire.framing import bytes_fields
 
-TOPICS_PER_RESPONSE_MAX = 100
+TOPICS_PER_RESPONSE_MAX = 500
 RESPONSE_BYTES = 1 << 20
 """A response ends after the layout with which it reaches this size."""
 
