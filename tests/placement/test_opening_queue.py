@@ -35,9 +35,9 @@ async def test_an_opening_that_is_cancelled_in_the_queue_takes_no_turn():
 
 
 async def test_slow_openings_lower_the_limit_and_quick_ones_raise_it(monkeypatch):
-    queue = OpeningQueue(64)
-    turns = {shard: queue.join(shard, may_wait=False) for shard in range(300)}
-    for slow_s, limit in ((-1.0, LIMIT_MIN), (3600.0, 64)):
+    queue = OpeningQueue(128)
+    turns = {shard: queue.join(shard, may_wait=False) for shard in range(400)}
+    for slow_s, limit in ((-1.0, LIMIT_MIN), (3600.0, 128)):
         monkeypatch.setattr(opening_queue, "SLOW_S", slow_s)
         for _ in range(100):
             shard = granted(turns)[0]

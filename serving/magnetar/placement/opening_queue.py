@@ -14,10 +14,11 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 
-SLOW_S = 1.0
+SLOW_S = 2.0
 """An opening makes about ten requests in turn, so below this time each of them is far from its timeout."""
 
-LIMIT_MIN = 16
+LIMIT_MIN = 48
+"""Fewer openings would make smaller batches, so each opening would cost a busy cluster more."""
 
 Turn = asyncio.Future[None]
 """Completes when the shard may be opened."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -180,6 +181,7 @@ class ServedShards(ShardTable):
         self._trim_schedule = TrimSchedule(topics.known_layout)
         self._reads_topics_at = asyncio.get_running_loop().time() + READ_TOPICS_S
         self.is_stopping = False
+        self.last_opened_at = -math.inf
 
     async def open(self, shard_id: int, *, preferred_or_not: bool = False, may_wait: bool = False) -> ServedShard:
         """Returns the shard, claiming and opening it if necessary.
@@ -369,6 +371,7 @@ class ServedShards(ShardTable):
             )
         shard.begin_grace()
         self.become_served(shard)
+        self.last_opened_at = asyncio.get_running_loop().time()
         self._metrics.shard_loads.inc()
         return shard
 

@@ -30,7 +30,7 @@ from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
-from magnetar.placement.served_shards import ServedShards
+from magnetar.placement.served_shards import MANY_OPENINGS, ServedShards
 from magnetar.shard.subscriptions.backlog_quota import NEAR_QUOTA
 from magnetar.wire.names import SCHEDULE_SUFFIX, is_hidden
 
@@ -39,6 +39,9 @@ REFRESH_S = 5.0
 
 The first refresh is delayed by the same time, so that shards that clients need are opened first.
 """
+
+SKIPS_MAX = 12
+"""How many refreshes in a row are skipped while the broker is opening many shards."""
 
 SCANNED_AT_ONCE = 200
 PAUSE_S = 0.05
@@ -79,6 +82,7 @@ class StoredLags:
         self._changed: set[int] = set()
         """The shards whose owner has changed since the last refresh."""
         self._must_scan = True
+        self._skips = 0
         view.on_owner_change(self._owners_changed)
         view.on_broker_change(self._rescan)
         topics.on_gap.append(self._rescan)
@@ -88,6 +92,10 @@ class StoredLags:
         """Reads the records that may have changed. Raises MetadataError."""
         if self._ownership.session is None:
             return
+        if self._served.opening_count >= MANY_OPENINGS and self._skips < SKIPS_MAX:
+            self._skips += 1
+            return
+        self._skips = 0
         changed, self._changed = self._changed, set()
         reported = list(islice(filter(self._is_reported_here, changed), CHANGES_MAX + 1))
         if len(reported) > CHANGES_MAX:

@@ -52,6 +52,8 @@ RECOVERIES_MAX = 32
 
 YIELD_S_MAX = 5.0
 """A round gives way to requested shards only for this long, because their openings may be stuck."""
+RECOVERY_YIELD_S_MAX = 60.0
+"""Recoveries give way this much longer while openings succeed, because a recovered shard has to be claimed again."""
 YIELD_POLL_S = 0.05
 
 ATTEMPTS = 5
@@ -180,10 +182,11 @@ class Takeovers:
                 self._keep(claimed)
                 del some[: len(claimed)]
 
-    async def _yield_to_requests(self) -> None:
+    async def _yield_to_requests(self, longer_s: float = 0.0) -> None:
         until_s = self._yields_until_s
         while self._served.opening_count >= MANY_OPENINGS:
-            if asyncio.get_running_loop().time() >= until_s:
+            extended_s = min(self._served.last_opened_at + YIELD_S_MAX, until_s + longer_s)
+            if asyncio.get_running_loop().time() >= max(until_s, extended_s):
                 return
             await asyncio.sleep(YIELD_POLL_S)
 
@@ -228,7 +231,7 @@ class Takeovers:
     # --- recovering ---
 
     async def _recover(self, shard: ShardMetadata) -> None:
-        await self._yield_to_requests()
+        await self._yield_to_requests(RECOVERY_YIELD_S_MAX)
         if not self._served.is_closed(shard.shard_id):
             return  # A client has requested the shard meanwhile, and opening it recovers it.
         try:
