@@ -86,7 +86,7 @@ def _full_name(name: str, namespace: str) -> str:
 def avro_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
     """Returns why the reader's schema cannot read everything written with the writer's, or an empty list."""
     try:
-        found = list(_Resolution().problems(_parsed(reader), _parsed(writer), ""))
+        found = list(_Resolution(reader.may_rename or writer.may_rename).problems(_parsed(reader), _parsed(writer), ""))
     except RecursionError:
         return ["the schemas are nested too deeply to compare"]
     return list(dict.fromkeys(found))[:PROBLEMS_MAX]
@@ -168,7 +168,8 @@ def _check_unions(schema: Any) -> None:
 class _Resolution:
     """Applies the schema resolution rules. Each pair of schemas is compared once, as records may be recursive."""
 
-    def __init__(self) -> None:
+    def __init__(self, may_rename: bool = False) -> None:
+        self._named = ("enum", "fixed") if may_rename else _NAMED
         self._compared: set[tuple[int, int]] = set()
 
     def problems(self, reader: Any, writer: Any, field: str) -> Iterable[str]:
@@ -194,7 +195,7 @@ class _Resolution:
             yield from self._same_type(reader, writer, field)
 
     def _same_type(self, reader: Any, writer: Any, field: str) -> Iterable[str]:
-        if reader.type in _NAMED and not _has_name(reader, writer):
+        if reader.type in self._named and not _has_name(reader, writer):
             yield _at(field, f"the type changed from {_name(writer)} to {_name(reader)}")
         elif reader.type == "record":
             yield from self._record(reader, writer, field)

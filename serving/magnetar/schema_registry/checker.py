@@ -110,11 +110,17 @@ class SchemaChecker:
         return 0
 
     async def problems(
-        self, schema: CheckedSchema, versions: Mapping[int, SubjectVersion], compatibility: Compatibility
+        self,
+        schema: CheckedSchema,
+        versions: Mapping[int, SubjectVersion],
+        compatibility: Compatibility,
+        *,
+        may_rename: bool = False,
     ) -> list[str]:
         """Returns why the schema is incompatible with the versions, or an empty list."""
         for version in reversed(compared_versions(compatibility, list(versions))):
-            new = SchemaText(schema.record.type, _parsable(schema.forms), await self._named(schema.record.references))
+            named = await self._named(schema.record.references)
+            new = SchemaText(schema.record.type, _parsable(schema.forms), named, may_rename)
             old = await self.text(versions[version].schema_id)
             if found := await self._in_thread(problems, compatibility, new, old):
                 return [*found, f"compared with version {version} ({compatibility.value.lower()})"]

@@ -250,9 +250,9 @@ class SchemaRegistry:
         return await self._checker.problems(checked, versions, settings.compatibility)
 
     async def compare(self, context: Context, subject: str, schema: SchemaRecord, mode: Compatibility) -> list[str]:
-        """Like `check`, but with the given mode instead of the subject's, and also for consumers."""
+        """Like `check`, but by Pulsar's rules: with the given mode, for consumers too, and records may be renamed."""
         versions = active(await self.history(context, subject))
-        return await self._checker.problems(await self._checked(context, schema), versions, mode)
+        return await self._checker.problems(await self._checked(context, schema), versions, mode, may_rename=True)
 
     async def lookup(
         self,

@@ -31,6 +31,8 @@ class SchemaText:
     type: SchemaType
     text: str
     named: tuple[tuple[str, str], ...] = ()
+    may_rename: bool = False
+    """Whether a comparison ignores the names of Avro records outside unions, as Pulsar does."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,10 +18,10 @@ from testing.pulsar import Refused
 _ids = itertools.count()
 
 
-def avro(*required, optional=(), kind=4):
+def avro(*required, optional=(), kind=4, record="Order"):
     fields = [{"name": name, "type": "int"} for name in required]
     fields += [{"name": name, "type": "int", "default": 0} for name in optional]
-    text = json.dumps({"type": "record", "name": "Order", "fields": fields}, indent=3)
+    text = json.dumps({"type": "record", "name": record, "fields": fields}, indent=3)
     return pb.Schema(type=kind, name="order", definition=text.encode(), properties=[pb.Property(name="ü", value="1")])
 
 
@@ -68,6 +68,7 @@ async def test_versions_count_from_zero_and_are_returned_unchanged(raw):
     ("rule", "schemas", "versions"),
     [
         (None, [avro("a", "b"), avro(), avro("a", kind=2), STRING], [None] * 4),
+        ("full", [avro("b", record="Sale"), avro("a", record="Sale")], [None, 1]),
         ("backward", [avro("a", "b"), avro("a", optional="b"), avro("a", "b")], [None, 1, 2]),
         ("backward-transitive", [avro("a", optional="b"), avro("a", "b")], [1, None]),
         ("forward", [avro(), avro("a", "b")], [None, 1]),

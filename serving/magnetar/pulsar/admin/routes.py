@@ -105,4 +105,6 @@ def problem_of(error: Exception) -> HttpProblem | None:
     if (known := rpc_error_of(error)) is not None and known.reason == common_pb2.ERROR_REASON_ALREADY_EXISTS:
         return HttpProblem(known.message, HTTPStatus.CONFLICT)
     refusal = refusal_of(error)
-    return refusal and HttpProblem(refusal.reason, _STATUS.get(refusal.code, HTTPStatus.PRECONDITION_FAILED))
+    if refusal is None:
+        return None
+    return HttpProblem(refusal.reason, _STATUS.get(refusal.code, HTTPStatus.PRECONDITION_FAILED))
