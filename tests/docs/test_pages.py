@@ -8,6 +8,8 @@ import runpy
 import pytest
 from docs.manual import PAGES, ROOT
 
+GUIDE_WORDS_MAX = 1_200
+NOT_GUIDES = ("reference/", "internals/", "start/glossary.md", "operations/alerts.md")
 DOCS = ROOT / "docs"
 TEXTS = {page.relative_to(DOCS).as_posix(): page.read_text() for page in PAGES if page.is_relative_to(DOCS)}
 
@@ -22,3 +24,14 @@ def test_the_generated_references_match_the_code() -> None:
 def test_the_index_lists_every_page() -> None:
     """The site's navigation is built from the index."""
     assert not set(TEXTS) - {"index.md", *re.findall(r"\]\((.+?)\)", TEXTS["index.md"])}
+
+
+def test_a_guide_is_short() -> None:
+    words = {name: len(text.split()) for name, text in TEXTS.items() if not name.startswith(NOT_GUIDES)}
+    too_long = {name: count for name, count in words.items() if count > GUIDE_WORDS_MAX}
+    assert not too_long, "split the guide, or move its exact rules to the reference"
+
+
+def test_only_the_upgrade_pages_name_feature_levels() -> None:
+    named = {name for name, text in TEXTS.items() if re.search(r"\blevel(\]\(\S+\))?\s+\d\b", text)}
+    assert named - {"operations/upgrade.md"} == {"reference/upgrade-notes.md"}
