@@ -74,6 +74,21 @@ async def test_a_token_allows_what_is_granted_until_it_is_revoked(broker, access
         await raw.receive()
 
 
+async def test_consumers_readers_and_initial_subscriptions_need_the_grant_to_consume(broker, access, token, dial):
+    raw = await dial(broker, **proof(token))
+    with pytest.raises(Refused, match="consume"):
+        await raw.producer("app-orders", initial_subscription="s")
+    await access.grant("token:app", "secret", ["consume"])
+    for durable in (0, 1):
+        await raw.ask("subscribe", topic="secret", subscription="s", consumer_id=durable, durable=bool(durable))
+    await access.revoke("token:app", "secret")
+    for durable in (False, True):
+        await raw.receive("close_consumer")
+        with pytest.raises(Refused) as refused:
+            await raw.ask("subscribe", topic="secret", subscription="s", durable=durable)
+        assert refused.value.code == ErrorCode.NOT_AUTHORIZED
+
+
 async def test_a_client_that_may_only_consume_creates_no_topic(broker, token, dial):
     with pytest.raises(Refused, match="does not exist"):
         await (await dial(broker, **proof(token))).ask("subscribe", topic="read-new", subscription="s")

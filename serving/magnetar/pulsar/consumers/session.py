@@ -174,11 +174,14 @@ class ConsumerSession:
         if not self._is_open(request.consumer_id):
             return
         consumer = self._open[request.consumer_id]
-        if request.ids and isinstance(consumer.subscription, QueueSubscription):
-            named = consumer.own(request.ids)
-            self._with_sizes(consumer, named, partial(consumer.nack, named))
-        else:
-            consumer.redeliver_all()
+        try:
+            if request.ids and isinstance(consumer.subscription, QueueSubscription):
+                named = consumer.own(request.ids)
+                self._with_sizes(consumer, named, partial(consumer.nack, named))
+            else:
+                consumer.redeliver_all()
+        except RpcError as refused:  # The shard is moving. Closing the consumer redelivers its messages too.
+            consumer.port.end(refused)
 
     def _with_sizes(
         self, consumer: OpenConsumer, named: Sequence[pb.MessageId], act: Callable[[Sizes], Later | None]

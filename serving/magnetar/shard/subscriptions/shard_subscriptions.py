@@ -210,6 +210,10 @@ class SubscribedShard:
         records, applied = self._topics.subscriptions, self._applied_records.get(name)
         if applied is not None and applied.type is kind:
             return
+        await records.check_free(self.topic)
+        if applied is not None and applied.type is not SubscriptionType.UNDECIDED and name in self._former_cursors:
+            # The former owner's consumers may be about to reconnect, and they depend on the type.
+            await asyncio.sleep(self.grace_ends_at - asyncio.get_running_loop().time())
         async with self._subscription_changes:
             record, known = await records.current(self.topic, name), self.subscriptions.get(name)
             if record is None:
@@ -252,8 +256,6 @@ class SubscribedShard:
 
     async def _apply_exclusion(self, record: SubscriptionRecord) -> bool:
         """Returns whether a record that excludes this shard is right. If so, drops a cursor that a failure has left."""
-        if self.is_sealed:
-            return False  # The shard's descendants wait for its cursor.
         if record.name in self.log.cursors:
             current = await self._topics.subscriptions.current(self.topic, record.name)
             if current is None or self.shard_id not in current.excluded_shards:
@@ -300,8 +302,8 @@ class SubscribedShard:
         if record.name not in self.log.cursors and record.created_us < began_us:
             # A stale record would revive a deleted subscription, whose cursor would then block trimming.
             current = await self._topics.subscriptions.current(self.topic, record.name)
-            is_same = current is not None and current.subscription_id == record.subscription_id
-            if not is_same or (current is not None and self.shard_id in current.excluded_shards):
+            is_excluded = current is not None and self.shard_id in current.excluded_shards
+            if current is None or current.subscription_id != record.subscription_id or is_excluded:
                 raise unavailable(
                     f"the metadata store returned stale data: try again (subscription=`{record.name}`)",
                     retry_after_ms=RETRY_AFTER_MS,
