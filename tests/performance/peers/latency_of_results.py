@@ -10,6 +10,7 @@ every row once, in each of its results; the others are run with their defaults.
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import sys
 import tempfile
@@ -19,7 +20,7 @@ from pathlib import Path
 
 import fetching
 import servers
-from run import Failed, ran
+from run import Failed, output_of
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
@@ -65,7 +66,7 @@ def measured(kind: str, cluster: Cluster, folder: Path, rate: float, seconds: fl
     client = [str(fetching.python()), str(PROGRAMS / "rows_and_results.py"), cluster.kafka_servers, source, target]
     try:
         with step(cluster, source, target, home):
-            found = ran([*client, "--rate", str(rate), "--seconds", str(seconds)])
+            found = json.loads(output_of([*client, "--rate", str(rate), "--seconds", str(seconds)]))
     except (Failed, fetching.NotFetched) as failed:
         last = [line for file in home.glob("output") for line in file.read_text(errors="replace").splitlines()][-1:]
         return f"| {name} | {failed} {' '.join(last)} | |"
