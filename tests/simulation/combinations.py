@@ -20,6 +20,7 @@ from simulation.features.geo_drills import GeoDrills
 from simulation.features.idempotency import Idempotency
 from simulation.features.kafka import Kafka
 from simulation.features.leases import Leases
+from simulation.features.pulsar import Pulsar
 from simulation.features.quotas import Quotas
 from simulation.features.recreation import Recreation
 from simulation.features.resharding import Resharding
@@ -60,6 +61,7 @@ FEATURES: dict[str, type[Feature]] = {
         Seeks,
         Leases,
         Filters,
+        Pulsar,
         Idempotency,
         Ttl,
         Quotas,
@@ -115,6 +117,8 @@ TRANSITIONS = [name for name, kind in FEATURES.items() if issubclass(kind, Trans
 REFUSED = {
     ("compaction", "tiers"): "a compacted topic is not offloaded",
     ("resharding", "kafka"): "a topic with partitions is not split or merged",
+    ("resharding", "pulsar"): "a topic with partitions is not split or merged",
+    ("geo", "pulsar"): "Pulsar's clients cannot use a replicated topic",
 }
 """The pairs that the product refuses with an error."""
 EXCLUDED = {

@@ -31,6 +31,7 @@ def test_each_pair_is_simulated_or_refused() -> None:
     groups = [names_in(line) for line in re.findall(r"(?m)^- .*?: (.*)$", introduction)]
     refused = {frozenset(names_in(row)) for row in re.findall(r"(?m)^\| (.*? \| .*?) \|", refusals)[1:]}
     assert refused == set(map(frozenset, combinations.REFUSED))
-    # The last group has the events, of which a run has only one.
+    # The last group has the events, of which a run has only one. They need geo-replication.
+    refused |= {pair - {"geo"} | {event} for pair in refused if "geo" in pair for event in groups[-1]}
     supported = pairs_of([name for group in groups for name in group]) - pairs_of(groups[-1]) - refused
     assert supported == set(map(frozenset, combinations.supported_pairs()))

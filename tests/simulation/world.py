@@ -31,9 +31,9 @@ from simulation.transcript import Transcript
 from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.broker.broker import Broker
+from magnetar.broker_api.api import ProtocolHandler
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.client.client import Client
-from magnetar.kafka.server import KafkaServer
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.ledger.transport.probe import keep_confirming
 from magnetar.managed_log.cursors.cursor import Cursor
@@ -143,7 +143,7 @@ class World:
         """Hears of each shard that has a new owner, and of the cursors that it found."""
         self.tier_settings: Callable[[Process], TierSettings | None] = lambda process: None
         self.peer_transport: Callable[[Process], OpenTransport | None] = lambda process: None
-        self.kafka: Callable[[SimulatedMetadata], KafkaServer | None] = lambda metadata: None
+        self.protocols: list[Callable[[SimulatedMetadata], ProtocolHandler]] = []
         self.broker_settings: dict[str, Any] = {}
         """These replace the settings of the brokers that start from now on."""
         self._broker_offsets_us = {0}
@@ -460,7 +460,7 @@ class World:
                 lacking_rack_s=LACKING_RACK_S,
             ),
             tier_settings=self.tier_settings(process),
-            protocols=[kafka] if (kafka := self.kafka(metadata)) else [],
+            protocols=[create(metadata) for create in self.protocols],
             peer_transport=self.peer_transport(process),
             schedule_target=lambda *_: ScheduleClient(self.client(process, SCHEDULE_TIMEOUT_S)),
         )

@@ -6,11 +6,11 @@ from functools import partial
 from typing import Any
 
 from aiokafka.record.memory_records import MemoryRecords
+from simulation.client_port import PORT, ClientEnd, SimulatedPort
 from simulation.engine import Site
 from simulation.feature import Life
 from simulation.features.shared import TOPIC, TopicFeature
 from simulation.history import NUMBER, Sent
-from simulation.kafka_port import Connection, SimulatedPort
 from simulation.workload import Actor
 
 from magnetar.client import (
@@ -20,6 +20,7 @@ from magnetar.client import (
 from magnetar.kafka import server
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
+from testing.kafka_client import RawKafkaClient
 
 GROUP = "replicated-group"
 NAME = TOPIC.rpartition("/")[2]
@@ -37,15 +38,26 @@ def checked(response: dict[str, Any]) -> dict[str, Any]:
     return response
 
 
+class Connection(RawKafkaClient):
+    """`ask` raises EOFError or TimeoutError if the connection fails."""
+
+    def __init__(self, host: str, end: ClientEnd) -> None:
+        super().__init__(f"{host}:{PORT}")
+        self._reader, self._writer = end.reader, end
+
+    def close(self) -> None:
+        self._writer.close()
+
+
 class Kafka(TopicFeature):
     name = "kafka"
-    needs_retention = True
+    needs_retention = needs_partitions = True
 
     def attach(self) -> None:
         self.ports: dict[str, SimulatedPort] = {}
         server.ClientPort = partial(SimulatedPort, self.ports)
         for site in self.run.sites:
-            site.world.kafka = partial(server.KafkaServer, keyspace=site.world.keyspace)
+            site.world.protocols.append(partial(server.KafkaServer, keyspace=site.world.keyspace))
         self.shared.groups.append(GROUP)
 
     def actors(self, site: Site) -> list[Life]:
@@ -93,7 +105,9 @@ class Member:
 
     async def _ask(self, host: str, api: ApiKey, version: int, **body: Any) -> dict[str, Any]:
         if host not in self._connections:
-            self._connections[host] = Connection(self._site.world.network, self._feature.ports.get(host))
+            self._connections[host] = Connection(
+                host, ClientEnd(self._site.world.network, self._feature.ports.get(host))
+            )
         return await self._connections[host].ask(api, version=version, **body)
 
     async def _find_brokers(self) -> None:

@@ -44,12 +44,13 @@ class TopicFeature(Feature):
     Attributes:
         errors: The errors that any application may get in a run with this feature.
         needs_retention: Whether the topic must keep acknowledged messages.
+        needs_partitions: Whether the topic must have partitions instead of elastic shards.
     """
 
     needs: tuple[str, ...] = ("shared",)
     share = 0.4
     errors: tuple[type[MagnetarError], ...] = ()
-    needs_retention = False
+    needs_retention = needs_partitions = False
 
     @property
     def shared(self) -> Shared:
@@ -93,6 +94,7 @@ class Shared(TopicFeature):
         groups: The Kafka groups, which must also handle every message.
         rewound: The subscriptions that seek, and may therefore repeat messages.
         is_primary: Returns whether a cluster considers itself the primary.
+        width: The number of partitions or shards with which the topic was created.
         transition: The second stage.
     """
 
@@ -150,7 +152,9 @@ class Shared(TopicFeature):
         await self.run.site.call(self.create)
 
     async def create(self, client: Client) -> None:
-        await client.admin.topics.create(TOPIC, **{"partitions" if self.groups else "shards": self.rng.choice([1, 2])})
+        self.width = self.rng.choice([1, 2])
+        unit = "partitions" if any(feature.needs_partitions for feature in self.features) else "shards"
+        await client.admin.topics.create(TOPIC, **{unit: self.width})
         policy = {name: value for feature in self.features for name, value in feature.policy().items()}
         await client.admin.topics.policy(TOPIC, **policy)
         for name, kind in self.subscriptions.items():

@@ -1,4 +1,4 @@
-"""Connects Kafka clients to the real Kafka server of a broker over the simulated network."""
+"""Connects Kafka and Pulsar clients to the real listeners of a broker over the simulated network."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from simulation.loop import PROCESS
 from simulation.network import Circuit, Network
 
 from magnetar.broker_api.network.listener import PortKind
-from testing.kafka_client import RawKafkaClient
 
 PORT = 9092
 
@@ -23,6 +22,7 @@ class SimulatedPort:
     def __init__(
         self,
         ports: dict[str, SimulatedPort],
+        /,
         _listen: str,
         _tasks: object,
         new_connection: Callable[..., Any],
@@ -44,7 +44,7 @@ class SimulatedPort:
 
 
 class ServerEnd(asyncio.Transport):
-    """The broker's end of a connection. A client sends one request at a time, so there is no flow control."""
+    """The broker's end of a connection. Clients send little at a time, so there is no flow control."""
 
     def __init__(self, network: Network, port: SimulatedPort, reader: asyncio.StreamReader) -> None:
         super().__init__({"peername": (PROCESS.get().name, 1), "sockname": (port.process.name, PORT)})
@@ -87,15 +87,14 @@ class ServerEnd(asyncio.Transport):
     resume_reading = pause_reading
 
 
-class Connection(RawKafkaClient):
-    """The client's end. `ask` raises EOFError or TimeoutError if the connection fails."""
+class ClientEnd:
+    """The client's end of a connection. `reader` ends when the connection fails."""
 
     def __init__(self, network: Network, port: SimulatedPort | None) -> None:
         if port is None or not port.process.alive:
             raise EOFError("the connection was refused")
-        super().__init__(f"{port.process.name}:{PORT}")
-        self._reader, self._writer = asyncio.StreamReader(), self
-        self._server = ServerEnd(network, port, self._reader)
+        self.reader = asyncio.StreamReader()
+        self._server = ServerEnd(network, port, self.reader)
 
     def write(self, data: bytes) -> None:
         self._server.circuit.to_answerer(self._server.received, data)
