@@ -187,6 +187,7 @@ class Cluster:
     network    each process becomes a host of its own there; None: all on loopback
     folders    where a bookie keeps its data, if not in its place in `folder`
     kafka      brokers have a port for Kafka clients, too
+    pulsar     brokers have a port for Pulsar clients, too
     programs   of a role: what runs in the place of `magnetar`
     """
 
@@ -201,6 +202,7 @@ class Cluster:
         network: Network | None = None,
         folders: Mapping[str, Path] | None = None,
         kafka: bool = False,
+        pulsar: bool = False,
         programs: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
         self._programs = dict(programs or {})
@@ -219,7 +221,8 @@ class Cluster:
                 network.add(name)
             inside = () if network is None else network.inside(name)
             self.processes[name] = Process(name, folder / "logs", inside)
-        self._kafka = {broker: self._kafka_address(broker) for broker in self.brokers} if kafka else {}
+        self._kafka = {broker: self._listener(broker, 9092) for broker in self.brokers} if kafka else {}
+        self._pulsar = {broker: self._listener(broker, 6650) for broker in self.brokers} if pulsar else {}
 
     def __str__(self) -> str:
         return f"{self.metadata_kind}, {len(self.bookies)} bookies, {len(self.brokers)} brokers"
@@ -317,6 +320,10 @@ class Cluster:
     def kafka_servers(self) -> str:
         return ",".join(self._kafka.values())
 
+    @property
+    def pulsar_url(self) -> str:
+        return "pulsar://" + ",".join(self._pulsar.values())
+
     def connect(self, timeout_s: float = 60.0) -> Client:
         return connect(self.servers, timeout=timeout_s)
 
@@ -360,6 +367,8 @@ class Cluster:
             settings["data_dir"] = self.data_dir(name)
         elif name in self._kafka:
             settings["kafka_listen"] = self._kafka[name]
+        if name in self._pulsar:
+            settings["pulsar_listen"] = self._pulsar[name]
         settings |= self._settings.get(role, {}) | self._settings.get(name, {})
         assignments = [part for key, value in settings.items() for part in ("--set", f"{key}={value}")]
         return [*self._programs.get(role, [MAGNETAR]), role, *assignments, "--output", "json"]
@@ -372,8 +381,8 @@ class Cluster:
             self._addresses[name] = f"{self.network.address(name)}:{port}"
         return self._addresses[name]
 
-    def _kafka_address(self, broker: str) -> str:
-        return f"127.0.0.1:{free_port()}" if self.network is None else f"{self.network.address(broker)}:9092"
+    def _listener(self, broker: str, usual_port: int) -> str:
+        return f"127.0.0.1:{free_port()}" if self.network is None else f"{self.network.address(broker)}:{usual_port}"
 
     def _etcd_command(self) -> list[str]:
         if METADATA not in self._addresses:
