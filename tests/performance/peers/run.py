@@ -16,11 +16,13 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from statistics import median
 
 import fetching
 import servers
+import start_up
 
 CLIENTS = Path(__file__).parent / "clients.py"
 CLIENT_S_MAX = 180.0
@@ -55,6 +57,7 @@ JAVA_LARGE = Load("`kafka-producer-perf-test`, 1 KiB", "java", "java-large", 102
 READ_SMALL = Load("Read a backlog of 100 B messages", "consume", "small", 100)
 READ_LARGE = Load("Read a backlog of 1 KiB messages", "consume", "large", 1024)
 QUEUE = Load("Read 100 B messages as a queue", "queue", "small", 100)
+START_UP = Load("Start a standalone server and publish a message", "start", "", 0)
 WARM_UP = Load("Warm up", "publish", "warm-up", 100)
 """Runs first and is not reported. Two rounds of the first workload are too short for a JVM to compile its hot code."""
 WRITES, READS = (PUBLISH_SMALL, PUBLISH_LARGE, ONE_AT_A_TIME), (READ_SMALL, READ_LARGE)
@@ -66,11 +69,19 @@ class Peer:
     client: str
     cluster: Callable[..., AbstractContextManager[str]]
     loads: tuple[Load, ...]
+    listener: Callable[..., AbstractContextManager[str]] | None = None
+    """Starts Magnetar for the peer's client. Without it, each side uses its own client."""
+
+    @property
+    def label(self) -> str:
+        return self.client if self.listener else f"native-{self.name.lower()}"
 
 
+KAFKA_LOADS = (*WRITES, PUBLISH_WIDE, JAVA_SMALL, JAVA_LARGE, *READS)
 PEERS = (
-    Peer("Kafka", "confluent-kafka", servers.kafka, (*WRITES, PUBLISH_WIDE, JAVA_SMALL, JAVA_LARGE, *READS)),
-    Peer("Kafka", "aiokafka", servers.kafka, (*WRITES, *READS)),
+    Peer("Kafka", "confluent-kafka", servers.kafka, KAFKA_LOADS, servers.magnetar),
+    Peer("Kafka", "aiokafka", servers.kafka, (*WRITES, *READS), servers.magnetar),
+    Peer("Pulsar", "pulsar-client", servers.pulsar, (*WRITES, *READS, QUEUE), servers.magnetar_for_pulsar),
     Peer("Pulsar", "pulsar-client", servers.pulsar, (*WRITES, *READS, QUEUE)),
     Peer("NATS", "nats-py", servers.nats, (*WRITES, *READS, QUEUE)),
 )
@@ -146,35 +157,40 @@ def measure(sides: Sequence[Side], loads: Sequence[Load], rounds: Rounds) -> Ite
         yield load, [rates[side][rounds.warm_up :] for side in sides]
 
 
+def figure(load: Load, rate: float) -> str:
+    if load is START_UP:
+        return f"{1 / rate:.1f} s"
+    return f"{1e3 / rate:.1f} ms" if load.workload == "latency" else f"{float(f'{rate:.3g}'):,.0f} /s"
+
+
 def row(load: Load, ours: list[float], theirs: list[float]) -> str:
     ratios = [own / other for own, other in zip(ours, theirs, strict=True)]
-    own, other = (
-        f"{1e3 / rate:.1f} ms" if load.workload == "latency" else f"{float(f'{rate:.3g}'):,.0f} /s"
-        for rate in (median(ours), median(theirs))
-    )
+    own, other = figure(load, median(ours)), figure(load, median(theirs))
     return f"| {load.title} | {own} | {other} | {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) |"
 
 
 def compare(peer: Peer, folder: Path, rounds: Rounds, peer_fsync: bool) -> None:
-    """Prints the table of one peer. Kafka's clients are used on both sides. Otherwise each side uses its own client."""
-    python, same_client = str(fetching.python()), peer.cluster is servers.kafka
+    """Prints the table of one peer."""
+    python, magnetar = str(fetching.python()), peer.listener or partial(servers.magnetar, kafka=False)
     for name in ("peer", "magnetar"):
         (folder / name).mkdir()
     with (
         peer.cluster(folder / "peer", fsync=peer_fsync) as theirs,
-        servers.magnetar(folder / "magnetar", fsync=True, kafka=same_client) as ours,
+        magnetar(folder / "magnetar", fsync=True) as ours,
     ):
-        own = Side(python, peer.client, ours) if same_client else Side(sys.executable, "magnetar", ours)
+        own = Side(python, peer.client, ours) if peer.listener else Side(sys.executable, "magnetar", ours)
         print(f"\n| Workload | Magnetar, {own.client} | {peer.name}, {peer.client} | Relative speed (range) |")
         print("|---|---|---|---|", flush=True)
         for load, rates in measure([own, Side(python, peer.client, theirs)], (WARM_UP, *peer.loads), rounds):
             if load is not WARM_UP:
                 print(row(load, *rates), flush=True)
+    if peer.listener is servers.magnetar_for_pulsar:
+        print(row(START_UP, *start_up.measure(folder, rounds.measured)), flush=True)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", default="", help="compare only the clients whose name contains this text")
+    parser.add_argument("--only", default="", help="run only the comparisons whose name contains this text")
     parser.add_argument("--seconds", type=float, default=3.0, help="the length of a round")
     parser.add_argument("--warm-up", type=int, default=2, help="the number of rounds that are not counted")
     parser.add_argument("--rounds", type=int, default=3, help="the number of measured rounds")
@@ -182,9 +198,9 @@ def main() -> int:
     parser.add_argument("--data-dir", type=Path, default=Path(), help="a directory on the disk to measure")
     arguments = parser.parse_args()
     rounds, status = Rounds(arguments.warm_up, arguments.rounds, arguments.seconds), 0
-    peers = [peer for peer in PEERS if arguments.only in peer.client]
+    peers = [peer for peer in PEERS if arguments.only in peer.label]
     if not peers:
-        parser.error(f"--only must match one of {', '.join(peer.client for peer in PEERS)}")
+        parser.error(f"--only must match one of {', '.join(peer.label for peer in PEERS)}")
     for peer in peers:
         with tempfile.TemporaryDirectory(prefix="magnetar-peers-", dir=arguments.data_dir.resolve()) as folder:
             try:

@@ -102,19 +102,33 @@ def magnetar(folder: Path, *, fsync: bool, kafka: bool = True) -> Iterator[str]:
 
 
 @contextmanager
-def pulsar(folder: Path, *, fsync: bool) -> Iterator[str]:
-    """A broker, ZooKeeper and three bookies in one process, as its own command starts them. By default it syncs."""
+def magnetar_for_pulsar(folder: Path, *, fsync: bool) -> Iterator[str]:
+    """Runs one broker and three bookies, and yields the URL for Pulsar clients."""
+    assert fsync
+    with Cluster(folder, bookies=NODES, brokers=1, pulsar=True) as cluster:
+        yield cluster.pulsar_url
+
+
+@contextmanager
+def pulsar(folder: Path, *, fsync: bool, nodes: int = NODES, settings: Mapping[str, object] = {}) -> Iterator[str]:
+    """Runs `pulsar standalone` with `nodes` bookies.
+
+    It keeps its metadata in RocksDB, which is its default. Its embedded ZooKeeper would listen on every interface.
+    """
     home = fetching.pulsar()
-    broker, web, zookeeper, *bookies = free_ports(3 + NODES)
+    broker, web, *bookies = free_ports(2 + nodes)
     settings = {
         "brokerServicePort": broker,
         "webServicePort": web,
         "bindAddress": "127.0.0.1",
         "advertisedAddress": "127.0.0.1",
-        "managedLedgerDefaultEnsembleSize": NODES,
-        "managedLedgerDefaultWriteQuorum": NODES,
-        "managedLedgerDefaultAckQuorum": 2,
+        "listeningInterface": "lo",
+        "managedLedgerDefaultEnsembleSize": nodes,
+        "managedLedgerDefaultWriteQuorum": nodes,
+        "managedLedgerDefaultAckQuorum": min(nodes, 2),
+        "allocatorPoolingPolicy": "PooledDirect",  # As on a bookie that runs alone.
         "journalSyncData": str(fsync).lower(),
+        **settings,
     }
     lines = (home / "conf/standalone.conf").read_text().splitlines()
     kept = [line for line in lines if line.partition("=")[0].strip() not in settings]
@@ -122,11 +136,11 @@ def pulsar(folder: Path, *, fsync: bool) -> Iterator[str]:
     file.write_text("\n".join([*kept, *(f"{name}={value}" for name, value in settings.items())]) + "\n")
     command = [
         str(home / "bin/pulsar"), "standalone", "--config", str(file), "--no-functions-worker", "--no-stream-storage",
-        "--num-bookies", str(NODES), "--bookkeeper-port", str(min(bookies)), "--zookeeper-port", str(zookeeper),
-        "--zookeeper-dir", str(folder / "zookeeper"), "--bookkeeper-dir", str(folder / "bookkeeper"),
+        "--num-bookies", str(nodes), "--bookkeeper-port", str(min(bookies)),
+        "--metadata-dir", str(folder / "metadata"), "--bookkeeper-dir", str(folder / "bookkeeper"),
         "--advertised-address", "127.0.0.1",
     ]  # fmt: skip
-    environment = {"PULSAR_STANDALONE_USE_ZOOKEEPER": "1", "PULSAR_LOG_DIR": str(folder), "PULSAR_MEM": HEAP}
+    environment = {"PULSAR_LOG_DIR": str(folder), "PULSAR_MEM": HEAP}
     with process(command, folder, **environment):
         wait_for_port(broker)
         yield f"pulsar://127.0.0.1:{broker}"
@@ -165,4 +179,4 @@ def wait_for_port(port: int) -> None:
         except OSError:
             if time.monotonic() > deadline:
                 raise NotStarted(f"nothing listens within {START_S:g} s port=`{port}`") from None
-            time.sleep(0.2)
+            time.sleep(0.02)
