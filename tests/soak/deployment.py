@@ -51,7 +51,7 @@ class Deployment(Cluster):
             str(self.probes),
         ]
         programs = dict.fromkeys((METADATA, "bookie", "broker"), self._program)
-        super().__init__(folder, bookies=4, brokers=3, kafka=True, programs=programs)
+        super().__init__(folder, bookies=4, brokers=3, kafka=True, pulsar=True, programs=programs)
         names = [*self.processes, *(f"{broker}-tls" for broker in self.brokers), "gateway", "grpc", "console", "peer"]
         self.ports = dict(zip(names, free_ports(len(names)), strict=True))
         self._settings = {name: self._settings_of(name) for name in self.processes}
@@ -106,7 +106,7 @@ class Deployment(Cluster):
             east.admin.tier.set((self.folder / "archive").as_uri())
             east.admin.cluster.policy(retention=30)
             east.admin.cluster.repair(delay=10)
-            east.admin.limits.principal("*", publish_bytes="50MB/s", topics=1000)
+            east.admin.limits.principal("*", publish_bytes="50MB/s", topics=10_000)
             for namespace in (REPLICATED, SWITCHED):
                 east.admin.access.grant("token:app", f"{namespace}/*", "replicate")
                 west.admin.access.grant("token:admin", f"{namespace}/*", "replicate")
@@ -129,6 +129,7 @@ class Deployment(Cluster):
             settings |= {"memory_bytes": 16 << 20, "gc_interval_s": 20}
         if role == "broker":
             settings |= {"tls_listen": self.at(f"{name}-tls"), "kafka_require_tls": "true", **SHORT_LIVED_LOGS}
+            settings |= {"pulsar_require_tls": "true"}
             settings |= {"cache_bytes": 2 << 20, "share_after_s": 15, "audit_file": self.folder / f"logs/{name}.audit"}
         return settings
 

@@ -44,7 +44,7 @@ async def kafka(trial: Trial) -> None:
     trial.sender("Kafka producer", partial(_transact, trial, account))
 
 
-def _kafka_settings(trial: Trial) -> dict[str, object]:
+def kafka_settings(trial: Trial) -> dict[str, object]:
     cluster = trial.cluster
     return {
         "bootstrap.servers": cluster.kafka_servers, "security.protocol": "SASL_SSL", "ssl.ca.location": str(cluster.ca),
@@ -54,7 +54,7 @@ def _kafka_settings(trial: Trial) -> dict[str, object]:
 
 
 async def _transact(trial: Trial, account: Account) -> None:
-    producer = Producer(_kafka_settings(trial) | {"transactional.id": "soak", "transaction.timeout.ms": 120_000})
+    producer = Producer(kafka_settings(trial) | {"transactional.id": "soak", "transaction.timeout.ms": 120_000})
     await asyncio.to_thread(producer.init_transactions, TIMEOUT_S)
     async for _ in trial.ticks(tick_s=2 * TICK_S):
         numbers = account.send(20)
@@ -71,7 +71,7 @@ async def _transact(trial: Trial, account: Account) -> None:
 
 
 async def _join_group(trial: Trial, account: Account, protocol: str) -> None:
-    consumer = Consumer(_kafka_settings(trial) | {
+    consumer = Consumer(kafka_settings(trial) | {
         "group.id": protocol, "group.protocol": protocol, "auto.offset.reset": "earliest", "enable.auto.commit": False,
         "isolation.level": "read_committed", "fetch.wait.max.ms": 3000,
     })  # fmt: skip

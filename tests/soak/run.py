@@ -8,6 +8,8 @@ The cluster has TLS, access control, short retention, tiered storage, a peer clu
 pipelines. Topics and clients come and go, and each fault kills, pauses, restarts or drains a process. Only a run of at
 least 45 minutes checks that memory, tasks, threads, file descriptors, metadata and disk use level off. The run does not
 cover etcd, network partitions, failovers to the peer, table sinks or PostgreSQL mirrors.
+
+`TOPICS=500` sets the number of additional topics that native, Kafka and Pulsar clients keep active (`many_topics.py`).
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from pathlib import Path
 from statistics import median
 
 import structlog
-from soak import churn, faults, levelling, native, protocols, sampling
+from soak import churn, faults, levelling, many_topics, native, protocols, sampling
 from soak.accounting import Account
 from soak.deployment import TIMEOUT_S, Deployment
 from soak.probe import probe_every_loop
@@ -45,7 +47,7 @@ TRACEBACK = re.compile(r'Traceback \(most recent call last\)|"exception": \[')
 """As Python prints it, and as the servers log it."""
 
 
-async def run(trial: Trial, minutes: float, fault_every_s: float) -> None:
+async def run(trial: Trial, minutes: float, fault_every_s: float, topics: int) -> None:
     samples: list[levelling.Sample] = []
 
     async def sample() -> None:
@@ -56,6 +58,8 @@ async def run(trial: Trial, minutes: float, fault_every_s: float) -> None:
     for application in (*native.APPLICATIONS, *protocols.APPLICATIONS, *churn.APPLICATIONS):
         with trial.recording(application.__name__):
             await application(trial)
+    with trial.recording("many topics"):
+        await many_topics.start(trial, topics)
     await sample()
     trial.sender("sampling", sample, SAMPLE_S)
     faults.start(trial, fault_every_s)
@@ -140,7 +144,7 @@ async def main(cluster: Deployment, options: argparse.Namespace) -> int:
         trial = Trial(cluster, client, options.seed)
         trial.say(f"seed {options.seed}, folder {cluster.folder}")
         try:
-            await run(trial, options.minutes, options.fault_every_s)
+            await run(trial, options.minutes, options.fault_every_s, options.topics)
         finally:
             trial.ending.set()  # After Ctrl-C, a sender whose cleanup fails would otherwise start another round.
         trial.say(f"FAILED: {dict(trial.findings)}" if trial.findings else "passed")
@@ -151,6 +155,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=60)
     parser.add_argument("--fault-every-s", type=float, default=60)
+    parser.add_argument("--topics", type=int, default=9, help="active topics that the three protocols share")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="repeats the order of the faults")
     parser.add_argument("--folder", type=Path, default=Path("build/soak", time.strftime("%Y%m%d-%H%M%S")))
     arguments = parser.parse_args()
