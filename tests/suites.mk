@@ -19,6 +19,12 @@ suite-kafka-clients: $(VENV)/.dev ## Download Kafka's clients and tools and test
 suite-kafka-differential: $(VENV)/.dev ## Download Kafka, and compare its responses to generated histories with those of three brokers; SEEDS=n, FIRST=x
 	SEEDS=$(SEEDS) FIRST=$(FIRST) $(BIN)/python -m pytest tests/kafka/clients/test_differential.py
 
+suite-pulsar-clients: $(VENV)/.dev ## Download Pulsar's Java and Go clients, and run them and the Python client while brokers and bookies are killed; KILLS=4, ONLY=language
+	KILLS=$(KILLS) $(BIN)/python -m pytest -s tests/pulsar_listener/clients/kills_suite.py -k '$(ONLY)'
+
+suite-pulsar-differential: $(VENV)/.dev ## Download Pulsar, and compare the messages that it delivers in generated histories with those of three brokers; SEEDS=n, FIRST=x
+	SEEDS=$(SEEDS) FIRST=$(FIRST) $(BIN)/python -m pytest tests/pulsar_listener/clients/differential_suite.py
+
 suite-gateway-clients: $(VENV)/.dev ## Download gRPC for Go and Node.js and schemathesis, and test the gateway with them
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/gateway/clients)
 
@@ -46,8 +52,8 @@ suite-random-queries: $(VENV)/.dev ## Compare random subqueries, and random quer
 suite-full-size: $(VENV)/.dev etcd ## Run the full-size tests: Kafka clients with 1,000 lost responses and 500 shard moves, ten consumers reading 4 GB concurrently, and an hour of splits and kills; needs 15 GB of disk
 	FULL_SIZE=1 $(BIN)/python -m pytest -s -m full_size $(or $(ONLY),tests/broker/tier tests/kafka/test_faults.py tests/kafka/transactions tests/cluster)
 
-suite-soak: $(VENV)/.dev ## Run one cluster with a fault every minute, and check every message and that its use of resources levels off; MINUTES=60, SEED=x
-	PYTHONPATH=tests $(BIN)/python -m soak.run --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED))
+suite-soak: $(VENV)/.dev ## Run one cluster with a fault every minute, and check every message and that its use of resources levels off; MINUTES=60, TOPICS=9, SEED=x
+	PYTHONPATH=tests $(BIN)/python -m soak.run --minutes $(or $(MINUTES),60) --topics $(or $(TOPICS),9) $(if $(SEED),--seed $(SEED))
 
 suite-fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests, Kafka records and Pulsar frames with atheris; FUZZ_S=300 sets the seconds per decoder
 	$(BIN)/python -m pip install -q 'atheris>=3,<4'

@@ -1,0 +1,197 @@
+"""Generates histories for one Pulsar subscription, and plays them with the official Python client.
+
+A step is the name of a method of `Player` with its arguments. Steps name messages by their numbers, because each server
+has its own ids. After each step the consumer receives all that it can, so the results do not depend on timing.
+
+The histories leave out four cases in which the servers are known to differ. The last three need batch index
+acknowledgements, which are off by default.
+
+1. An empty payload that is compressed alone with zlib reaches the application only from Magnetar.
+2. After a cumulative acknowledgement within a batch, Pulsar repeats its later messages that were acknowledged.
+3. A negative acknowledgement in a divided batch repeats one message in Magnetar, and the batch's rest in Pulsar.
+4. After a seek into a batch, the client hides its earlier messages only until Magnetar divides the batch.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from random import Random
+from typing import Any, NamedTuple
+
+import pulsar
+
+TYPES = ("Exclusive", "Failover", "Shared", "KeyShared")
+CODECS = ("NONE", "LZ4", "ZLib", "ZSTD", "SNAPPY")
+TIMEOUT_S = 20
+QUIET_S = 0.4
+"""Longer than the client holds back acknowledgements and negative acknowledgements."""
+
+
+@dataclass(frozen=True)
+class Options:
+    type: str
+    acks_batch_indexes: bool
+    is_inclusive: bool
+    queue_size: int
+
+    @classmethod
+    def of(cls, seed: int) -> Options:
+        rng = Random(f"options {seed}")
+        return cls(TYPES[seed % len(TYPES)], rng.random() < 0.4, rng.random() < 0.5, rng.choice([3, 1000]))
+
+    @property
+    def is_queue(self) -> bool:
+        return "Shared" in self.type
+
+
+class Seen(NamedTuple):
+    """What an application sees of a message, apart from its id, its publish time and its redelivery count."""
+
+    number: int
+    payload: bytes
+    key: str
+    ordering_key: str
+    properties: dict[str, str]
+    event_time: int
+    producer: str
+
+    @classmethod
+    def of(cls, message: pulsar.Message) -> Seen:
+        properties = message.properties()
+        return cls(
+            int(properties["n"]), message.data(), message.partition_key(), message.ordering_key(), properties,
+            message.event_timestamp(), message.producer_name(),
+        )  # fmt: skip
+
+
+def next_step(rng: Random, options: Options, sent: int, held: Sequence[int]) -> tuple[Any, ...]:
+    """Draws a step, given the number of messages so far and those that the consumer has not acknowledged."""
+    steps: list[tuple[Any, ...]] = [("send", rng.choice(CODECS), rng.random() < 0.6, rng.randint(1, 6))] * 4
+    if sent:
+        position = rng.choice(["earliest", "latest", *rng.choices(range(sent), k=4)])
+        target = rng.choice(["earliest", "latest"]) if options.acks_batch_indexes else position
+        steps += [("reopen",), ("reopen",), ("redeliver",), ("seek", target), ("seek_time", rng.randrange(sent))]
+        steps += [("read", position, rng.random() < 0.5)]
+    if held:
+        steps += [("ack", rng.sample(held, rng.randint(1, len(held))))] * 3
+        one = rng.choice(held)
+        if options.is_queue:
+            steps += [("nack", held if options.acks_batch_indexes else [one])] * 2
+        elif not options.acks_batch_indexes or set(held).issuperset(range(one, sent)):
+            steps += [("ack_up_to", one)] * 2
+    return rng.choice(steps)
+
+
+def content(number: int, codec: str) -> dict[str, Any]:
+    rng = Random(number)
+    return {
+        "content": rng.randbytes(rng.choice([1, 20] if codec == "ZLib" else [0, 1, 20])) * rng.choice([1, 100]),
+        "properties": {"n": str(number), **rng.choice([{}, {"empty": ""}, {"größe": "日本", "a": "b"}])},
+        "partition_key": rng.choice([None, "a", "b", "ü"]),
+        "ordering_key": rng.choice([None, None, "x"]),
+        "event_timestamp": rng.choice([None, 1, 1_700_000_000_123]),
+    }
+
+
+class Player:
+    """Plays steps on one server.
+
+    Attributes:
+        receipts: The id that the producer got for each message.
+        held: The messages that the consumer has received and not acknowledged.
+    """
+
+    def __init__(self, url: str, topic: str, options: Options) -> None:
+        self._client = pulsar.Client(url, logger=pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull))
+        self._topic, self._options = topic, options
+        self._times_ms: list[int] = []
+        self.receipts: list[pulsar.MessageId] = []
+        self.held: dict[int, pulsar.Message] = {}
+        self._client.subscribe(topic, "keeps-everything").close()
+        self._subscribe()
+
+    def close(self) -> None:
+        self._client.close()
+
+    def receive(self, at_least: int = 0) -> list[Seen]:
+        """Receives until the server is quiet. Waits longer while it has fewer than `at_least` messages."""
+        self._consumer.get_last_message_id()  # Waits until the consumer has reconnected after a seek.
+        seen: list[Seen] = []
+        while True:
+            try:
+                message = self._consumer.receive(int(1000 * (TIMEOUT_S if len(seen) < at_least else QUIET_S)))
+            except pulsar.Timeout:
+                return seen
+            seen.append(Seen.of(message))
+            self.held[seen[-1].number] = message
+
+    def send(self, codec: str, is_batch: bool, count: int) -> None:
+        self._times_ms += [int((time.time() - QUIET_S / 2) * 1000)] * count
+        producer = self._client.create_producer(
+            self._topic, codec, compression_type=getattr(pulsar.CompressionType, codec), batching_enabled=is_batch,
+            batching_max_publish_delay_ms=TIMEOUT_S * 1000,
+        )  # fmt: skip
+        answers: list[Future[Any]] = [Future() for _ in range(count)]
+        for number, answer in enumerate(answers, len(self.receipts)):
+            producer.send_async(
+                callback=lambda result, id, to=answer: to.set_result((result, id.serialize())), **content(number, codec)
+            )
+        producer.flush()
+        for answer in answers:
+            result, id = answer.result(TIMEOUT_S)
+            assert result == pulsar.Result.Ok, result
+            self.receipts.append(pulsar.MessageId.deserialize(id))
+        producer.close()
+
+    def ack(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
+            self._consumer.acknowledge(self.held.pop(number))
+
+    def ack_up_to(self, last: int) -> None:
+        self._consumer.acknowledge_cumulative(self.held[last])
+        self.held = {number: message for number, message in self.held.items() if number > last}
+
+    def nack(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
+            self._consumer.negative_acknowledge(self.held.pop(number))
+
+    def redeliver(self) -> None:
+        self.held.clear()
+        self._consumer.redeliver_unacknowledged_messages()
+
+    def reopen(self) -> None:
+        self._consumer.close()
+        self._subscribe()
+
+    def seek(self, position: int | str) -> None:
+        self.held.clear()
+        self._consumer.seek(self._id(position))
+
+    def seek_time(self, number: int) -> None:
+        """Seeks to the pause before the step that sent this message."""
+        self.held.clear()
+        self._consumer.seek(self._times_ms[number])
+
+    def read(self, position: int | str, is_inclusive: bool) -> list[Seen]:
+        reader = self._client.create_reader(self._topic, self._id(position), start_message_id_inclusive=is_inclusive)
+        seen = []
+        while reader.has_message_available():
+            seen.append(Seen.of(reader.read_next(TIMEOUT_S * 1000)))
+        reader.close()
+        return seen
+
+    def _id(self, position: int | str) -> pulsar.MessageId:
+        return getattr(pulsar.MessageId, position) if isinstance(position, str) else self.receipts[position]
+
+    def _subscribe(self) -> None:
+        options = self._options
+        self.held.clear()
+        self._consumer = self._client.subscribe(
+            self._topic, "history", getattr(pulsar.ConsumerType, options.type), receiver_queue_size=options.queue_size,
+            negative_ack_redelivery_delay_ms=100, batch_index_ack_enabled=options.acks_batch_indexes,
+            start_message_id_inclusive=options.is_inclusive,
+        )  # fmt: skip
