@@ -167,6 +167,16 @@ async def test_a_client_is_not_read_while_its_shard_cannot_write(cluster, dial):
     assert [(await raw.receive()).body.sequence for _ in range(40)] == list(range(40))
 
 
+async def test_commands_wait_while_the_client_does_not_read(broker, raw, registry):
+    [served] = broker.protocols[0]._connections
+    for _ in range(24):
+        served.send("done", pb.Done(request_id=0), bytes(1 << 20))
+    raw.tell("ping")
+    await eventually(lambda: len(served._frames) > 0)
+    assert registry.get_sample_value("magnetar_pulsar_commands_total", {"command": "ping"}) is None
+    await raw.receive("pong")
+
+
 @pytest.mark.process
 def test_a_server_without_the_port_does_not_import_the_listener():
     program = "import sys, magnetar.roles.standalone; print(*sys.modules)"

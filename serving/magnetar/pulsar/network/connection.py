@@ -208,9 +208,9 @@ class Connection(ClientConnection):
                 self._transport.write(data[start : start + PART_BYTES])
 
     def _became_writable(self) -> None:
+        self._handle_frames()  # If deliveries came first, they could fill the socket and keep acknowledgements waiting.
         for callback in list(self.on_writable):
             callback()
-        self._handle_frames()
 
     def _finish(self) -> None:
         if self.is_closed:
