@@ -258,6 +258,18 @@ async def test_sending_one_message_at_a_time_waits_only_for_the_answer(
             await producer.send(b"x")
 
 
+async def test_sending_one_message_at_a_time_sets_no_timer_for_each(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop, timers = asyncio.get_running_loop(), []
+    call_later = loop.call_later
+    async with client.producer("clicks") as producer:
+        monkeypatch.setattr(loop, "call_later", lambda *given: timers.append(given) or call_later(*given))
+        for _ in range(100):
+            await producer.send(b"x")
+        assert len(timers) < 50
+
+
 async def test_messages_gather_into_one_batch_while_the_stream_is_busy(
     cluster: ScriptedCluster, client: Client
 ) -> None:

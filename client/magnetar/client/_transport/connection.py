@@ -350,10 +350,14 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         queued, or if a producer flushes. After any frame, waits until fewer than UNANSWERED_MAX producers await a
         response. Open and close requests skip this second wait.
         """
-        if self._awaited:
-            await self._wait_for_responses(GATHER_S)
-            self._awaited = 0
         now = self._loop.time
+        if self._awaited:
+            until = now() + GATHER_S
+            if not self._waiting and not self._control:
+                await self._work.wait()  # A producer that awaits each send thus needs no timer.
+            if not self._answered.is_set() and (wait_s := until - now()) > 0:
+                await self._wait_for_responses(wait_s)
+            self._awaited = 0
         while len(self._unanswered) >= UNANSWERED_MAX and not self._control:
             oldest = next(iter(self._unanswered))
             wait_s = self._unanswered[oldest] + UNANSWERED_S - now()
