@@ -278,11 +278,11 @@ class _Pipe(Generic[ItemT, ResultT]):
         self._small_frames: deque[int] = deque()
         """The request id of the last call of each small frame that may still be in flight."""
         self._omitted = kind.lost("the bookie's response left out this request")
-        self._window_changed = Wakeup()
         self._held_bytes = 0
         self._next_request = 1
         self._pause_s = PAUSE_FIRST_S
         self._work = Wakeup()
+        """Notified when a queued call may have become ready to send."""
         self._task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -296,10 +296,10 @@ class _Pipe(Generic[ItemT, ResultT]):
         if self._held_bytes > 0 and held_bytes > self._held_bytes_max:
             call.set_result([self._kind.refused("too many requests are queued for this bookie")] * len(call.items))
             return
-        if not self._queue:
+        if not self._queue and (not self._sent or self._may_send_small_frame()):
             self._work.notify()
         if self._held_bytes < self._kind.light_load_bytes <= held_bytes:
-            self._window_changed.notify()
+            self._work.notify()
         call.since = self._loop.time()
         self._queue.append(call)
         self._held_bytes = held_bytes
@@ -332,7 +332,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             self._lose([self._sent.pop(next(iter(self._sent)))], LATE)
         while self._queue and self._queue[0].since <= late:
             self._lose([self._queue.popleft()], LATE)
-        self._window_changed.notify()
+        self._work.notify()
         oldest = next(iter(self._sent.values()), self._queue[0] if self._queue else None)
         self._timer = None if oldest is None else self._loop.call_later(oldest.since - late, self._end_late)
 
@@ -391,12 +391,10 @@ class _Pipe(Generic[ItemT, ResultT]):
 
     async def _send(self, stream: Any) -> None:
         while True:
-            if not self._queue:
+            if not self._queue or not self._may_send_small_frame():
                 await self._work.wait()
             elif (frame := self._next_frame()) is not None:
                 await stream.write(frame)
-                while not self._may_send_small_frame():
-                    await self._window_changed.wait()
 
     def _may_send_small_frame(self) -> bool:
         frames = self._small_frames
@@ -443,7 +441,8 @@ class _Pipe(Generic[ItemT, ResultT]):
                 one = sent.pop(first)
                 self._held_bytes -= one.held_bytes
                 one.set_result([results.get(request, omitted) for request in range(first, first + len(one.items))])
-            self._window_changed.notify()
+            if self._queue:
+                self._work.notify()
 
     def _parse(self, data: Any) -> Any:
         """Parses a frame. Raises StreamLost at the end of the stream, and for an error frame or a malformed frame."""
