@@ -365,12 +365,14 @@ class ConsumeSession:
         items += len(frame.leases)
         if items > ITEMS_MAX:
             raise violation(f"too many items in one frame: split it (items=`{items}` max=`{ITEMS_MAX}`)")
-        ranges = sum(len(ack.ranges) for ack in frame.acks) + sum(len(nack.ranges) for nack in frame.nacks)
-        ranges += sum(len(one.held) + sum(len(given.ranges) for given in one.nacked) for one in frame.open)
-        ranges += sum(len(nack.keyless) for nack in frame.nacks)
-        ranges += sum(len(given.keyless) for one in frame.open for given in one.nacked)
-        ranges += sum(len(close.taken) for close in frame.close)
-        ranges += sum(len(lease.offsets) + len(lease.keyless) for lease in frame.leases)
+        ranges = sum([len(ack.ranges) for ack in frame.acks])
+        if frame.open or frame.nacks or frame.close or frame.leases:
+            ranges += sum(len(nack.ranges) for nack in frame.nacks)
+            ranges += sum(len(one.held) + sum(len(given.ranges) for given in one.nacked) for one in frame.open)
+            ranges += sum(len(nack.keyless) for nack in frame.nacks)
+            ranges += sum(len(given.keyless) for one in frame.open for given in one.nacked)
+            ranges += sum(len(close.taken) for close in frame.close)
+            ranges += sum(len(lease.offsets) + len(lease.keyless) for lease in frame.leases)
         if ranges > RANGES_MAX:
             raise violation(f"too many ranges in one frame: split it (ranges=`{ranges}` max=`{RANGES_MAX}`)")
         for subscription in frame.open:

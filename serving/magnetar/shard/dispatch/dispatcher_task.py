@@ -90,22 +90,22 @@ class DispatchTask:
         self._woken.set()
 
     async def _run(self) -> None:
-        pause_s = RETRY_FIRST_S
+        pause_s, was_idle = RETRY_FIRST_S, False
         try:
             while True:
                 self._woken.clear()
                 delivered, read = (False, None) if self.suspended else self._run_pass()
                 if read is not None:
-                    await self._read(read, is_last_try=pause_s >= RETRY_MAX_S)
+                    await self._read(read, is_last_try=pause_s >= RETRY_MAX_S, yields=not (was_idle and read.tail))
+                    was_idle = False
                     if self.problem:
                         await asyncio.sleep(pause_s)
                         pause_s = min(2 * pause_s, RETRY_MAX_S)
                     else:
                         pause_s = RETRY_FIRST_S
                     continue
-                if not delivered:
-                    await self._woken.wait()
-                await asyncio.sleep(0)
+                was_idle = not delivered and not self._woken.is_set()
+                await (self._woken.wait() if was_idle else asyncio.sleep(0))
         except LogReleased:
             # Nothing has to be reported here. When the broker gives up a shard, the shard itself notifies its
             # consumers.
@@ -132,7 +132,7 @@ class DispatchTask:
                 self._carry_out(notice)
         return delivered, read
 
-    async def _read(self, read: Read, *, is_last_try: bool) -> None:
+    async def _read(self, read: Read, *, is_last_try: bool, yields: bool) -> None:
         core = self.core
         try:
             entries = await self._log.read(read.offset, max_bytes=READ_BYTES_MAX, tail=read.tail)
@@ -157,8 +157,9 @@ class DispatchTask:
                 await self.reject(loaded_batches(entries))
             # A cached read does not suspend, so yield to other tasks here. Those tasks may fill the outgoing buffer of
             # the consumer that this read was for. Without the capacity check that follows, thousands of consumers could
-            # each keep batches that cannot be delivered.
-            await asyncio.sleep(0)
+            # each keep batches that cannot be delivered. A task that a new message has just woken need not yield again.
+            if yields:
+                await asyncio.sleep(0)
             if not entries[0].batches and not isinstance(entries[0], CompactedEntry):
                 core.read_failed(read)
                 log.warning("skipping messages that no bookie has", shard=self._log.shard_id, entry=repr(entries[0]))
