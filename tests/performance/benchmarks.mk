@@ -72,9 +72,9 @@ bench-compaction: $(VENV)/.dev ## Check and measure compaction: ONLY=storage, ne
 bench-check: $(VENV)/.dev ## Run a short benchmark that checks performance ratios that must hold on any machine
 	$(BIN)/python tests/performance/bench.py --check --data-dir $(or $(DATA_DIR),.)
 
-bench-released: $(VENV)/.dev ## Compare the benchmark workloads with the first release in short alternating runs; ONLY=words selects workloads, AGAINST=path compares with another checkout
-	$(BIN)/python -m pip install -q 'hdrhistogram>=0.10.3,<0.11'  # The benchmark command of the releases needs it
-	$(BIN)/python tests/performance/released.py $(if $(ONLY),--only '$(ONLY)') $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.)
+bench-released: $(VENV)/.dev ## Compare the benchmark workloads with the latest release in short alternating runs; ONLY=words selects workloads, AGAINST=path compares with another checkout, OPTIONS=--help lists more
+	$(BIN)/python -m pip install -q 'hdrhistogram>=0.10.3,<0.11'  # The benchmark command of releases before 0.2.0 needs it
+	$(BIN)/python tests/performance/released.py $(if $(ONLY),--only '$(ONLY)') $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
 
 bench-allocations: $(VENV)/.dev ## Measure the memory that the broker allocates for each batch, compared with the first release; needs a C compiler
 	$(BIN)/python tests/performance/allocations.py --data-dir $(or $(DATA_DIR),.)

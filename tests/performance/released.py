@@ -1,4 +1,4 @@
-"""This checkout beside the first release: the loads of `magnetar bench`, in turns of half a second.
+"""This checkout beside the latest release: the loads of `magnetar bench`, in turns of half a second.
 
     python tests/performance/released.py [--only WORDS] [--turns 24] [--runs 4] [--data-dir DIR] [--against CHECKOUT]
 
@@ -82,8 +82,13 @@ def as_client(arguments: list[str]) -> None:
             turn = {"rate": tally.messages / tally.elapsed_s, "cpu": (cpu_s(processes) - before_s) / tally.messages}
             turn["memory"] = sum(server.memory_info().rss for server in processes[1:])
             print(json.dumps({**turn, **tally.latencies.figures_ms()}), flush=True)
-        sys.exit()
+        # An orderly end would close and delete every topic, which takes a release minutes if there are thousands.
+        for member in target.members:
+            member.process.kill()
+            member.process.wait()
+        os._exit(0)
 
+    measuring.probe = lambda _folder: asyncio.sleep(0)  # The limits of the machine are not reported here.
     measuring._run_once = take_turns
     sys.argv = ["magnetar", "bench", *arguments]
     command.main()
@@ -96,9 +101,9 @@ def cpu_s(processes: list[psutil.Process]) -> float:
 @contextmanager
 def started(load: str, variables: Mapping[str, str], data_dir: Path) -> Iterator[subprocess.Popen[str]]:
     """A client with its cluster, warmed up. It stops the cluster when its standard input ends."""
-    options = [*load.split(), "--seconds", str(TIME_SLICE_S), "--timeout", "60", "--data-dir", str(data_dir)]
-    with subprocess.Popen(
-        [sys.executable, __file__, AS_CLIENT, *options],
+    options = [*load.split(), "--seconds", str(TIME_SLICE_S), "--timeout", "60"]
+    with tempfile.TemporaryDirectory(dir=data_dir) as folder, subprocess.Popen(
+        [sys.executable, __file__, AS_CLIENT, *options, "--data-dir", folder],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env={**os.environ, **variables},
     ) as client:  # fmt: skip
         next_line(client)
@@ -175,16 +180,18 @@ def print_runs(names: list[str], other: Mapping[str, str], runs: int, data_dir: 
 
 def main() -> None:
     sys.path.insert(0, str(TESTS))
-    from testing.released_version import SOURCES, released_environment
+    from testing.released_version import RELEASES, SOURCES, unpack_released
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", help="loads whose name has this text")
+    parser.add_argument("--skip", nargs="+", default=[], help="leave out the loads whose name has one of these texts")
     parser.add_argument("--turns", type=int, default=24, help="of each version, at least 2")
     parser.add_argument("--runs", type=int, default=4, help="of each version, for the second table")
     parser.add_argument("--data-dir", type=Path, default=Path(), help="on the disk to measure")
-    parser.add_argument("--against", type=Path, help="another checkout, instead of the first release")
+    parser.add_argument("--against", type=Path, help="another checkout, instead of the latest release")
     asked = parser.parse_args()
-    in_turns, in_runs = ([name for name in table if asked.only in name] for table in (LOADS, RUNS))
+    names = [name for name in (*LOADS, *RUNS) if asked.only in name and not any(text in name for text in asked.skip)]
+    in_turns, in_runs = ([name for name in names if name in table] for table in (LOADS, RUNS))
     if not in_turns and not in_runs:
         parser.error(f"no load has {asked.only!r} in its name; there are: " + "; ".join([*LOADS, *RUNS]))
     if asked.turns < 2 or asked.runs < 1:
@@ -194,10 +201,10 @@ def main() -> None:
         parser.error(f"--against must name the top folder of a checkout of Magnetar: folder=`{asked.against}`")
     with tempfile.TemporaryDirectory(prefix="magnetar-released-", dir=asked.data_dir) as name:
         folder = Path(name).resolve()
+        checkout = asked.against.resolve() if asked.against else folder / "sources"
         if asked.against is None:
-            other = released_environment(folder / "sources")
-        else:
-            other = {"PYTHONPATH": os.pathsep.join(str(asked.against.resolve() / source) for source in SOURCES)}
+            unpack_released(checkout, *SOURCES, release=RELEASES[-1])
+        other = {"PYTHONPATH": os.pathsep.join(str(checkout / source) for source in SOURCES)}
         if in_turns:
             print_turns(in_turns, other, asked.turns, folder)
         if in_runs:
