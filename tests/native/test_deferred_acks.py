@@ -84,6 +84,7 @@ async def test_a_job_costs_four_frames_at_the_client_and_one_fsync_at_each_booki
             await producer.send(b"job")
             queue.ack(await queue.receive())
             await eventually(lambda: floor_in_memory(broker) == number + 2)  # noqa: B023
+        await eventually(lambda: counts["sent"] >= 2 * JOBS)  # A write may return after the broker has handled it.
         assert counts["sent"] == 2 * JOBS
         assert 2 * JOBS <= counts["received"] <= 2 * JOBS + 2  # A topic's layout may arrive meanwhile.
         assert counts["fsyncs"] <= 3 * (JOBS + 1)  # The slowest bookie may still be storing the first acknowledgement.
