@@ -20,7 +20,7 @@ suite-kafka-differential: $(VENV)/.dev ## Download Kafka, and compare its respon
 	SEEDS=$(SEEDS) FIRST=$(FIRST) $(BIN)/python -m pytest tests/kafka/clients/test_differential.py
 
 suite-pulsar-clients: $(VENV)/.dev ## Download Pulsar's Java and Go clients, and run them and the Python client while brokers and bookies are killed; KILLS=4, ONLY=language
-	KILLS=$(KILLS) $(BIN)/python -m pytest -s tests/pulsar_listener/clients/kills_suite.py -k '$(ONLY)'
+	KILLS=$(KILLS) $(BIN)/python -m pytest -s $(addprefix tests/pulsar_listener/clients/,formats_suite.py kills_suite.py) -k '$(ONLY)'
 
 suite-pulsar-differential: $(VENV)/.dev ## Download Pulsar, and compare the messages that it delivers in generated histories with those of three brokers; SEEDS=n, FIRST=x
 	SEEDS=$(SEEDS) FIRST=$(FIRST) $(BIN)/python -m pytest tests/pulsar_listener/clients/differential_suite.py
