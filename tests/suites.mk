@@ -28,6 +28,9 @@ suite-pulsar-differential: $(VENV)/.dev ## Download Pulsar, and compare the mess
 suite-gateway-clients: $(VENV)/.dev ## Download gRPC for Go and Node.js and schemathesis, and test the gateway with them
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/gateway/clients)
 
+suite-pulsar-admin: $(VENV)/.dev ## Download Pulsar's Java admin client, and run it against the HTTP routes
+	$(BIN)/python -m pytest tests/pulsar_listener/clients/admin_suite.py
+
 suite-kubernetes: $(VENV)/.dev etcd helm $(VENV)/kubernetes/bin/kubectl ## Test the Helm chart and its documented commands against a Kubernetes control plane that micromamba downloads
 	CI=true $(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py  # With CI=true, a skipped test fails
 

@@ -234,6 +234,12 @@ def test_clients_outside_reach_each_broker_by_the_name_that_it_announces() -> No
     assert split_address(settings.advertised_address)[0].endswith(".svc"), "servers stay within"
 
 
+def test_only_the_namespaces_of_clients_reach_pulsars_admin_routes() -> None:
+    clients, *_, http = of_kind("outside", "NetworkPolicy")["magnetar-broker"]["spec"]["ingress"]
+    assert {"port": "pulsar"} in clients["ports"]
+    assert http == {"ports": [{"port": "http"}], "from": clients["from"]}
+
+
 def test_a_team_reaches_the_console_with_tokens_alone() -> None:
     container = next(one for component, _, one in workloads("outside") if component == "console")
     assert container["command"] == ["env", "--unset=MAGNETAR_CERTIFICATE", "magnetar"], "it has all rights"

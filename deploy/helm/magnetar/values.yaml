@@ -46,7 +46,8 @@ brokers:
   settings: {}
   # If true, Kafka clients can connect to port 9092.
   kafka: false
-  # If true, Pulsar's clients can connect to port 6650.
+  # If true, Pulsar's clients can connect to port 6650. The HTTP port then has Pulsar's admin routes, so the network
+  # policy opens it only to the namespaces of clients. Label the namespace of Prometheus as one of them.
   pulsar: false
   # If autoscale.replicas is above `replicas`, brokers are added up to that number while their CPU usage exceeds
   # `cpuPercent` of `cpu`. This needs the Kubernetes metrics server.

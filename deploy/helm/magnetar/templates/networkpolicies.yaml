@@ -53,4 +53,11 @@ spec:
       ports: [{port: internal}]
     {{- end }}
     - ports: [{port: http}]
+      {{- if .Values.brokers.pulsar }}
+      # Pulsar's admin routes on this port can delete topics.
+      from:
+        - podSelector: {}
+        - namespaceSelector:
+            matchLabels: {"{{ $name }}-client": "true"}
+      {{- end }}
 {{- end }}
