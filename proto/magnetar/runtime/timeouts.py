@@ -20,6 +20,7 @@ async def stepped_timeout(seconds: float, progress: Callable[[], object] = lambd
         progress: The timeout starts again whenever the result of this function has changed.
     """
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def step(steps: int, before: object) -> None:
         nonlocal timer

@@ -233,6 +233,8 @@ class ConnectionProtocol(ClientConnection):
                     del frame  # Otherwise the frame's bytes stay in memory until the next request arrives.
                     self._handled = -1
                     self._capacity.set()
+                if self._request_queue.waiting and not self._memory.iteration.take():
+                    await asyncio.sleep(0)
             if self._flow.finish_reason:
                 await self._finish()
         except MalformedMessage as malformed:

@@ -25,6 +25,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
+from magnetar.broker_api.network.iteration_budget import IterationBudget
 from magnetar.broker_api.network.slow_requests import SlowRequests
 from magnetar.kafka.network.fair_semaphore import FairSemaphore
 from magnetar.kafka.network.response_memory import UnreadResponses
@@ -33,6 +34,7 @@ PROMPT_BYTES_MAX = 64 << 20
 """The size of the `prompt` budget. Hosts below their equal share may fill it up to twice this size."""
 SLOW_BYTES_MAX = 64 << 20
 PROMPT_S = 1.0
+PIPELINED_PER_ITERATION = 64
 LONG_REQUESTS_MAX = 4
 
 
@@ -71,10 +73,11 @@ class PromptBudget:
 
 
 class RequestMemory(SlowRequests):
-    """The memory budgets that all connections share."""
+    """The budgets that all connections share."""
 
     def __init__(self, prompt_bytes_max: int = PROMPT_BYTES_MAX, slow_bytes_max: int = SLOW_BYTES_MAX) -> None:
         self.prompt = PromptBudget(prompt_bytes_max)
         self.long_requests = FairSemaphore(LONG_REQUESTS_MAX)
+        self.iteration = IterationBudget(PIPELINED_PER_ITERATION)
         self.unread_responses = UnreadResponses()
         super().__init__(slow_bytes_max)

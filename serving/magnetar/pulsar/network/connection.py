@@ -21,6 +21,7 @@ from typing import Any, cast
 import structlog
 from google.protobuf.message import Message
 
+from magnetar.broker_api.network.iteration_budget import IterationBudget
 from magnetar.broker_api.network.listener import ClientConnection, address_of
 from magnetar.broker_api.network.slow_requests import SlowRequests
 from magnetar.node.authorization import Authorizer, Caller, PortKind, Resource, Rule
@@ -49,6 +50,7 @@ PART_BYTES = 256 << 10
 """The size of each write. A TLS transport does not report a single large write as buffered."""
 RECEIVED_BYTES_MAX = 256 << 20
 """The limit on the bytes that all connections have received but not yet handled."""
+PIPELINED_PER_ITERATION = 128
 REFUSAL_LOG_S = 1.0
 """The minimum interval between two log lines about one connection's refused commands."""
 
@@ -66,6 +68,7 @@ class Shared:
     metrics: PulsarMetrics
     connections: dict[Connection, None] = field(default_factory=dict)
     received: SlowRequests = field(default_factory=lambda: SlowRequests(RECEIVED_BYTES_MAX))
+    iteration: IterationBudget = field(default_factory=lambda: IterationBudget(PIPELINED_PER_ITERATION))
 
 
 class Connection(ClientConnection):
@@ -235,6 +238,9 @@ class Connection(ClientConnection):
                 if (data := self._frames.next()) is None:
                     break
                 self._handle(data)
+                if len(self._frames) and not self._shared.iteration.take():
+                    self._holds += 1
+                    self._loop.call_soon(self._continue)
         except (MalformedFrame, RpcError) as error:
             self.disconnect(str(error))
         if self.is_closed:
@@ -245,6 +251,10 @@ class Connection(ClientConnection):
             (self._transport.pause_reading if pauses else self._transport.resume_reading)()
         held_bytes = len(self._frames) + self._task_bytes
         self._shared.received.count_slow(self.disconnect, self.peer.rpartition(":")[0], held_bytes)
+
+    def _continue(self) -> None:
+        self._holds -= 1
+        self._handle_frames()
 
     def _handle(self, data: bytes) -> None:
         name, body, content = parse_frame(data)
