@@ -19,7 +19,7 @@ from structlog.testing import capture_logs
 from magnetar.kafka.network import connection as connection_module
 from magnetar.kafka.network.connection import ConnectionProtocol
 from magnetar.kafka.network.metrics import KafkaMetrics
-from magnetar.kafka.network.request_memory import LONG_REQUESTS_MAX, RequestMemory
+from magnetar.kafka.network.request_memory import LONG_REQUESTS_MAX, PIPELINED_PER_ITERATION, RequestMemory
 from magnetar.kafka.network.request_queue import SMALL_BYTES, WAITING_MAX
 from magnetar.kafka.protocol.apis import OPEN, ApiKey
 from magnetar.metadata.store import MetadataUnavailable
@@ -475,3 +475,18 @@ async def test_a_finished_connection_sends_its_responses_and_starts_no_later_req
         assert [(await response(reader))[0] for _ in range(2)] == [1, 2]
         assert await reader.read() == b""
     assert len(started) == 2
+
+
+async def test_pipelined_requests_let_other_work_run_between_them():
+    started, seen = [], []
+
+    async def handle(request):
+        if not started:
+            asyncio.get_running_loop().call_soon(lambda: seen.append(len(started)))
+        started.append(request)
+        return await named(request)
+
+    async with served({3: handle}) as (reader, writer):
+        writer.write(b"".join(map(described, range(500))))
+        assert [(await response(reader))[0] for _ in range(500)] == list(range(500))
+    assert seen[0] <= PIPELINED_PER_ITERATION + 1
