@@ -16,7 +16,7 @@ from magnetar.pipelines._model.columns import INDEX, TopicColumns, to_rows
 from magnetar.pipelines._model.schema_columns import columns_in
 from magnetar.pipelines._model.value_types import arrow_type
 from magnetar.pipelines._runtime.rows import row_of
-from magnetar.tier.discovery import subject_suffix
+from magnetar.tier.discovery import subject_form
 from magnetar.v1 import schemas_pb2
 from magnetar.v1.tier_pb2 import ArchiveDescription
 from magnetar.wire.entry import EntryBatch
@@ -32,7 +32,7 @@ class ValueColumn:
         self._decode = partial(decoded_payload, values_of(Schema.any()), writers)
         self._columns = TopicColumns({})
         for version in sorted(description.versions, key=lambda version: version.version):
-            if subject_suffix(version.subject, self._topic) == "-value" and version.schema_id in schemas:
+            if subject_form(version.subject, self._topic) == "{}-value" and version.schema_id in schemas:
                 self._columns = self._columns.with_schema(columns_in(*schemas[version.schema_id]))
         if not self._columns.types:
             raise InvalidArgument(

@@ -146,8 +146,12 @@ async def retained_shards(store: ObjectStore, topic: DescribedTopic) -> list[tup
     return found
 
 
-def subject_suffix(subject: str, topic: str) -> str:
-    """Returns `-value`, `-key` or `:pulsar` if the subject is named after the topic, and "" otherwise."""
+SUBJECT_FORMS = ("{}-value", "{}-key", ":.pulsar:{}")
+"""The subjects that are archived with a topic, as format strings for its name."""
+
+
+def subject_form(subject: str, topic: str) -> str:
+    """Returns one of SUBJECT_FORMS if the subject is named after the topic, and "" otherwise."""
     # In the namespace that Kafka clients use, subjects are named after the short topic name.
     names = topic, topic.rpartition("/")[2]
-    return next((suffix for suffix in ("-value", "-key", ":pulsar") for name in names if subject == name + suffix), "")
+    return next((form for form in SUBJECT_FORMS for name in names if subject == form.format(name)), "")

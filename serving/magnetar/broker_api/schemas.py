@@ -10,13 +10,13 @@ from magnetar.node.rpc import Context, RpcError, unavailable
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.outage import Registries
 from magnetar.schema_registry.registry import Registered, SchemaRegistry
-from magnetar.schema_registry.subjects import PULSAR_SUFFIX
+from magnetar.schema_registry.subjects import PULSAR_CONTEXT
 from magnetar.schema_registry.versions import VersionTaken, active
 from magnetar.v1 import common_pb2
 
 
 def subject_of(topic: str) -> str:
-    return topic + PULSAR_SUFFIX
+    return PULSAR_CONTEXT + topic
 
 
 class TopicSchemas:

@@ -40,7 +40,7 @@ from magnetar.schema_registry.identity import CheckedSchema, Match, guid_digest,
 from magnetar.schema_registry.permissions import SubjectPermissions, TenantsOf, isolated_tenants
 from magnetar.schema_registry.replicated import ReplicatedSubjects
 from magnetar.schema_registry.store import Change, SchemaStore
-from magnetar.schema_registry.subjects import PULSAR_SUFFIX, is_topic_name
+from magnetar.schema_registry.subjects import PULSAR_CONTEXT, checked_subject, is_topic_name
 from magnetar.schema_registry.versions import (
     active,
     check_capacity,
@@ -151,15 +151,17 @@ class SchemaRegistry:
 
     async def check_kind(self, subject: str, *, for_pulsar: bool) -> None:
         """Refuses to mix Pulsar's schemas with others in a topic, because only the others put an id before a value."""
-        subject = subject.removeprefix(f"{self._namespace}/")
-        if subject.endswith(PULSAR_SUFFIX) != for_pulsar:
+        subject = checked_subject(subject, self._namespace)[0]
+        if subject.startswith(PULSAR_CONTEXT) != for_pulsar:
             raise SchemaProblem(
                 RegistryCode.INVALID_SUBJECT,
                 f"only Pulsar's clients register schemas in this subject: choose another one (subject=`{subject}`)",
             )
-        own, suffix = (PULSAR_SUFFIX, "-value") if for_pulsar else ("-value", PULSAR_SUFFIX)
-        other = subject.removesuffix(own) + suffix
-        if subject.endswith(own) and active(await self._store.versions(other)):
+        if for_pulsar:
+            other = f"{subject.removeprefix(PULSAR_CONTEXT)}-value"
+        else:
+            other = PULSAR_CONTEXT + subject.removesuffix("-value")
+        if (for_pulsar or subject.endswith("-value")) and active(await self._store.versions(other)):
             raise SchemaProblem(
                 RegistryCode.INCOMPATIBLE,
                 "a topic cannot have both Pulsar's schemas and those of other clients: use plain bytes or another "
@@ -278,7 +280,7 @@ class SchemaRegistry:
 
     async def _require_level(self, subject: str) -> None:
         await self._store.require(SCHEMAS, "schemas cannot be registered")
-        if subject.endswith(PULSAR_SUFFIX):
+        if subject.startswith(PULSAR_CONTEXT):
             await self._store.require(PULSAR, "Pulsar's schemas cannot be registered")
         if not is_topic_name(subject, self._namespace):
             await self._store.require(SCHEMA_MODES, "a subject that is not named after a topic cannot be used")

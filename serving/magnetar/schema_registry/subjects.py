@@ -14,9 +14,9 @@ from urllib.parse import quote, unquote
 
 from magnetar.wire.names import NAME_LENGTH_MAX, InvalidName, TopicName
 
-PULSAR_SUFFIX = ":pulsar"
-"""Ends the subject with the schemas of Pulsar's clients. No topic name has a colon."""
-SUFFIXES = ("-value", "-key", PULSAR_SUFFIX)
+PULSAR_CONTEXT = ":.pulsar:"
+"""Precedes a topic in the subject of Pulsar's clients. Other contexts are refused, so no other subject can begin so."""
+SUFFIXES = ("-value", "-key")
 DEFAULT_CONTEXT = ":.:"
 SUBJECT_CHARACTERS_MAX = 800
 
@@ -26,6 +26,8 @@ _NOT_IN_TOPICS = re.compile(r"^[.-]|[^A-Za-z0-9_.-]")
 
 def checked_subject(name: str, namespace: str) -> tuple[str, str]:
     """Returns the subject's stored name and its topic. `namespace` is the Kafka namespace. Raises InvalidName."""
+    if name.startswith(PULSAR_CONTEXT) and (topic := _topic(name.removeprefix(PULSAR_CONTEXT), namespace)):
+        return PULSAR_CONTEXT + topic.removeprefix(f"{namespace}/"), topic
     subject = name.removeprefix(DEFAULT_CONTEXT).removeprefix(f"{namespace}/")
     if not 0 < len(subject) <= SUBJECT_CHARACTERS_MAX or _CONTROL.search(subject):
         raise InvalidName(f"a subject must have 1 to {SUBJECT_CHARACTERS_MAX} characters, and no control characters")

@@ -115,14 +115,16 @@ async def test_a_topic_has_only_one_kind_of_schema(raw, native):
         await subscribe(raw, STRING)
     await schemas.delete("orders-value")
     assert await version_of(raw, STRING) == 0
-    for subject, problem in (("orders-value", "cannot have both"), ("orders:pulsar", "only Pulsar's clients")):
+    for subject, problem in (("orders-value", "cannot have both"), (":.pulsar:orders", "only Pulsar's clients")):
         with pytest.raises(MagnetarError, match=problem):
             await schemas.register(subject, Schema.avro('"long"'))
+    await schemas.register("orders:pulsar", Schema.avro('"long"'))
+    assert sorted(one.subject for one in await schemas.list()) == [":.pulsar:orders", "orders:pulsar"]
 
 
 async def test_a_deleted_version_stays_readable_and_keeps_its_number(raw, native):
     assert await version_of(raw, STRING) == 0
-    await native.admin.schemas.delete(f"{TOPIC}:pulsar")
+    await native.admin.schemas.delete(f":.pulsar:{TOPIC}")
     assert await version_of(raw, avro("a")) == 1
     assert (await raw.ask("get_schema", topic=TOPIC, version=bytes(8))).schema == STRING
 

@@ -26,9 +26,10 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import Scaling, ShardRecord, TopicRecord
 from magnetar.metadata.model.schema_codec import decode_subject_version
 from magnetar.metadata.store import MetadataStore, absent, unchanged
-from magnetar.schema_registry.subjects import SUFFIXES, to_key
+from magnetar.schema_registry.subjects import to_key
 from magnetar.shard.subscriptions.lineage import ancestors
 from magnetar.tier.descriptions import description_numbers, encode_description, read_description
+from magnetar.tier.discovery import SUBJECT_FORMS
 from magnetar.tier.names import TopicFolder
 from magnetar.tier.objects import DamagedObject
 from magnetar.v1 import schemas_pb2
@@ -98,8 +99,8 @@ class UploadPreparation:
         description = ArchiveDescription(schemas=dict(previous.schemas))
         description.topic.ParseFromString(encode_topic(replace(topic, scaling=Scaling(), cuts=(), created_by="")))
         description.policy.ParseFromString(encode_policy(policy_of(topic, policies)))
-        for suffix in SUFFIXES:
-            subject = topic.topic.removeprefix(f"{self._kafka_namespace}/") + suffix
+        for form in SUBJECT_FORMS:
+            subject = form.format(topic.topic.removeprefix(f"{self._kafka_namespace}/"))
             prefix = self._keyspace.subject_versions_prefix(to_key(subject))
             async for item in listing.items(self._metadata, prefix, at_least=revision):
                 number, one = self._keyspace.parse_subject_version(item.key)[1], decode_subject_version(item.value)

@@ -44,7 +44,7 @@ from magnetar.metadata.model.records import Archive, ShardRecord, TopicLink, Top
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable, Put, unchanged
 from magnetar.schema_registry.store import SchemaStore
 from magnetar.tier.descriptions import encode_description
-from magnetar.tier.discovery import DescribedTopic, described, find_folder, retained_shards, subject_suffix
+from magnetar.tier.discovery import DescribedTopic, described, find_folder, retained_shards, subject_form
 from magnetar.tier.location import open_store
 from magnetar.tier.names import TopicFolder, parse_name
 from magnetar.tier.objects import DamagedObject, ObjectBuilder
@@ -143,8 +143,8 @@ class TopicRestore:
     def _with_new_subjects(self, source: DescribedTopic) -> ArchiveDescription:
         description = deepcopy(source.description)
         for version in description.versions:
-            if suffix := subject_suffix(version.subject, source.folder.topic):
-                version.subject = self._request.topic.removeprefix(f"{self._parts.kafka_namespace}/") + suffix
+            if form := subject_form(version.subject, source.folder.topic):
+                version.subject = form.format(self._request.topic.removeprefix(f"{self._parts.kafka_namespace}/"))
         return description
 
     def _note_short_parents(self, old: TopicRecord, spans: dict[int, Span]) -> None:

@@ -12,7 +12,7 @@ from magnetar.metadata.model.schema_records import SchemaRecord, SubjectVersion
 from magnetar.schema_registry.checker import SchemaChecker
 from magnetar.schema_registry.identity import Match, guid_digest
 from magnetar.schema_registry.store import SchemaStore
-from magnetar.schema_registry.subjects import PULSAR_SUFFIX
+from magnetar.schema_registry.subjects import PULSAR_CONTEXT
 from magnetar.tier.objects import DamagedObject
 from magnetar.v1.tier_pb2 import ArchiveDescription
 
@@ -43,7 +43,7 @@ class RestoredSchemas:
         for schema_id in self._order:
             await self._is_stored(schema_id)
         for subject, wanted in self._subjects.items():
-            if subject.endswith(PULSAR_SUFFIX) and _differ(await self._store.versions(subject), wanted):
+            if subject.startswith(PULSAR_CONTEXT) and _differ(await self._store.versions(subject), wanted):
                 raise operation_refused(
                     "the topic's messages use versions that belong to other schemas in this cluster: restore the topic "
                     f"under another name (subject=`{subject}`)"
