@@ -1,5 +1,7 @@
 """Names, lookups and listings."""
 
+import asyncio
+
 import pytest
 
 from magnetar.broker.health.checks import without_pulsar_port
@@ -104,3 +106,11 @@ async def test_nothing_is_stored_below_the_feature_level(cluster, dial):
         with pytest.raises(Refused, match="cluster level --raise"):
             await raw.ask(kind, topic=TOPIC)
     assert await broker.topics.find(TOPIC) is None
+
+
+@pytest.mark.parametrize("name", ["orders:eu", "persistent://t/cluster/n/x", "x-partition-1-partition-2"])
+async def test_the_python_client_does_not_retry_an_invalid_name(pulsar_client, name):
+    import pulsar
+
+    with pytest.raises(pulsar.PulsarException, match="NotAllowed"):
+        await asyncio.to_thread(pulsar_client.create_producer, name)

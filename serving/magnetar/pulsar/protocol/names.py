@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from magnetar.pulsar.protocol.errors import NO_TRANSACTIONS, ErrorCode, Refusal
+from magnetar.pulsar.protocol.errors import NO_TRANSACTIONS, Refusal
 from magnetar.wire.names import InvalidName, TopicName
 
 NO_PARTITION = -1
@@ -37,9 +37,10 @@ def parse_name(text: str) -> Name:
     try:
         topic = str(TopicName.parse(found[1] if found else text))
     except InvalidName as error:
-        raise Refusal(str(error), ErrorCode.INVALID_TOPIC_NAME) from None
+        # The protocol has a code for invalid names, but the C++ client retries after it until it times out.
+        raise Refusal(str(error)) from None
     if not is_reachable(topic):
-        raise Refusal(f"a partition has no partitions: remove a suffix (topic=`{text}`)", ErrorCode.INVALID_TOPIC_NAME)
+        raise Refusal(f"a partition has no partitions: remove a suffix (topic=`{text}`)")
     return Name(topic, int(found[2]) if found else NO_PARTITION)
 
 
