@@ -144,3 +144,17 @@ async def test_the_python_client_reads_a_message_with_the_schema_of_its_writer(p
         return [reader.read_next(20_000).value().total for _ in range(2)]
 
     assert await asyncio.to_thread(run) == [1, 2]
+
+
+@pytest.mark.parametrize("namespace", ["shop.Orders$Order", "my-shop.v1", "bücher"])
+async def test_names_that_avro_forbids_are_accepted_and_compared(raw, namespace):
+    def order(*required, optional=()):
+        line = json.loads(avro(*required, optional=optional, record="Line").definition) | {"namespace": namespace}
+        lines = {"type": "array", "items": f"{namespace}.Line"}
+        fields = [{"name": "first", "type": ["null", line]}, {"name": "others", "type": lines}]
+        text = json.dumps({"type": "record", "name": "Order", "fields": fields})
+        return pb.Schema(type=3, name="order", definition=text.encode())
+
+    schemas = order("a"), order("a", "b"), order("a", optional="b")
+    assert [await version_of(raw, one) for one in schemas] == [0, None, 1]
+    assert (await raw.ask("get_schema", topic=TOPIC)).schema == schemas[2]

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 
 from magnetar.metadata.model.schema_records import SchemaRecord, SchemaType
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
@@ -27,6 +28,9 @@ VERSION_BYTES = 8
 _AUTO_CONSUME = 21
 _OF_ENCODING = ("key.schema.type", "value.schema.type", "kv.encoding.type")
 """The properties that determine how a pair of a key and a value is encoded."""
+_WITH_NAMES = ("name", "namespace", "aliases", "type", "fields", "items", "values")
+_NOT_IN_NAMES = re.compile(r"[-$\x80-\uffff]")
+"""Avro forbids these in names, but clients send them. For example, Java writes `$` before the name of a nested type."""
 
 
 def is_typed(schema: pb.Schema) -> bool:
@@ -57,12 +61,30 @@ def to_record(schema: pb.Schema) -> SchemaRecord:
     if schema.ByteSize() > DEFINITION_BYTES_MAX:
         raise unusable(f"a schema may have at most {DEFINITION_BYTES_MAX} bytes: shorten it")
     try:
-        text = schema.definition.decode() if has_avro_definition(schema) else '"bytes"'
+        text = _comparable(schema.definition.decode()) if has_avro_definition(schema) else '"bytes"'
     except UnicodeDecodeError:
         raise unusable("the schema's definition is not valid UTF-8: send an Avro definition") from None
     sent = base64.b64encode(schema.SerializeToString(deterministic=True)).decode()
     metadata = {"properties": {"pulsar.schema": sent, "pulsar.type": TYPE_NAMES[schema.type]}}
     return SchemaRecord(SchemaType.AVRO, text, metadata=json.dumps(metadata, separators=(",", ":")))
+
+
+def _comparable(definition: str) -> str:
+    """Returns an Avro definition with names that the registry accepts."""
+    try:
+        parsed = json.loads(definition)
+        escaped = _escape_names(parsed)
+        return definition if escaped == parsed else json.dumps(escaped, separators=(",", ":"))
+    except (ValueError, RecursionError):
+        return definition  # The registry reports the error.
+
+
+def _escape_names(part: object) -> object:
+    if isinstance(part, dict):
+        return {key: _escape_names(value) if key in _WITH_NAMES else value for key, value in part.items()}
+    if isinstance(part, list):
+        return list(map(_escape_names, part))
+    return _NOT_IN_NAMES.sub(lambda found: f"_x{ord(found[0]):x}_", part) if isinstance(part, str) else part
 
 
 def from_record(record: SchemaRecord) -> pb.Schema:
