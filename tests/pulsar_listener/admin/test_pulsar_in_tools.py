@@ -76,3 +76,14 @@ async def test_the_policies_wait_for_their_feature_level(cluster):
         for values in ({"pulsar_deduplication": "off"}, {"pulsar_schemas": "none"}):
             with pytest.raises(OrderRefused, match="cannot be set yet"):
                 await client.admin.cluster.policy(**values)
+
+
+async def test_why_does_not_blame_consumers_for_the_delay_of_a_producer(raw, native):
+    await raw.ask("subscribe", topic=TOPIC, subscription="billing", type="SHARED")
+    await raw.producer(TOPIC)
+    await raw.publish(b"later", deliver_at_ms=1 << 45)
+    await raw.publish(b"now")
+    raw.tell("permits", consumer_id=0, count=10)
+    await raw.receive("delivery")
+    causes = await native.admin.subscriptions.explain(TOPIC, "billing")
+    assert "Pulsar producers delayed 1 message" in str(causes)

@@ -111,7 +111,8 @@ _WORDS = {
         "acknowledge or nack messages; " + _PEEK + " --state pending` shows them",
     ),
     WaitReason.DELAYED_MAX: (
-        "consumers nacked {messages} with a delay, which is the limit, so the subscription receives no new messages",
+        "nacks or Pulsar producers delayed {messages}, which is the limit, so the subscription receives no new "
+        "messages",
         "fix the cause of the failures, or skip the messages: `magnetar subscriptions skip {topic} {name} --count N`",
     ),
     WaitReason.BROKER_DELAYED_MAX: (
@@ -149,7 +150,7 @@ _WORDS = {
         _PEEK + " --state pending` shows these",
     ),
     WaitReason.DELAYED: (
-        "consumers nacked {messages} with a delay; the next delay expires at {until}",
+        "nacks or Pulsar producers delayed {messages}; none is due before {until}",
         "wait, or see which they are: " + _PEEK + " --state delayed`",
     ),
     WaitReason.LEASED: (
