@@ -248,3 +248,21 @@ async def test_a_late_renewal_keeps_the_connection_to_an_endpoint_that_serves_re
         await store.grant_lease(3)
         await asyncio.wait_for(renewed.wait(), WAIT_S)
         assert not connection.disconnected.is_set()
+
+
+async def test_a_renewal_that_hangs_at_an_endpoint_that_serves_requests_is_repeated(etcd, clock, monkeypatch):
+    """A follower forwards a renewal to the leader. If that one is frozen, the renewal outlasts the next election."""
+    receive, streams, renewed = EtcdStream.receive, [], asyncio.Event()
+
+    async def first_hangs(stream):
+        streams.append(stream)
+        while stream is streams[0]:
+            await store.get("key")
+        response = await receive(stream)
+        renewed.set()
+        return response
+
+    monkeypatch.setattr(EtcdStream, "receive", first_hangs)
+    async with await EtcdMetadata.open(f"etcd://{etcd.address}", clock=clock) as store:
+        await store.grant_lease(3)
+        await asyncio.wait_for(renewed.wait(), WAIT_S)

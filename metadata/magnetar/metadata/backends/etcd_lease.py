@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import structlog
 
@@ -180,12 +180,33 @@ class EtcdLease:
 
     async def _keep_alive(self, connection: Connection, stream: EtcdStream[pb.LeaseKeepAliveResponse]) -> None:
         await asyncio.sleep(self._term.pause_s(self._channel.clock()))
-        sent_at = self._channel.clock()
         timeout_s = min(self._term.response_s, self._channel.times.attempt_s) * self._channel.timeout_factor
-        # An endpoint that serves other requests is only busy. A new connection would take longer than its response.
-        async with stepped_timeout(timeout_s, lambda: None if self.lost else connection.served):
-            await stream.send(pb.LeaseKeepAliveRequest(id=self._lease_id))
-            response = await stream.receive()
+        repeating = asyncio.create_task(self._repeat(connection), name=f"metadata-lease {self._lease_id:x} repeat")
+        try:
+            # An endpoint that serves other requests may only be busy, and a new connection would then take longer.
+            async with stepped_timeout(timeout_s, lambda: None if self.lost else connection.served):
+                await self._renew(stream)
+        finally:
+            repeating.cancel()
+
+    async def _repeat(self, connection: Connection) -> None:
+        """Renews the lease on new streams while a renewal is late.
+
+        A follower forwards each renewal to the leader. If the leader is frozen, that stream hangs for about seven
+        seconds, although the follower serves other requests as soon as there is a new leader.
+        """
+        while True:
+            await asyncio.sleep(self._term.response_s)
+            if self.lost:
+                return
+            with suppress(TimeoutError, NoResponse, BadResponse), closing(connection.stream(LEASE_KEEP_ALIVE)) as other:
+                async with stepped_timeout(self._term.response_s):
+                    await self._renew(other)
+
+    async def _renew(self, stream: EtcdStream[pb.LeaseKeepAliveResponse]) -> None:
+        sent_at = self._channel.clock()
+        await stream.send(pb.LeaseKeepAliveRequest(id=self._lease_id))
+        response = await stream.receive()
         if response.id != self._lease_id:
             raise BadResponse(
                 f"the server's response is for another lease: lease=`{response.id:x}` expected=`{self._lease_id:x}`"
