@@ -1,5 +1,6 @@
 """A connection that breaks the protocol or stops responding affects only itself."""
 
+import asyncio
 import random
 import subprocess
 import sys
@@ -182,3 +183,22 @@ def test_a_server_without_the_port_does_not_import_the_listener():
     program = "import sys, magnetar.roles.standalone; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert {"magnetar.pulsar", pb.__name__}.isdisjoint(modules)
+
+
+async def test_pipelined_commands_take_several_iterations_and_outlast_a_disconnect(raw, monkeypatch):
+    loop, handle = asyncio.get_running_loop(), connection.Connection._handle
+    flight, sizes, served = [], [], set()
+
+    def count(self, data):
+        if not flight:
+            loop.call_soon(lambda: (sizes.append(len(flight)), flight.clear()))
+        flight.append(data)
+        served.add(self)
+        handle(self, data)
+
+    await raw.sync()
+    monkeypatch.setattr(connection.Connection, "_handle", count)
+    raw.writer.write(command("pong") * 2000)  # Like an acknowledgement, it has no response.
+    raw.close()
+    await eventually(lambda: any(one.is_closed for one in served) and not flight)
+    assert (sum(sizes), max(sizes)) == (2000, 1 + connection.PIPELINED_PER_ITERATION)

@@ -92,7 +92,7 @@ class Connection(ClientConnection):
         self._holds = self._task_bytes = self._silent_ticks = 0
         self._output: list[bytes] = []
         self._output_bytes = self._unread_bytes = 0
-        self._is_paused = self._answers_challenges = False
+        self._is_paused = self._is_yielding = self._answers_challenges = False
         self._logged_s = -inf
         self._lost = asyncio.Event()
         self._transport: asyncio.Transport
@@ -229,7 +229,7 @@ class Connection(ClientConnection):
 
     @property
     def _is_busy(self) -> bool:
-        return self._holds > 0 or self._task_bytes > TASK_BYTES_MAX
+        return self._is_yielding or self._holds > 0 or self._task_bytes > TASK_BYTES_MAX
 
     def _handle_frames(self) -> None:
         try:
@@ -239,21 +239,22 @@ class Connection(ClientConnection):
                     break
                 self._handle(data)
                 if len(self._frames) and not self._shared.iteration.take():
-                    self._holds += 1
+                    self._is_yielding = True
                     self._loop.call_soon(self._continue)
         except (MalformedFrame, RpcError) as error:
             self.disconnect(str(error))
         if self.is_closed:
             return
-        # Reading a little ahead shows whether a waiting client has disconnected.
-        if (pauses := must_wait and len(self._frames) >= PART_BYTES) != self._is_paused:
+        # Reading a little ahead shows whether a waiting client has disconnected. While the connection only yields,
+        # reading the end of the stream would discard the client's last acknowledgements.
+        if (pauses := self._is_yielding or (must_wait and len(self._frames) >= PART_BYTES)) != self._is_paused:
             self._is_paused = pauses
             (self._transport.pause_reading if pauses else self._transport.resume_reading)()
         held_bytes = len(self._frames) + self._task_bytes
         self._shared.received.count_slow(self.disconnect, self.peer.rpartition(":")[0], held_bytes)
 
     def _continue(self) -> None:
-        self._holds -= 1
+        self._is_yielding = False
         self._handle_frames()
 
     def _handle(self, data: bytes) -> None:
