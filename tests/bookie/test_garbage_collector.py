@@ -560,3 +560,14 @@ async def test_files_are_rewritten_for_much_garbage_or_on_a_filling_disk_if_ther
     disk = DiskUsage(free << 20, round(free / (1 - used)) << 20)
     assert await collection.collector.recover_space(disk) == (share is not None)
     assert rewritten == ([] if share is None else [share])
+
+
+async def test_deletions_share_commits_and_each_has_its_own_check(bookies, records, writer, monkeypatch):
+    bookie = await bookies.start()
+    await asyncio.gather(*(bookie.local().add(writer(ledger_id).add(0)) for ledger_id in range(1, 101)))
+    commits, commit = [], bookies.store.commit
+    monkeypatch.setattr(bookies.store, "commit", lambda writes: commits.append(writes) or commit(writes))
+    bookie.collector.check_watermark = lambda: records.put(30, ME, closed=True)  # It is called after the listings.
+    assert (await bookie.collector.collect()).deleted == (*range(1, 30), *range(31, 101))
+    assert (await stored_ids(bookie), bookie.collector.collecting) == ([30], set())
+    assert 0 < len(commits) < 10

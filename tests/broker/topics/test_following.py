@@ -9,6 +9,7 @@ import pytest
 from magnetar.broker.topics import following, lookup
 from magnetar.client import EARLIEST, ClusterUnavailable, TopicNotFound, connect
 from magnetar.client._transport import bulk_lookups, layout_feed
+from magnetar.client._transport.reconnect import ShardLink
 from magnetar.client._transport.rpc import GrpcRpc
 from magnetar.node.authorization import Authorizer
 from magnetar.v1 import admin_pb2, broker_pb2, common_pb2
@@ -214,3 +215,30 @@ async def test_queued_lookups_time_out_if_no_broker_responds(broker, monkeypatch
         opening = [client.producer(name).__aenter__() for name in names(2 * bulk_lookups.ALONE_MAX)]
         errors = await asyncio.gather(*opening, return_exceptions=True)
     assert {type(error) for error in errors} == {ClusterUnavailable}
+
+
+async def test_after_a_slow_lookup_stalls_cause_no_lookups_of_pushed_layouts_for_a_while(broker, sent, monkeypatch):
+    monkeypatch.setattr("magnetar.client._transport.lookup.SLOW_LOOKUP_S", -1.0)
+    pushed, other = [(await broker.topics.create(name, 1)).topic for name in names(2)]
+    async with connect(broker.address) as client:
+        layouts = client._parts.producing.layouts
+        layouts.listen(pushed, lambda _: None)
+        await eventually(lambda: layouts.pushed(pushed))
+        for pause_s, topic, lookups in (3600, pushed, 0), (3600, other, 1), (0, pushed, 1):
+            monkeypatch.setattr("magnetar.client._transport.lookup.OVERLOADED_S", pause_s)
+            await layouts.refresh(topic)
+            sent.clear()
+            layouts.suspect(topic)
+            await asyncio.gather(*layouts._refreshing.values())
+            assert sent["Resolve"] == lookups
+
+
+async def test_a_link_that_waits_for_its_handle_looks_the_owner_up_only_if_the_broker_is_silent(broker, monkeypatch):
+    links, start = [], ShardLink.start
+    monkeypatch.setattr(ShardLink, "start", lambda link: links.append(link) or start(link))
+    async with connect(broker.address) as client, client.producer(TOPIC) as producer:
+        await producer.send(b"")
+        await eventually(lambda: client._parts.producing.layouts.pushed(TOPIC))
+        link = links[0]
+        for link._attempts, expected in (1, [False, False, True]), (0, [True, True, True]):
+            assert [link._needs_lookup(link._stream.received_at + silent_s) for silent_s in (1, 2, 4)] == expected
