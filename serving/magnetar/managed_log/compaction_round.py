@@ -330,7 +330,7 @@ class Round(Rewrite):
     def _may_remove_below(self, offset: int, record: ShardRecord) -> bool:
         trimmer = self._trimmer
         floor = trimmer.floor
-        is_allowed = trimmer.may_trim and trimmer.rules.compaction == self._rules
+        is_allowed = trimmer.may_trim and trimmer.refresh_rules().compaction == self._rules
         return is_allowed and not record.archive and (floor is None or floor >= offset)
 
 

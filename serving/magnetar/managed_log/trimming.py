@@ -324,10 +324,14 @@ class Trimmer:
 
         await self._shard.change(build)
 
-    def _may_drop(self, boundary: int, rules: RetentionRules) -> bool:
+    def refresh_rules(self) -> RetentionRules:
+        """Loads and returns the newest rules. Call this immediately before dropping messages."""
         self.rules = self.newest_rules() or self.rules
+        return self.rules
+
+    def _may_drop(self, boundary: int, rules: RetentionRules) -> bool:
         floor = self.floor
-        return self.rules == rules and not self.awaited_cursors and (floor is None or floor >= boundary)
+        return self.refresh_rules() == rules and not self.awaited_cursors and (floor is None or floor >= boundary)
 
     async def _unlink(self, oldest: tuple[Segment, ...], boundary: int, rules: RetentionRules, *, evicts: bool) -> int:
         boundary = min(boundary, self.stable_offset)

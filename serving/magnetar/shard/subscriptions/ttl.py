@@ -88,7 +88,7 @@ class Expiry:
             if floor < end and not self._log.is_younger(floor, before_us):
                 offset, within = await self._find_expired(floor, before_us)
                 lost = self.pass_below(offset, rules, spares_pending=True, within=within)
-            if self.copies_end and (copies := await self._expired_copies(before_us)) and rules == self._log.keeping:
+            if self.copies_end and (copies := await self._expired_copies(before_us)) and self._is_current(rules):
                 edges = iter(copies ^ copies.shift(1))
                 lost |= self._drop(self._cursors(), list(zip(edges, edges, strict=True)), spares_pending=True)
         return lost
@@ -136,13 +136,16 @@ class Expiry:
             only: If given, only the subscription with this cursor loses messages.
             within: If given, only these ranges below the offset are acknowledged.
         """
-        if rules != self._log.keeping:
+        if not self._is_current(rules):
             return set()
         offset = min(offset, self._log.stable_offset)
         if rules.compaction is None and (only is None or is_hidden(only.name)) and self.hidden_cursors():
             self._log.hidden_floor = max(self._log.hidden_floor, offset)
         cursors = [one for one in self._cursors() if only is None or one is only]
         return self._drop(cursors, [(0, offset)] if within is None else within, spares_pending=spares_pending)
+
+    def _is_current(self, rules: RetentionRules) -> bool:
+        return rules == self._log.trimmer.refresh_rules()
 
     def _drop(self, cursors: Sequence[Cursor], ranges: Sequence[tuple[int, int]], *, spares_pending: bool) -> set[str]:
         lost = set()
