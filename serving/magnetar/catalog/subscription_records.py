@@ -146,6 +146,7 @@ class SubscriptionRecords:
         is_local: bool = False,
         where: Filter = (),
         excluded_shards: tuple[int, ...] = (),
+        may_change_type: bool = False,
     ) -> SubscriptionRecord:
         """Creates a subscription. The record is durable on return.
 
@@ -163,7 +164,7 @@ class SubscriptionRecords:
         record = SubscriptionRecord(
             topic, name, number, kind, start, self._now_us(), seek_marks=marks, is_local=is_local, where=where
         )
-        record = replace(record, excluded_shards=excluded_shards)
+        record = replace(record, excluded_shards=excluded_shards, may_change_type=may_change_type)
         for _ in range(CAS_ATTEMPTS):
             stored = await self._topics.read_usable(topic)
             problem = why_foreign(stored.record, dict(start.offsets)) if isinstance(start, AtOffsets) else ""
@@ -251,10 +252,14 @@ class SubscriptionRecords:
         return await self._update(topic, name, subscription_id, change)
 
     async def set_type(self, record: SubscriptionRecord, kind: SubscriptionType) -> SubscriptionRecord:
-        """Changes the type. Raises RpcError(SUBSCRIPTION_NOT_FOUND) or MetadataUnavailable."""
-        return await self._update(
-            record.topic, record.name, record.subscription_id, lambda one: replace(one.with_key_order(False), type=kind)
-        )
+        """Sets the type if it is undecided or may change. Raises RpcError(SUBSCRIPTION_NOT_FOUND) or MetadataError."""
+
+        def change(current: SubscriptionRecord) -> SubscriptionRecord:
+            if current.type is kind or not (current.may_change_type or current.type is SubscriptionType.UNDECIDED):
+                return current
+            return replace(current.with_key_order(False), type=kind, may_change_type=True)
+
+        return await self._update(record.topic, record.name, record.subscription_id, change)
 
     async def set_excluded(self, record: SubscriptionRecord, shard_id: int, *, is_excluded: bool) -> SubscriptionRecord:
         """Adds a shard to `excluded_shards` or removes it. Raises the same errors as `set_type`."""

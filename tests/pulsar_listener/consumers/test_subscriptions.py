@@ -111,3 +111,14 @@ async def test_a_moved_shard_closes_its_consumers_and_keeps_their_counts(cluster
         assert refused.value.code == ErrorCode.NOT_READY
     [after] = await (await consume(SHARED, at=other)).take(1)
     assert (after.body.id, after.body.redeliveries, after.values) == (before.body.id, 1, [b"a", b"b"])
+
+
+async def test_the_idle_queue_of_native_workers_keeps_its_type(producer, native, consume):
+    async with native.queue_consumer(TOPIC, subscription="jobs"):
+        pass
+    await producer.publish(b"job")
+    with pytest.raises(Refused, match="queue") as refused:
+        await consume(EXCLUSIVE, subscription="jobs")
+    assert refused.value.code == ErrorCode.CONSUMER_BUSY
+    async with native.queue_consumer(TOPIC, subscription="jobs") as worker:
+        assert (await worker.receive()).payload == b"job"

@@ -878,6 +878,7 @@ def encode_subscription(record: SubscriptionRecord) -> bytes:
         is_key_order_protected=record.is_key_order_protected,
         where=filter_to_messages(record.where),
         excluded_shards=record.excluded_shards,
+        may_change_type=record.may_change_type,
     ).SerializeToString(deterministic=True)
 
 
@@ -903,6 +904,7 @@ def decode_subscription(data: bytes) -> SubscriptionRecord:
         is_key_order_protected=message.is_key_order_protected,
         where=tuple((condition.property, tuple(condition.values)) for condition in message.where),
         excluded_shards=tuple(message.excluded_shards),
+        may_change_type=message.may_change_type,
     )
 
 

@@ -857,6 +857,7 @@ class SubscriptionRecord:
         is_key_order_protected: Whether a client that can inherit key order has asked for it. Older clients then cannot
             turn it off, because they send the same request if the application says nothing about the order.
         where: The filter. Only messages that match it are delivered.
+        may_change_type: Whether a Pulsar consumer has chosen the type. Only then may another one change it.
         excluded_shards: The shards in which the subscription has no cursor, and so retains no messages. Pulsar's
             clients subscribe to and unsubscribe from one partition at a time.
     """
@@ -879,6 +880,7 @@ class SubscriptionRecord:
     is_key_order_protected: bool = False
     where: Filter = ()
     excluded_shards: tuple[int, ...] = ()
+    may_change_type: bool = False
 
     @property
     def is_key_ordered(self) -> bool:

@@ -205,7 +205,8 @@ class SubscribedShard:
     async def prepare_alone(self, name: str, kind: SubscriptionType, start: StartPosition) -> None:
         """Precedes `subscription` for a consumer that treats this shard as a topic of its own.
 
-        A missing subscription is created without the other shards. One that has no consumer here gets the given type.
+        A missing subscription is created without the other shards. One that has no consumer here gets the given type,
+        unless a native consumer or an operator chose its type.
         """
         records, applied = self._topics.subscriptions, self._applied_records.get(name)
         if applied is not None and applied.type is kind:
@@ -220,7 +221,7 @@ class SubscribedShard:
                 layout = await self._topics.get(self.topic)
                 others = tuple(shard.shard_id for shard in layout.shards if shard.shard_id != self.shard_id)
                 try:
-                    await records.create(self.topic, name, kind, start, excluded_shards=others)
+                    await records.create(self.topic, name, kind, start, excluded_shards=others, may_change_type=True)
                 except RpcError as refused:
                     if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
                         raise
