@@ -26,6 +26,7 @@ import pulsar
 
 TYPES = ("Exclusive", "Failover", "Shared", "KeyShared")
 CODECS = ("NONE", "LZ4", "ZLib", "ZSTD", "SNAPPY")
+BATCH_MAX = 6
 TIMEOUT_S = 20
 QUIET_S = 0.4
 """Longer than the client holds back acknowledgements and negative acknowledgements."""
@@ -70,7 +71,7 @@ class Seen(NamedTuple):
 
 def next_step(rng: Random, options: Options, sent: int, held: Sequence[int]) -> tuple[Any, ...]:
     """Draws a step, given the number of messages so far and those that the consumer has not acknowledged."""
-    steps: list[tuple[Any, ...]] = [("send", rng.choice(CODECS), rng.random() < 0.6, rng.randint(1, 6))] * 4
+    steps: list[tuple[Any, ...]] = [("send", rng.choice(CODECS), rng.random() < 0.6, rng.randint(1, BATCH_MAX))] * 4
     if sent:
         position = rng.choice(["earliest", "latest", *rng.choices(range(sent), k=4)])
         target = rng.choice(["earliest", "latest"]) if options.acks_batch_indexes else position
@@ -79,10 +80,9 @@ def next_step(rng: Random, options: Options, sent: int, held: Sequence[int]) -> 
     if held:
         steps += [("ack", rng.sample(held, rng.randint(1, len(held))))] * 3
         one = rng.choice(held)
-        if options.is_queue:
-            steps += [("nack", held if options.acks_batch_indexes else [one])] * 2
-        elif not options.acks_batch_indexes or set(held).issuperset(range(one, sent)):
-            steps += [("ack_up_to", one)] * 2
+        is_batch_unacknowledged = set(held).issuperset(range(max(0, one - BATCH_MAX + 1), min(sent, one + BATCH_MAX)))
+        if is_batch_unacknowledged or not options.acks_batch_indexes:
+            steps += [("nack" if options.is_queue else "ack_up_to", one)] * 2
     return rng.choice(steps)
 
 
@@ -155,9 +155,8 @@ class Player:
         self._consumer.acknowledge_cumulative(self.held[last])
         self.held = {number: message for number, message in self.held.items() if number > last}
 
-    def nack(self, numbers: Sequence[int]) -> None:
-        for number in numbers:
-            self._consumer.negative_acknowledge(self.held.pop(number))
+    def nack(self, number: int) -> None:
+        self._consumer.negative_acknowledge(self.held.pop(number))
 
     def redeliver(self) -> None:
         self.held.clear()
