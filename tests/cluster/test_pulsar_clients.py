@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
+import pulsar
 import pytest
 from cluster.harness import Cluster
 from cluster.pulsar_load import PROGRAMS, run_with_kills
@@ -15,6 +17,15 @@ from cluster.pulsar_load import PROGRAMS, run_with_kills
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with Cluster(tmp_path, bookies=4, brokers=3, pulsar=True) as cluster:
         yield cluster
+
+
+@pytest.mark.together
+def test_a_consumer_creates_a_topic_that_another_broker_will_own(cluster: Cluster) -> None:
+    with closing(pulsar.Client(cluster.pulsar_url.partition(",")[0])) as client:
+        for number in range(len(cluster.brokers)):
+            consumer = client.subscribe(f"new{number}", "first")
+            client.create_producer(f"new{number}").send(b"hello")
+            assert consumer.receive(30_000).data() == b"hello"
 
 
 @pytest.mark.together

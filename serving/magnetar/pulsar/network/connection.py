@@ -295,6 +295,9 @@ class Connection(ClientConnection):
         self.report(name, refusal, getattr(body, "topic", "")[:800])
         if (response := failure_frame(name, body, refusal)) is not None:
             self.write(response)
+            if name == "subscribe" and refusal.code is ErrorCode.NOT_READY and self.software.startswith("Pulsar-CPP"):
+                # The C++ client considers a refused consumer connected, and tries again only once it is closed.
+                self.send("close_consumer", pb.ConsumerRequest(request_id=NO_REQUEST, consumer_id=body.consumer_id))
             return
         if name == "hello" and refusal.code is not ErrorCode.NOT_READY:
             self.send("failed", pb.Failed(request_id=NO_REQUEST, code=refusal.code, reason=refusal.reason))
