@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -42,9 +43,12 @@ async def start(trial: Trial, count: int) -> None:
 
 async def _turns(trial: Trial, accounts: Sequence[Account]) -> AsyncIterator[Account]:
     while not trial.ending.is_set():
-        for account in accounts:
+        began = time.monotonic()
+        for done, account in enumerate(accounts, 1):
             yield account
-            await trial.pause(ROUND_S / len(accounts))
+            if (early_s := began + ROUND_S * done / len(accounts) - time.monotonic()) > 0:
+                await trial.pause(early_s)
+        await asyncio.sleep(0)
 
 
 def _answered(trial: Trial, account: Account, number: int, error: object, _message: object = None) -> None:
