@@ -14,6 +14,7 @@ from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
 from magnetar.pulsar.protocol.names import Name, parse_name
 from magnetar.pulsar.topics import Topics
 from magnetar.wire.pulsar import commands_pb2 as pb
+from testing.broker_world import eventually
 from testing.pulsar import Refused, address_of
 
 TOPIC = "public/default/orders"
@@ -114,3 +115,13 @@ async def test_the_python_client_does_not_retry_an_invalid_name(pulsar_client, n
 
     with pytest.raises(pulsar.PulsarException, match="NotAllowed"):
         await asyncio.to_thread(pulsar_client.create_producer, name)
+
+
+async def test_the_broker_that_a_lookup_names_for_a_missing_topic_serves_it(cluster, broker, raw, dial):
+    brokers = [broker, *[await cluster.start_broker(name, pulsar_listen="127.0.0.1:0") for name in "bc"]]
+    await eventually(lambda: all(len(one.view.brokers()) == 3 for one in brokers))
+    by_url = {f"pulsar://{address_of(one)}": one for one in brokers}
+    for topic in (f"{TOPIC}{number}" for number in range(12)):
+        named = await dial(by_url[(await raw.ask("find_owner", topic=topic)).url])
+        await named.producer(topic)
+    assert all(len(one.served) for one in brokers)

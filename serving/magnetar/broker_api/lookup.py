@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Protocol
+from zlib import crc32
 
 from magnetar.catalog.errors import not_owner
 from magnetar.catalog.layout import shard_of
@@ -73,6 +74,22 @@ class Lookup:
         if owner is None and me is not None:
             owner = self._view.preferred(shard_id, me)
         return "" if owner is None else owner.owner.broker_id
+
+    def is_unclaimed(self, shard_id: int) -> bool:
+        """Returns whether no broker, not even a failed one, is known as the shard's owner."""
+        return self._view.recorded_owner(shard_id) is None and self.served(shard_id) is None
+
+    def owner_by_name(self, topic: str) -> str:
+        """Returns the id of a broker for a topic that may not exist yet, or "" if there is none. See `claim`."""
+        me = self._ownership.me
+        return "" if me is None else self._view.preferred(crc32(topic.encode()), me).owner.broker_id
+
+    async def claim(self, shard_id: int) -> None:
+        """Opens the shard here unless it has a live owner. Raises the same errors as `shard`."""
+        try:
+            await self._shards.open(shard_id, preferred_or_not=True)
+        except ShardNotFound:
+            raise not_owner(shard_id, why="the shard was deleted") from None
 
     async def has_session(self, address: str, timeout_s: float) -> bool:
         """Makes a cheap admin call to another broker. A broker without a session refuses such calls."""

@@ -4,6 +4,8 @@
    partition create nothing.
 2. From its first use on, a topic's shards never split or merge, as for Kafka's clients (`catalog/partitions.py`).
 3. A topic with one shard is not partitioned, unless it was created through Pulsar's API with one partition.
+4. The first owner of such a topic is chosen by the topic's name, so that a lookup can name it before the topic exists.
+   The Go client fails if the broker that a lookup has named does not accept its new producer or consumer.
 """
 
 from __future__ import annotations
@@ -68,7 +70,14 @@ class Topics:
         record = await self.record(client, name.topic, may_create=may_create and name.partition == NO_PARTITION)
         if name.partition == NO_PARTITION and record.partitions > 1:
             raise Refusal(f"the topic has partitions now: create the producer or consumer again (topic=`{name}`)")
-        return await self._partition(record, name)
+        found, lookup = await self._partition(record, name), self._broker.lookup
+        if self._is_new(found) and lookup.owner_by_name(name.topic) == self._broker.settings.id:
+            await lookup.claim(found.shard_id)
+        return found
+
+    def _is_new(self, partition: Partition) -> bool:
+        """Returns whether rule 4 applies."""
+        return not partition_count(partition.record) and self._broker.lookup.is_unclaimed(partition.shard_id)
 
     async def record(self, client: Client, topic: str, *, may_create: bool = False) -> TopicRecord:
         """Returns the record of a topic, whose shards are fixed from now on. The caller checks permissions."""
@@ -98,8 +107,11 @@ class Topics:
     async def owner(self, client: Client, text: str, local: str) -> str:
         """Returns the `host:port` of a partition's broker. `local` is the address that the client has used."""
         name, record = await self._find(client, text)
-        lookup, me = self._broker.lookup, self._broker.settings.id
-        owner = me if record is None else lookup.owner((await self._partition(record, name)).shard_id)
+        lookup, found = self._broker.lookup, None if record is None else await self._partition(record, name)
+        if found is None or self._is_new(found):
+            owner = lookup.owner_by_name(name.topic)
+        else:
+            owner = lookup.owner(found.shard_id)
         address = next((one.pulsar_address for one in lookup.brokers() if one.owner.broker_id == owner), "")
         if not address:
             raise unavailable(

@@ -25,7 +25,9 @@ COMMANDS = {
 
 @pytest.mark.timeout(fetching.FETCH_S_MAX + 180)
 @pytest.mark.parametrize("language", COMMANDS)
-async def test_every_message_is_read_once(broker, native, language):
+async def test_every_message_is_read_once(cluster, broker, native, language):
+    for name in "broker1", "broker2":
+        await cluster.start_broker(name, pulsar_listen="127.0.0.1:0")
     await native.admin.namespaces.policy("public/default", pulsar_deduplication="on")
     await native.admin.topics.create("table")
     await native.admin.topics.policy("table", cleanup="compact")
