@@ -206,7 +206,7 @@ class PulsarPort:
                 self._connection.send("activity", pb.Activity(consumer_id=self.id, is_active=is_active))
 
     def _unreadable(self, delivery: Deliver, problem: str) -> None:
-        """Leaves the messages unacknowledged. A queue goes on, but a stream must not pass them."""
+        """Leaves the messages unacknowledged. A queue continues, but a stream must not pass them."""
         topic, offset = self.source.shard.topic, delivery.batch.first_offset
         log.error("a batch cannot be sent to a Pulsar consumer", topic=topic, offset=offset, problem=problem)
         if isinstance(self.source.subscription, QueueSubscription):
