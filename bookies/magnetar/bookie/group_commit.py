@@ -16,6 +16,9 @@ checked after a fence is rejected even if it was queued before the fence was wri
 and then waits until the fence is committed. The old writer therefore cannot add an entry after that read.
 
 Only this task modifies the cached states. A reader that does not find a ledger in the cache loads the state itself.
+
+Small groups are committed on the event loop while commits are fast, and others in a thread. A sudden stall of the disk
+can therefore block reads and let the bookie's lease expire. The bookie then registers again, and loses nothing.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ Background work therefore moves its data in *steps* of at most about STEP_BYTES,
 
 Writes, tail reads and recovery take no turns. A step waits before it sends its request, so the wait is never mistaken
 for a slow bookie, and the other server needs to know nothing about it.
+
+Reads from the object store take no turns either. A shard's readers stop giving way when they are less than twice as
+fast as its producers, so a lagging consumer still catches up.
 """
 
 from __future__ import annotations

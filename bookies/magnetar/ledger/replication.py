@@ -7,6 +7,9 @@ consequences, and neither requires writers or recoveries to count responses by r
 - At least F - Qa + 1 of a fragment's F members survive that loss, and a recovery has to fence exactly that many
   members.
 
+The ledger's record holds the limit and the rack of each member. Writers, recoveries and copies can therefore check the
+limit while members are down, and one compare-and-set changes the members and their racks together.
+
 Pure: this module does no I/O.
 """
 

@@ -32,6 +32,11 @@ The auditor keeps at most TASKS_MAX copy tasks, and at most TARGET_TASKS_MAX per
 per-bookie ledger index, which is read again as tasks finish. A lost bookie with a million ledgers therefore does not
 flood the metadata store.
 
+A task belongs to a replica slot, not to a reason, so a bookie that is lost during its drain is copied only once. Repair
+neither waits for a rack nor restores the spread, because every restart of a rack's only bookie would then cause
+copying. Copies that no rack can accept get at most half of the tasks. Otherwise, strict ledgers that wait for a lost
+rack would prevent the repair of all other ledgers.
+
 Pure: this module does no I/O.
 """
 

@@ -20,6 +20,8 @@ checked before the claim and after each chunk. And the brokers must reach this b
 checked before the claim and before step 4. Without their word, the bookie reads the copy back through its advertised
 address. If a condition fails, the copy gives up its claim, so that it cannot block a repair of the ledger. A copy
 that cannot wait is made anyway, but does not reach step 4 while this bookie is unreachable. Its claim protects it.
+
+The target does the copying, so one process limits the rate of all copies to its disk.
 """
 
 from __future__ import annotations

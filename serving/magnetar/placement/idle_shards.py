@@ -3,6 +3,10 @@
 An idle shard is still owned by this broker, has no open ledger and uses almost no resources. It was either unused on
 this broker for a while, or claimed from a broker that is gone (`transfer/failover.py`). A request reopens the shard by
 claiming it again in the metadata store.
+
+An idle shard keeps its owner, so that clients, the balancer and drains know where it is and brokers do not compete for
+it. A stopping broker hands off idle shards only if its shutdown takes more than a second. Otherwise they are claimed
+soon enough when its session ends.
 """
 
 from __future__ import annotations

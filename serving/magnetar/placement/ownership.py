@@ -12,6 +12,18 @@
 4. A stopping broker announces this in its registration and claims no more shards. It hands off each shard in the
    transaction that closes the shard's log, so no other broker has to wait for a lease or recover anything.
 5. An unfit broker (see `detection/fitness.py`) is preferred for no shard while another broker accepts shards.
+
+Three rules make a claim safe. First, every transaction on a shard compares and writes the shard's record, even if it is
+unchanged. A delayed request and its retry therefore cannot both be applied, and the revision shows whether a request
+without a response was applied. Second, the new epoch exceeds those of all open ledgers. A recovery without a claim
+raises only the ledger's epoch, and bookies would reject an owner with a lower one. Third, opening a shard reads the
+topic's subscriptions, which may have changed while it had no owner. Otherwise a new subscription would miss messages,
+and a deleted one would retain them forever.
+
+A shard can be claimed from an unresponsive broker that still has a session, and the new owner may append messages or
+carry out a seek. A broker therefore checks for fences before it reports the end of a log, and before it accepts a
+consumer that reports an unknown seek. Without an open ledger, it checks the shard's record with a transaction, because
+a read can be stale.
 """
 
 from __future__ import annotations

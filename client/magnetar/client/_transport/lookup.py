@@ -4,6 +4,8 @@ A layout is only a hint; the broker that receives a request decides whether it o
 topic, a broker pushes the layout on every change (`layout_feed.py`, or `layout_watch.py` for older brokers). A producer
 or consumer that gets a response that contradicts its layout requests a new layout, and concurrent requests share one
 call (`bulk_lookups.py`). Both pushed and requested layouts go to all listeners of the topic.
+
+A broker without a session marks its layouts as stale, and the client uses them only as a last resort.
 """
 
 from __future__ import annotations

@@ -15,6 +15,9 @@ In an *exchange*, the primary sends all replicated subscriptions of a topic, and
    subscription is protected once the standby has its acknowledgements up to these marks.
 6. A cluster without filters ignores the subscriptions that have one. They stay in conflict until it supports filters.
 
+A topic sends nothing further until the standby has created a new subscription, whose messages it could otherwise
+delete.
+
 Pure: this module does no I/O.
 """
 

@@ -4,6 +4,9 @@ The clusters share two counters. The *term* determines the primary, and the *gen
 namespace is replicated and in which mode. For each counter, the higher value wins. The result therefore does not depend
 on the order in which calls arrive, and a late call changes nothing.
 
+In odd terms, the cluster with the lower instance id is the primary, so no term has two. In a failover, the standby
+stores the next term alone. Messages are accepted from any term, so a former primary can deliver what it had not sent.
+
 Pure: this module does no I/O.
 """
 

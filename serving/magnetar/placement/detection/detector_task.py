@@ -1,4 +1,9 @@
-"""Sends heartbeats, asks witnesses and ends sessions as `detector.py` decides, and responds to the same calls."""
+"""Sends heartbeats, asks witnesses and ends sessions as `detector.py` decides, and responds to the same calls.
+
+A broker acts only on the responses to its own calls, never on a caller's claim that a broker has failed. With access
+control, these calls need a broker's certificate. Only a broker with a session can end another's, so two brokers cannot
+remove each other.
+"""
 
 from __future__ import annotations
 

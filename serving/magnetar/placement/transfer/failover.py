@@ -17,6 +17,9 @@ claims succeeds. A failed takeover is retried a few times, and then left to the 
 
 Requested shards go first: steps 2 and 3 pause while many shards are being opened. The metadata requests of those shards
 are batched too (`metadata/backends/batching.py`).
+
+A takeover in bulk needs about one request for a shard instead of four or five, and no memory for unused topics.
+Whenever the set of brokers changes, they check all shards without a live owner, because a claimant may have died.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@
 
 All brokers share one record. Within one history, a run therefore begins at or above every count of the earlier runs,
 in whichever order the stamps reach the peer. After a crash, the stored count is never lower than the peer's.
+
+Each stamp is a write to both metadata stores, so calls share stamps.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A cluster first asks the peer to *refresh* some definitions, which the peer does by reading them from this cluster. It
 then reads the peer's definitions itself. After both steps, a new topic exists and is paired in both clusters.
+
+Each cluster changes only its own records, so a late call cannot bring back an older definition. Schemas never change,
+so they are sent directly, before their messages.
 """
 
 from __future__ import annotations
