@@ -8,6 +8,7 @@ import json
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, MagnetarError, TopicNotFound
+from magnetar.integrations.outbox import table_sql
 from testing.mirrored_shop import LONG, create, eventually
 
 USERS = "CREATE TABLE t (id int PRIMARY KEY, note text, hash text, n int); INSERT INTO t VALUES (1, 'a', 'SECRET', 1)"
@@ -176,3 +177,11 @@ async def test_a_mistaken_option_is_refused_before_anything_is_created(shop):
             with pytest.raises(MagnetarError, match=words):
                 await call()
     assert not [one for one in await shop.client.admin.topics.list() if f"/{shop.name}." in one]
+
+
+async def test_an_outbox_is_mirrored_only_if_it_is_named(shop):
+    create(shop)
+    shop.sql(*table_sql("postgresql"))
+    schema, outbox = f"{shop.name}.*", f"{shop.name}.magnetar_outbox"
+    assert list(await shop.mirror(schema).check()) == [f"{shop.name}.t"]
+    assert outbox in await shop.mirror(schema, outbox).check()

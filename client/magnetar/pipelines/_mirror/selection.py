@@ -21,6 +21,8 @@ from magnetar.pipelines._model.value_types import quoted
 TABLES_MAX = 200
 
 _ALL_TABLES, _ANY_TABLE = ".*", "*."
+_OUTBOX = ".magnetar_outbox"
+"""A relay already publishes this table's rows. As JSON they may exceed a message's size, which would stop a mirror."""
 
 
 class Selected(NamedTuple):
@@ -59,7 +61,9 @@ class Selection(NamedTuple):
             raise InvalidArgument(f"a table is both named and excluded: remove one option (table=`{min(both)}`)")
         known = {*excluded.values(), *(one.table.name for one in found.tables.values())}
         for name, may_publish in await database.tables_in(self.schemas) if self.schemas else ():
-            if name not in known and (problem := await self._add(database, found.tables, name, may_publish)):
+            if name in known or name.endswith(_OUTBOX):
+                continue
+            if problem := await self._add(database, found.tables, name, may_publish):
                 found.skipped[name] = problem
         found.notices.extend(f"{name} is not mirrored, because {why}" for name, why in found.skipped.items())
         found.notices.extend(notice for one in found.tables.values() for notice in one.facts.notices())
