@@ -202,3 +202,8 @@ async def test_pipelined_commands_take_several_iterations_and_outlast_a_disconne
     raw.close()
     await eventually(lambda: any(one.is_closed for one in served) and not flight)
     assert (sum(sizes), max(sizes)) == (2000, 1 + connection.PIPELINED_PER_ITERATION)
+
+
+async def test_the_protocol_version_of_the_rust_client_is_accepted(broker, dial):
+    client = await dial(broker, protocol_version=12)
+    await client.sync()

@@ -12,8 +12,8 @@ from magnetar.rpc.version import VERSION
 from magnetar.wire.pulsar import commands_pb2 as pb
 
 PROTOCOL_VERSION = 19
-OLDEST_VERSION = 13
-"""Older clients lack commands and fields that the listener sends."""
+OLDEST_VERSION = 12
+"""Older clients lack commands that the listener sends. Current releases of the Rust client announce this version."""
 TOKEN = "token"
 CHALLENGE = pb.Reauthentication(
     proof=pb.Reauthentication.Proof(method=TOKEN, credential=b"PulsarAuthRefresh"), protocol_version=PROTOCOL_VERSION
