@@ -12,6 +12,7 @@ from magnetar.broker_api import idempotency
 from magnetar.client import (
     EARLIEST,
     LATEST,
+    Batching,
     DeadLetter,
     InvalidArgument,
     OrderRefused,
@@ -105,6 +106,25 @@ async def test_a_repeat_among_new_messages_returns_the_first_id_and_keeps_their_
     for some in (messages, pickle.loads(pickle.dumps(messages))):
         assert [(one.idempotency_key, one.properties) for one in some] == [("a", {"p": "1"}), (None, {})]
     assert sampled(broker.metrics.idempotency.repeats, "magnetar_broker_repeated_messages_total") == 2
+
+
+async def test_a_repeat_does_not_resend_all_later_batches(client, monkeypatch):
+    in_flight, next_batch = [], ShardProducer.next_batch
+
+    def counted(self):
+        in_flight.append(self.chain.batches)
+        return next_batch(self)
+
+    monkeypatch.setattr(ShardProducer, "next_batch", counted)
+    async with client.producer(TOPIC, batching=Batching(max_messages=1)) as producer:
+        for one in sorted(KEYS * 2):
+            producer.send_nowait(one.encode(), key="ann", idempotency_key=one)
+        await producer.flush()
+        assert len(in_flight) < 10 * len(KEYS)
+        assert list((await stored(client)).values()) == sorted(KEYS)
+        in_flight.clear()
+        await producer.send_many([b""] * 100, keys=["ann"] * 100)
+    assert max(in_flight) > 20  # The producer speeds up again.
 
 
 async def test_the_scope_is_the_topic_and_the_key(client):

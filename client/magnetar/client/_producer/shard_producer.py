@@ -8,6 +8,7 @@ other shard producers. Batches are encoded when the connection is ready to send 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
@@ -100,6 +101,11 @@ class ShardProducer(ShardLink[ProduceStream]):
         self.sent_tag = b""
         self._producer = owner
         self._checks_idempotency_keys = False
+        self._batches_max = math.inf
+        """The limit on batches in flight. A repeated idempotency key lowers it, and each stored batch raises it.
+
+        The broker drops all batches behind a repeat, so without this limit every repeat would resend a whole window.
+        """
 
     @property
     def serves(self) -> bool:
@@ -143,7 +149,7 @@ class ShardProducer(ShardLink[ProduceStream]):
             self.wake(at_once=True)
 
     def next_size(self) -> int:
-        if not self.chain.open or self.closing:
+        if not self.chain.open or self.closing or self.chain.batches >= self._batches_max:
             return 0
         size = self.chain.resend_size() or self.outbox.next_size(full=self.chain.batches >= BATCHES_IN_FLIGHT)
         return size if size and self.chain.fits(size) else 0
@@ -265,6 +271,7 @@ class ShardProducer(ShardLink[ProduceStream]):
     def stored(self, stored: StoredSequences) -> None:
         ended = self.chain.store(stored)
         if ended:
+            self._batches_max += len(ended)
             self._progressed()
             self._producer.batches_ended(ended)
         if self.closing and not self.unanswered:
@@ -282,6 +289,7 @@ class ShardProducer(ShardLink[ProduceStream]):
     def ended(self, refused: BrokerError, sequence: int = -1) -> None:
         rejected: list[Batch] = []
         if refused.reason == REPEATED:
+            self._batches_max = BATCHES_IN_FLIGHT
             refused.one_batch = True
             if refused.repeats:
                 rejected = self._replace(sequence, lambda batch: without_repeats(batch, refused.repeats))
