@@ -17,7 +17,7 @@ import psycopg
 import psycopg2
 import pytest
 import sqlalchemy
-from pydantic import BaseModel
+from pydantic import BaseModel, create_model
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -202,6 +202,15 @@ def test_a_value_is_stored_as_a_producer_would_store_it(sqlite_url, client, topi
         producer.send(value)
     first, second = stored(client, topic, schema=schema)
     assert (first.value, first.payload) == (value, second.payload)
+
+
+def test_schemas_are_registered_in_the_order_of_their_rows(sqlite_url, client, topic):
+    with transaction(sqlite_url) as connection:
+        for count in range(8, 0, -1):  # A required field can be removed, but not added.
+            names = "abcdefgh"[:count]
+            schema = create_model("Order", **dict.fromkeys(names, (int, ...)))
+            Outbox(topic, schema=schema).send(connection, dict.fromkeys(names, 1))
+    assert relayed(sqlite_url, client) == 8
 
 
 def test_an_invalid_message_is_refused_before_the_commit(sqlite_url):

@@ -11,7 +11,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -106,7 +106,7 @@ class TopicPublisher:
             for row in rows:
                 outcome.fail(row, error)
             return
-        prefixes = await self._registered({row.message.value_schema for row in rows})
+        prefixes = await self._registered(dict.fromkeys(row.message.value_schema for row in rows))
         for wave in _waves(rows, producer):
             for row, _ in await self._send(producer, wave, prefixes, outcome):
                 for _, refusal in await self._send(producer, [row], prefixes, outcome):
@@ -119,8 +119,11 @@ class TopicPublisher:
             self._producer = await self._client.producer(self._topic).__aenter__()
         return cast("Producer[Any]", await self._producer._scheduled.producer()) if is_scheduled else self._producer
 
-    async def _registered(self, schemas: set[str | None]) -> dict[str | None, bytes | MagnetarError]:
-        """Returns the payload prefix of each schema, or the reason why the topic refuses the schema."""
+    async def _registered(self, schemas: Iterable[str | None]) -> dict[str | None, bytes | MagnetarError]:
+        """Returns the payload prefix of each schema, or the reason why the topic refuses the schema.
+
+        The schemas must be in the order of their rows, because a topic may refuse an older version after a newer one.
+        """
         found: dict[str | None, bytes | MagnetarError] = {None: b""}
         if len(self._prefixes) > SCHEMAS_MAX:
             self._prefixes.clear()
