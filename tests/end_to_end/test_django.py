@@ -140,6 +140,7 @@ MORE_TESTS = """
     import json
     from datetime import timedelta
     from io import StringIO
+    from unittest.mock import patch
 
     from django.core import checks
     from django.core.management import CommandError, call_command
@@ -147,9 +148,10 @@ MORE_TESTS = """
     from django.utils import timezone
 
     from magnetar.client.testing import deliver_scheduled
-    from magnetar.integrations.django import client
+    from magnetar.integrations.django import Outbox, client, worker
     from magnetar.integrations.django.models import OutboxRow
     from magnetar.integrations.django.tasks import signals
+    from shop import workers
     from shop.tasks import task
 
     calls = []
@@ -193,6 +195,18 @@ MORE_TESTS = """
             assert calls == [(1, now.id, (1,), {"text": {"a": None}}), (1, later.id, (), {})]
             assert finished == [7, 7]
 
+        def test_an_async_handler_works_in_the_transaction_of_the_test(self):
+            Invoice.objects.create(reference="r", cents=1)
+            Outbox("sent").send(b"")
+            with patch.dict("magnetar.integrations.django._workers._declared"):
+
+                @worker(client.queue_consumer("sent", subscription="sent"))
+                async def mark(message):
+                    await Invoice.objects.aupdate(is_sent=True)
+
+                assert run_workers("sent") == 1
+            assert Invoice.objects.get().is_sent
+
         def test_a_task_can_be_sent_without_the_outbox(self):
             backend = "magnetar.integrations.django.tasks.MagnetarBackend"
             options = {"OUTBOX": None, "TOPIC_PREFIX": "x."}
@@ -207,7 +221,7 @@ MORE_TESTS = """
 def test_the_tests_of_a_project_run_its_workers_and_tasks(shop, client):
     shop.add("tests.py", MORE_TESTS)
     shop.manage("test")
-    assert "Ran 6 tests" in shop.log
+    assert "Ran 7 tests" in shop.log
 
 
 FRAGILE_WORKERS = """
@@ -218,7 +232,10 @@ FRAGILE_WORKERS = """
 
     @worker(plain, concurrency=1)
     def store(message):
-        Invoice.objects.create(reference=f"p{message.payload.decode()}", cents=1)
+        try:
+            Invoice.objects.create(reference=f"p{message.payload.decode()}", cents=1)
+        except Exception as error:
+            raise RuntimeError("the invoice is not stored") from error
 
 
     @worker(coroutine)
@@ -251,6 +268,7 @@ def test_a_restart_of_the_database_makes_no_dead_letters_but_a_failing_task_does
         postgres.stop()
         jobs.send(b"3")
         shop.until(lambda: shop.log.count("postponed") >= 4)
+        assert stored(client, "jobs.p.dead") == []
         postgres.start()
         handled(3)
     shop.manage("shell", "-c", "from shop.workers import fail; fail.enqueue()")
@@ -258,6 +276,18 @@ def test_a_restart_of_the_database_makes_no_dead_letters_but_a_failing_task_does
         assert dead.receive(WAIT_S).properties["dead-letter.reason"] == "ValueError: attempt 2"
     workers.terminate()
     assert workers.wait(WAIT_S) == 0, shop.log
+
+
+def test_the_relay_connects_with_timeouts_unless_the_project_has_its_own(shop, client, postgres):
+    shop.add("settings.py", 'DATABASES["default"]["OPTIONS"] = {"connect_timeout": 77}\n')
+    report = """
+        from django.db.backends.signals import connection_created
+
+        connection_created.connect(lambda connection, **_: print(connection.connection.info.dsn), weak=False)
+    """
+    shop.add("models.py", report)
+    shop.manage("magnetar_relay", "--no-wait")
+    assert {"connect_timeout=77", "tcp_user_timeout=30000", "keepalives_idle=10"} <= set(shop.log.split())
 
 
 def test_the_broken_connections_of_a_pool_fail_no_handler(shop, client, postgres):

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
-from django.db import Error, InterfaceError, OperationalError, connections, reset_queries
+from django.db import Error, connections, reset_queries
 
 from magnetar.client.app import SharedQueueConsumer
 from magnetar.client.message import Message
@@ -47,7 +47,7 @@ class HandlerConnections:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         try:
-            if self._consumer is None or not isinstance(error, OperationalError | InterfaceError) or not _is_outage():
+            if self._consumer is None or not isinstance(error, Exception) or not _is_outage():
                 return False
             reason = str(error).strip().partition("\n")[0]
             log.warning("waiting for the database, so a message is postponed (id=`%s`): %s", self._message.id, reason)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
+from functools import partial
+from inspect import iscoroutine
 
+from asgiref.sync import async_to_sync
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from magnetar.client import testing
+from magnetar.client import Message, testing
+from magnetar.client._consumer.worker_task import Handler
 from magnetar.client.errors import MagnetarError
 from magnetar.integrations.django._settings import client
 from magnetar.integrations.django._workers import find_workers
@@ -39,7 +43,18 @@ def run_workers(*names: str, databases: Sequence[str] = (DEFAULT_DB_ALIAS,), tim
             Relay(connections[alias], client).run(wait=False)
             for row in status(connections[alias]).failures:
                 raise MagnetarError(f"a row of the outbox cannot be published: {row.error} (topic=`{row.topic}`)")
-        if not (handled := sum(testing.drain(one.consumer, one.handle, timeout=timeout) for one in workers)):
+        handled = sum(testing.drain(one.consumer, partial(_call, one.handle), timeout=timeout) for one in workers)
+        if not handled:
             return total
         total += handled
     raise TimeoutError(f"the handlers still send messages after {ROUNDS_MAX} rounds: name the workers to run")
+
+
+def _call(handle: Handler, message: Message) -> object:
+    """`async_to_sync` runs the queries of a coroutine in this thread, whose connection has the test's transaction."""
+    result = handle(message)
+    return async_to_sync(_awaited)(result) if iscoroutine(result) else result
+
+
+async def _awaited(work: Awaitable[object]) -> object:
+    return await work

@@ -11,6 +11,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from magnetar.integrations.django._settings import client
 from magnetar.integrations.django.management._running import reporting_to
 from magnetar.integrations.outbox import Relay, status
+from magnetar.integrations.outbox._database import POSTGRES_DEFAULTS
 
 
 class Command(BaseCommand):  # type: ignore[misc]
@@ -25,6 +26,9 @@ class Command(BaseCommand):  # type: ignore[misc]
 
     def handle(self, *_: object, **options: Any) -> None:
         database, waits = connections[options["database"]], not options["no_wait"]
+        if database.vendor == "postgresql" and not database.in_atomic_block:
+            database.close()  # An application may have connected while it was loaded.
+            database.settings_dict["OPTIONS"] = POSTGRES_DEFAULTS | database.settings_dict["OPTIONS"]
         with reporting_to(self.stderr):
             relay = Relay(database, client, poll_interval=options["poll_interval"])
             count = relay.run(wait=waits, http_port=options["http_port"], http_host=options["http_host"])
