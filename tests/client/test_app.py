@@ -1,5 +1,6 @@
 """The shared client and its workers, against a real server."""
 
+import asyncio
 import os
 import signal
 import socket
@@ -208,6 +209,44 @@ def test_a_hook_encloses_each_handler_in_its_own_thread_or_task(app):
 
     app.run({awaited: handle_async}, around=around_async)
     assert (events[-2].offset, events[-1]) == (0, "left")
+
+
+def test_the_coroutine_that_a_plain_handler_returns_also_runs_inside_around(app):
+    queue, entered, seen = app.queue_consumer("decorated", subscription="work"), [], []
+
+    @contextmanager
+    def around(message):
+        entered.append(threading.get_ident())
+        yield
+        entered.pop()
+
+    async def handle(message, results):
+        results.append(entered == [threading.get_ident()])
+        queue.stop()
+
+    app.producer("decorated").send(b"x")
+    app.run({queue: lambda message: handle(message, seen)}, around=around)
+    assert seen == [True]
+
+
+async def test_sends_that_wait_for_the_cluster_leave_the_threads_of_the_event_loop_free():
+    app = shared(f"127.0.0.1:{free_port()}", timeout=3)
+    sends = [asyncio.create_task(app.producer("down").asend(b"x")) for _ in range(33)]
+    await asyncio.sleep(0)
+    await asyncio.to_thread(int)
+    ended = sum(one.done() for one in sends)
+    errors = await asyncio.gather(*sends, return_exceptions=True)
+    app.close()
+    assert (ended, {type(one) for one in errors}) == (0, {ClusterUnavailable})
+
+
+def test_the_test_helpers_take_the_shared_client_and_keep_idempotency_keys(app):
+    app.producer("early").send(b"x", deliver_after="1h", idempotency_key="k")
+    assert testing.deliver_scheduled(app, "early") == 1
+    messages = []
+    testing.drain(app.queue_consumer("early", subscription="work"), messages.append)
+    testing.wait_until_empty(app, "early", "work")
+    assert [one.idempotency_key for one in messages] == ["k"]
 
 
 def test_a_failed_worker_stops_the_others(app):

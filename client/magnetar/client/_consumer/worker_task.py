@@ -92,7 +92,9 @@ def _call_inside(around: Around, handle: Handler, message: Message) -> object:
     if not isinstance(context, AbstractContextManager):
         raise TypeError("around= must return a context manager for `with`, because the handler is a plain `def`")
     with context:
-        return handle(message)
+        result = handle(message)
+        # An `async def` behind a plain decorator has not run yet, and needs a context of its own in the event loop.
+        return _await_inside(around, lambda _: result, message) if iscoroutine(result) else result
     return None  # The context manager has suppressed the handler's exception.
 
 

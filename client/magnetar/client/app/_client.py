@@ -118,7 +118,7 @@ class SharedClient:
             grace: Seconds that handlers have to finish after the stop.
             stop_on: The stop signals.
             around: A function that takes a message and returns a context manager. The handler runs inside it, in the
-                same thread or task.
+                same thread or task. A coroutine that a plain `def` returns runs inside a second one.
             health_port: If set, `/livez` and `/readyz` are served over HTTP on this port.
             health_host: The address on which the health port listens.
 

@@ -18,7 +18,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -26,6 +26,7 @@ from magnetar.client import sync
 from magnetar.client.errors import ClientClosed, MagnetarError
 
 FORK_WAIT_S = 5.0
+SEND_THREADS_MAX = 256
 
 log = logging.getLogger("magnetar.client")
 
@@ -48,6 +49,8 @@ class Connection:
     def _reset(self) -> None:
         self.lock = threading.Condition()
         """Protects this object and `OpenClient.producers`. It is never held during a request."""
+        self.send_threads = ThreadPoolExecutor(SEND_THREADS_MAX, "magnetar-send")
+        """Runs `asend`. An outage would fill an event loop's own few threads, which also resolve its host names."""
         self._open: OpenClient | None = None
         self._calls = 0
         self._holders = 0

@@ -8,7 +8,9 @@ import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from datetime import datetime
+from functools import partial
 from typing import Any, TypedDict, Unpack
 
 from magnetar.client import sync
@@ -62,7 +64,8 @@ class SharedProducer(sync._Sender[ValueT_contra]):
 
     async def asend(self, payload: ValueT_contra | Mapping[str, Any], **options: Unpack[_SendOptions]) -> MessageId:
         """Like `send`, for an `async def` in any event loop. Cancelling the call does not withdraw the message."""
-        return await asyncio.to_thread(self.send, payload, **options)
+        send = partial(self.send, payload, **options)
+        return await asyncio.get_running_loop().run_in_executor(self._connection.send_threads, copy_context().run, send)
 
     def send_many(
         self,

@@ -35,6 +35,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
 from magnetar.client import sync
+from magnetar.client.app import SharedClient
 from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.testing import _waiting
@@ -195,14 +196,19 @@ class StandaloneServer:
 
 @overload
 def wait_until_empty(
-    client: sync.Client, topic: str, subscription: str, *, scheduled: bool = False, timeout: float = 30.0
+    client: sync.Client | SharedClient, topic: str, subscription: str, *, scheduled: bool = False, timeout: float = 30.0
 ) -> None: ...
 @overload
 def wait_until_empty(
     client: Client, topic: str, subscription: str, *, scheduled: bool = False, timeout: float = 30.0
 ) -> Coroutine[Any, Any, None]: ...
 def wait_until_empty(
-    client: Client | sync.Client, topic: str, subscription: str, *, scheduled: bool = False, timeout: float = 30.0
+    client: Client | sync.Client | SharedClient,
+    topic: str,
+    subscription: str,
+    *,
+    scheduled: bool = False,
+    timeout: float = 30.0,
 ) -> Coroutine[Any, Any, None] | None:
     """Waits until a subscription has acknowledged all its messages. With an asyncio client, await the call.
 
@@ -210,7 +216,7 @@ def wait_until_empty(
     become a dead letter counts as acknowledged. If the subscription does not exist yet, the call waits for it.
 
     Args:
-        client: An open asyncio client or blocking client.
+        client: An open asyncio client or blocking client, or a shared client.
         topic: The topic name.
         subscription: The subscription name.
         scheduled: If true, also waits until the topic's scheduled messages are delivered and acknowledged.
@@ -223,16 +229,16 @@ def wait_until_empty(
 
 
 @overload
-def deliver_scheduled(client: sync.Client, topic: str) -> int: ...
+def deliver_scheduled(client: sync.Client | SharedClient, topic: str) -> int: ...
 @overload
 def deliver_scheduled(client: Client, topic: str) -> Coroutine[Any, Any, int]: ...
-def deliver_scheduled(client: Client | sync.Client, topic: str) -> Coroutine[Any, Any, int] | int:
+def deliver_scheduled(client: Client | sync.Client | SharedClient, topic: str) -> Coroutine[Any, Any, int] | int:
     """Delivers a topic's scheduled messages now, in the order of their due times. With an asyncio client, await it.
 
     Use it only in tests. It cancels each message and sends it again, so an interrupted call can lose a message.
 
     Args:
-        client: An open asyncio client or blocking client.
+        client: An open asyncio client or blocking client, or a shared client.
         topic: The topic to which the messages were sent.
 
     Returns:
@@ -241,8 +247,13 @@ def deliver_scheduled(client: Client | sync.Client, topic: str) -> Coroutine[Any
     return _run(client, lambda inner: _waiting.deliver_scheduled(inner, topic))
 
 
-def _run(client: Client | sync.Client, work: Callable[[Client], Coroutine[Any, Any, R]]) -> Coroutine[Any, Any, R] | R:
+def _run(
+    client: Client | sync.Client | SharedClient, work: Callable[[Client], Coroutine[Any, Any, R]]
+) -> Coroutine[Any, Any, R] | R:
     """Returns the coroutine for an asyncio client, and its result for a blocking client."""
+    if isinstance(client, SharedClient):
+        with client.connection() as connected:
+            return _run(connected, work)
     if isinstance(client, sync.Client):
         return client._portal().run(work(client._inner))
     if not isinstance(client, Client):

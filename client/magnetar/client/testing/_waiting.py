@@ -11,6 +11,7 @@ from magnetar.client.admin import Admin
 from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument, SubscriptionNotFound, TopicNotFound
 from magnetar.client.message import Message
+from magnetar.wire.idempotency import with_idempotency_key
 from magnetar.wire.names import DUE_PROPERTY, SCHEDULE_SUBSCRIPTION, schedule_of
 from magnetar.wire.original_id import with_original_id
 
@@ -86,7 +87,8 @@ async def deliver_scheduled(client: Client, topic: str) -> int:
                 own = {name: value for name, value in message.properties.items() if name != DUE_PROPERTY}
                 key = message.key.encode() if isinstance(message.key, str) else message.key
                 size_bytes = len(message.payload) + len(key or b"")
-                properties = with_original_id(own, str(message.original_id), producer.topic, size_bytes)
+                keyed = with_idempotency_key(own, message.idempotency_key)
+                properties = with_original_id(keyed, str(message.original_id), producer.topic, size_bytes)
                 await producer.send(message.payload, key=key, properties=properties, event_time=message.event_time)
                 delivered += 1
     return delivered
