@@ -327,3 +327,42 @@ async def test_replicas_that_a_kafka_setting_overrides_are_no_lasting_difference
             assert (await client.admin.topics.policy("a/b/c")).sources["replicas"] == "topic"
             for keys in ({}, {"replicas": "3/3/2"}):
                 assert (await client.admin.definitions.plan({"topics": {"a/b/c": keys}})).changes == ()
+
+
+async def test_first_subscriptions_that_skip_messages_need_confirmation(client):
+    topics = {
+        "a/b/latest": {"subscriptions": ["s"]},
+        "a/b/filtered": {"subscriptions": {"s": {"start": "earliest", "where": {"type": "paid"}}}},
+        "a/b/earliest": {"subscriptions": {"s": {}, "all": {"start": "earliest"}}},
+        "a/b/retained": {"subscriptions": ["s"], "retention": "7d"},
+        "a/b/subscribed": {"subscriptions": ["s"]},
+    }
+    await client.admin.definitions.apply({"topics": {"a/b/empty": {}, "a/b/subscribed": {"subscriptions": ["old"]}}})
+    for topic in topics:
+        await publish(client, topic)
+    plan = await client.admin.definitions.plan({"topics": topics | {"a/b/empty": {"subscriptions": ["s"]}}})
+    assert [topic for one in plan.changes for topic in one.drops_from] == ["a/b/filtered", "a/b/latest"]
+    with pytest.raises(OrderRefused, match="the first subscription can drop"):
+        await client.admin.definitions.apply(plan)
+
+
+@pytest.mark.parametrize("start", ["earliest", "2001-01-01T03:00:00+05:00"])
+async def test_the_subscription_with_the_oldest_start_is_created_first(client, start):
+    await publish(client, "t")
+    starts = {"latest": {}, "dated": {"start": "2001-01-01T00:00:00Z"}, "oldest": {"start": start}}
+    await interrupt(client, await client.admin.definitions.plan({"topics": {"t": {"subscriptions": starts}}}), 1)
+    assert (await client.admin.topics.describe("t")).subscriptions == ("oldest",)
+
+
+async def test_removing_the_retention_that_a_pulsar_topic_inherits_needs_confirmation(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        for number in range(3):
+            await cluster.start_bookie(f"bookie{number}")
+        broker = await cluster.start_broker()
+        await broker.topics.create("a/b/c", 1, Partitions(exact_retention=False))
+        async with connect(f"127.0.0.1:{broker.port}") as client:
+            await client.admin.definitions.apply({"namespaces": {"a/b": {"retention": "7d"}}})
+            await publish(client, "a/b/c")
+            plan = await client.admin.definitions.apply({"namespaces": {"a/b": {}}}, allow_drop=True)
+            assert not (await client.admin.topics.policy("a/b/c")).retention
+            assert plan.drops_messages

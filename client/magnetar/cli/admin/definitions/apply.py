@@ -122,9 +122,11 @@ def _topics(change: DefinitionChange) -> str:
 
 def _confirm(plan: DefinitionPlan, *, can_ask: bool) -> None:
     """Asks on a terminal whether messages may be dropped. Raises CommandFailed unless the answer is yes."""
+    from magnetar.client._admin.definitions.steps import cause_of_drop
+
     first, *others = (change for change in plan.changes if change.drops_from)
     more = f", as can {number_of(len(others), 'other change')}" if others else ""
-    danger = f"the change of {first.key} can drop messages of {_topics(first)}{more}"
+    danger = f"{cause_of_drop(first)} can drop messages of {_topics(first)}{more}"
     if not (can_ask and sys.stdin.isatty() and sys.stderr.isatty()):
         raise CommandFailed(f"{danger}, so nothing was changed: confirm it with --yes")
     note(f"{danger}; type yes to continue:")

@@ -11,7 +11,7 @@ from magnetar.client._admin.definitions.calls import AdminApi, OnProgress, Progr
 from magnetar.client._admin.definitions.document import ClusterDefinitions, GrantTarget
 from magnetar.client._admin.definitions.export import export
 from magnetar.client._admin.definitions.planner import Planner, held_grants
-from magnetar.client._admin.definitions.steps import DefinitionPlan, Stage, Step
+from magnetar.client._admin.definitions.steps import DefinitionPlan, Stage, Step, cause_of_drop
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
@@ -87,7 +87,7 @@ class Definitions(AdminCalls):
         if plan.drops_messages and not allow_drop:
             first = next(change for change in plan.changes if change.drops_from)
             raise OrderRefused(
-                f"the change of {first.key} can drop messages, so nothing was changed: confirm it with allow_drop=True "
+                f"{cause_of_drop(first)} can drop messages, so nothing was changed: confirm it with allow_drop=True "
                 f"(topic=`{first.drops_from[0]}`)"
             )
         progress = Progress(on_progress)

@@ -19,6 +19,8 @@ Values: TypeAlias = Mapping[str, Any]
 """Policy values by key, in the form in which the `policy` methods accept them."""
 
 NEVER = "never"
+UNSUBSCRIBED_RETENTION = timedelta(days=7)
+"""How long brokers by default keep the messages of a topic that has no subscription."""
 _ENCODINGS = {one.name: one.metadata["sent"] for one in fields(PolicyDescription) if one.metadata}
 _PERIOD_UNITS = {"d": timedelta(days=1), "h": timedelta(hours=1), "m": timedelta(minutes=1), "s": timedelta(seconds=1)}
 _SIZE_UNITS = {
@@ -167,6 +169,11 @@ def values_of(policy: PolicyDescription) -> dict[str, Any]:
 
 def _accepted(key: str, reported: object) -> Any:
     return NEVER if reported is None and POLICY_KEYS[key].form is DELAY else reported
+
+
+def drops_once_subscribed(policy: Values) -> bool:
+    """Returns whether a topic with this effective policy keeps messages for less time once it has a subscription."""
+    return _age_kept(policy) < min(UNSUBSCRIBED_RETENTION.total_seconds(), _until("ttl")(policy))
 
 
 def dropping_keys(before: Values, after: Values) -> list[str]:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from magnetar.client._admin.definitions.calls import AdminApi, Progress, about, call, is_schedule, is_under, open_shards
@@ -19,7 +20,13 @@ from magnetar.client._admin.definitions.document import (
     entry_name,
     ordered,
 )
-from magnetar.client._admin.definitions.keys import POLICY_KEYS, Values, dropping_keys, written_value
+from magnetar.client._admin.definitions.keys import (
+    POLICY_KEYS,
+    Values,
+    dropping_keys,
+    drops_once_subscribed,
+    written_value,
+)
 from magnetar.client._admin.definitions.steps import (
     DefinitionChange,
     DefinitionPlan,
@@ -137,17 +144,23 @@ class Planner:
     def _inherited_by(self, topic: str) -> Effective:
         return self._changing[_namespace_of(topic)]
 
-    async def _topic_policy(self, found: TopicDescription, wanted: Values | None) -> None:
+    async def _topic_policy(self, found: TopicDescription, wanted: Values | None) -> Values:
+        """Plans the policy of an existing topic, and returns its effective values after the whole plan."""
         topic = found.topic
         before, after = await self._policy(
             "topic", topic, wanted, self._inherited_by(topic), has_partitions=bool(found.partitions)
         )
-        has_messages = any(shard.end_offset > shard.start_offset or not shard.end_known for shard in found.shards)
-        for key in dropping_keys(_values(before), _values(after)):
-            if has_messages or (key == "expire_subscriptions" and found.subscriptions):
+        values = dict(_values(after))
+        returns_to_default = "retention" in self._inherited_by(topic) and after["retention"].source == "default"
+        if returns_to_default and not values["retention_bytes"]:
+            # A topic that a Pulsar client created has partitions but no default retention, and looks like any other.
+            values["retention"] = timedelta(0)
+        for key in dropping_keys(_values(before), values):
+            if _has_messages(found) or (key == "expire_subscriptions" and found.subscriptions):
                 sources = before[key].source, after[key].source
                 name = topic if "topic" in sources else _namespace_of(topic) if "namespace" in sources else ""
                 self._drops[name, key].add(topic)
+        return values
 
     # --- topics and subscriptions ---
 
@@ -174,15 +187,29 @@ class Planner:
         else:
             await self._layout(found, wanted, create)
             is_for_dead_letters = REDRIVE in found.subscriptions
-            await self._topic_policy(found, await self._kept(topic, wanted) if is_for_dead_letters else wanted.policy)
+            own = await self._kept(topic, wanted) if is_for_dead_letters else wanted.policy
+            policy = await self._topic_policy(found, own)
             await self._check_subscriptions(found, wanted)
-        for name, keys in wanted.subscriptions.items():
-            if found is None or name not in found.subscriptions:
-                # In a new topic, the subscription must get what producers publish while the plan is carried out.
-                keywords = {"start": "earliest" if found is None else "latest", **keys}
-                place = f"{entry}.subscriptions.{name}"
-                self._steps.append(Step(Stage.SUBSCRIPTIONS, place, "subscriptions.create", (topic, name), keywords))
-                self._changes.append(DefinitionChange("create", "subscription", f"{topic}/{name}", after=keywords))
+            if not found.subscriptions and _has_messages(found) and drops_once_subscribed(policy):
+                self._check_first_subscriptions(topic, wanted)
+        self._new_subscriptions(topic, wanted, found)
+
+    def _check_first_subscriptions(self, topic: str, wanted: TopicDefinition) -> None:
+        """Reports that the topic can lose messages, unless one of its first subscriptions retains them all."""
+        subscriptions = wanted.subscriptions
+        if not any(keys.get("start") == "earliest" and not keys.get("where") for keys in subscriptions.values()):
+            for name in subscriptions:
+                self._drops[f"{topic}/{name}", ""].add(topic)
+
+    def _new_subscriptions(self, topic: str, wanted: TopicDefinition, found: TopicDescription | None) -> None:
+        # In a new topic, a subscription must get what producers publish while the plan is carried out.
+        start, existing = ("earliest", ()) if found is None else ("latest", found.subscriptions)
+        new = {name: {"start": start, **keys} for name, keys in wanted.subscriptions.items() if name not in existing}
+        for number, name in enumerate(sorted(new, key=lambda name: _skipped_by(new[name]))):
+            stage = Stage.SUBSCRIPTIONS if number else Stage.OLDEST_SUBSCRIPTIONS
+            place = f"{entry_name('topics', topic)}.subscriptions.{name}"
+            self._steps.append(Step(stage, place, "subscriptions.create", (topic, name), new[name]))
+            self._changes.append(DefinitionChange("create", "subscription", f"{topic}/{name}", after=new[name]))
 
     async def _kept(self, topic: str, wanted: TopicDefinition) -> Values:
         """Returns the wanted policy of a dead letter topic, which keeps the values that protect its messages."""
@@ -295,6 +322,17 @@ class Planner:
 async def held_grants(admin: AdminApi, principal: str | None = None) -> dict[GrantTarget, frozenset[str]]:
     grants = await admin.access.list(principal)
     return {GrantTarget(one.principal, one.topics, one.subscriptions): frozenset(one.actions) for one in grants}
+
+
+def _has_messages(topic: TopicDescription) -> bool:
+    return any(shard.end_offset > shard.start_offset or not shard.end_known for shard in topic.shards)
+
+
+def _skipped_by(subscription: Mapping[str, Any]) -> tuple[float, bool]:
+    """Returns a sort key that grows with the messages that a new subscription skips."""
+    start = subscription["start"]
+    time_s = {"earliest": -math.inf, "latest": math.inf}.get(start) or datetime.fromisoformat(start).timestamp()
+    return time_s, bool(subscription.get("where"))
 
 
 def _namespace_of(topic: str) -> str:

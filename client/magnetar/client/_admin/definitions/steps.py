@@ -48,6 +48,11 @@ class DefinitionChange:
     drops_from: tuple[str, ...] = ()
 
 
+def cause_of_drop(change: DefinitionChange) -> str:
+    """Names a change that can drop messages, as the subject of a sentence."""
+    return f"the change of {change.key}" if change.key else "the start or filter of the first subscription"
+
+
 class Stage(enum.IntEnum):
     """The order of calls. A stage begins when the one before it has succeeded, and its calls run concurrently."""
 
@@ -58,6 +63,8 @@ class Stage(enum.IntEnum):
     TOPIC_COPIES = enum.auto()
     TOPICS = enum.auto()
     NEW_TOPIC_POLICIES = enum.auto()
+    OLDEST_SUBSCRIPTIONS = enum.auto()
+    """A topic can delete what its first subscription skips, so the one with the oldest start is created first."""
     SUBSCRIPTIONS = enum.auto()
     GRANTS = enum.auto()
     """Grants come late, so that a producer which waits for one cannot create its topic by using it."""
