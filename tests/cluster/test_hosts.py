@@ -61,6 +61,22 @@ def test_the_cluster_is_secured_and_its_fourth_host_receives_data(hosts):
     assert "token:shop" in "".join(file.read_text() for file in hosts.folder.glob("*/log/magnetar/audit.log"))
 
 
+@pytest.mark.skipif(not shutil.which("prometheus"), reason="Prometheus is needed: apt-get install prometheus")
+def test_prometheus_scrapes_every_server_and_sees_backlogs(hosts):
+    query = "sum(up) == 11 and sum(magnetar_subscription_backlog_messages) == 1000"
+    as_admin(
+        hosts,
+        f"""magnetar subscriptions create orders billing --from earliest
+        prometheus --config.file prometheus/prometheus.yaml --web.listen-address 127.0.0.1:9090 &>prometheus.log &
+        trap "kill $!" EXIT
+        ask() {{ promtool query instant http://127.0.0.1:9090 "$1"; }}
+        until ask '{query}' | grep '=> 11'; do
+            if ((SECONDS > 120)); then ask up; exit 1; fi
+            sleep 2
+        done""",
+    )
+
+
 def test_the_check_and_the_units_name_the_usual_mistakes(hosts):
     open_only(hosts, "host2", PORTS - {7750, 7960})
     as_admin(
