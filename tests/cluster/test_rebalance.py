@@ -71,7 +71,12 @@ def test_an_empty_bookie_gets_its_share_under_load(cluster: Cluster, load: Load,
     assert (moved.state, moved.moves_skipped) == ("DONE", 0)
     judge(load)
     check_copies(client, moved.operation)
-    assert not client.admin.rebalance.plan(topic="filled").moves
+    # The load's new ledgers land on any three bookies, so only the ledgers that the plan knew have to be even.
+    held = dict.fromkeys(cluster.bookies, 0)
+    for ledger in client.admin.ledgers.list("filled"):
+        for bookie in ledger.fragments[-1].bookies:
+            held[bookie] += ledger.bytes or 0
+    assert skew(held) <= EVEN, held
 
 
 @pytest.mark.timeout(600)
