@@ -1,21 +1,23 @@
-"""An upgrade and the way back: each process of the first release is replaced by one of today under load, then back.
+"""Rolling upgrades under load: from the first release and back, and from the latest release up to the newest level.
 
 Clients of both versions publish and consume at the same time, so that each pair of versions meets.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from cluster.harness import METADATA, Cluster, until
+from cluster.harness import METADATA, Cluster, MetadataKind, until
+from cluster.kafka_load import KafkaLoad
 from cluster.load import Judge, Load
 
 from magnetar.client import MagnetarError
 from magnetar.client.sync import Client, connect
-from testing.released_version import released_environment
+from testing.released_version import RELEASES, released_environment
 
 pytestmark = pytest.mark.together
 
@@ -24,6 +26,8 @@ PER_S = 300
 
 BETWEEN = 300
 """Messages that must be answered before the next process is replaced."""
+
+LEVEL_NOTICED_S = 6.0
 
 Version = tuple[str, ...]
 """What runs a program with the sources of a version."""
@@ -45,10 +49,13 @@ class CrossingLoad(Load):
         return [*self.readers, *super().consuming(kind, count)]
 
 
+def version_of(release: str, folder: Path) -> Version:
+    return ("env", *(f"{key}={value}" for key, value in released_environment(folder, release).items()))
+
+
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Version:
-    environment = released_environment(tmp_path_factory.mktemp("released"))
-    return ("env", *(f"{key}={value}" for key, value in environment.items()))
+    return version_of(RELEASES[0], tmp_path_factory.mktemp("released"))
 
 
 @pytest.fixture(scope="module")
@@ -82,7 +89,7 @@ def loads(cluster: Cluster, released: Version, tmp_path: Path) -> Iterator[list[
             load.close()
 
 
-def replace(cluster: Cluster, client: Client, name: str, version: Version, loads: list[CrossingLoad]) -> None:
+def replace(cluster: Cluster, client: Client, name: str, version: Version, loads: Sequence[Load]) -> None:
     """As the guide says: stop it, start it, go on when the cluster is healthy."""
     assert cluster.processes[name].terminate() == 0
     cluster.processes[name].inside = version
@@ -117,3 +124,41 @@ def test_each_process_is_replaced_and_put_back_under_load(
         client.admin.cluster.level()
     for load in loads:
         judge(load)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("metadata", ["etcd", "server"])
+def test_the_latest_release_is_upgraded_and_its_level_is_raised_under_load(
+    metadata: MetadataKind, tmp_path_factory: pytest.TempPathFactory, judge: Judge
+) -> None:
+    folder = tmp_path_factory.mktemp
+    latest = version_of(RELEASES[-1], folder("latest"))
+    cluster = Cluster(folder("cluster"), metadata=metadata, bookies=4, kafka=True, settings={"broker": {}})
+    for process in cluster.processes.values():
+        process.inside = latest
+    loads = [
+        CrossingLoad(cluster, folder("load"), "from-old-to-new", shards=4, per_s=PER_S, producers=latest),
+        CrossingLoad(cluster, folder("load"), "from-new-to-old", shards=4, per_s=PER_S, readers=latest),
+        KafkaLoad(cluster, folder("load"), "kafka", shards=4, per_s=PER_S),
+    ]
+    with cluster, cluster.connect() as client, ExitStack() as running:
+        for load in loads:
+            running.enter_context(closing(load)).start()
+        old_level = client.admin.cluster.level().level
+        for name in cluster.processes:
+            if name != METADATA or metadata == "server":
+                replace(cluster, client, name, TODAY, loads)
+        assert client.admin.cluster.level().level == old_level
+        with ExitStack() as faults:
+            for load in loads:
+                faults.enter_context(load.fault("the level is raised, and a broker is killed", redelivers=True))
+            assert client.admin.cluster.raise_level().level > old_level
+            loads[0].run(LEVEL_NOTICED_S)
+            cluster.kill(cluster.owner(client, loads[0].topic))
+            for load in loads:
+                load.run_until_answered(10 * BETWEEN)
+        for load in loads:
+            judge(load)
+        with client.producer(loads[0].topic) as producer:
+            assert producer.send(b"once", idempotency_key="a") == producer.send(b"once", idempotency_key="a")
