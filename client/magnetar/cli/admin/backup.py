@@ -158,7 +158,8 @@ def _warn_of_schedules(found: Backup) -> None:
     if found.schedules:
         shown = ", ".join(found.schedules[:SCHEDULES_SHOWN_MAX])
         note(
-            "magnetar: warning: a schedule that has exceeded 1 GiB can lose waiting messages of any age if the backup "
+            "magnetar: warning: scheduled messages that became due after the backup can be lost, and "
+            "a schedule that has exceeded 1 GiB can lose waiting messages of any age if the backup "
             "is older than the bookies' keep_deleted_s: check them with `magnetar subscriptions peek TOPIC schedule` "
             f"(topics=`{shown}` count=`{len(found.schedules)}`)"
         )
