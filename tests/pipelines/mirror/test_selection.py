@@ -185,3 +185,18 @@ async def test_an_outbox_is_mirrored_only_if_it_is_named(shop):
     schema, outbox = f"{shop.name}.*", f"{shop.name}.magnetar_outbox"
     assert list(await shop.mirror(schema).check()) == [f"{shop.name}.t"]
     assert outbox in await shop.mirror(schema, outbox).check()
+
+
+async def test_a_renamed_column_of_any_table_stays_excluded_when_its_table_is_created_again(shop):
+    shop.sql(USERS)
+    mirror = shop.mirror(f"{shop.name}.*", exclude_columns=["*.hash"])
+    await mirror.run(wait=False)
+    for migration in (
+        "ALTER TABLE t RENAME hash TO digest; CREATE TABLE u (id int PRIMARY KEY, digest text)",
+        "DROP TABLE t; CREATE TABLE t (LIKE u INCLUDING ALL); INSERT INTO t VALUES (1, 'SECRET')",
+        "DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO u VALUES (1, 'public')",
+    ):
+        shop.sql(migration)
+        await mirror.run(wait=False)
+    assert "SECRET" not in await written(shop)
+    assert await shop.is_equal("u")

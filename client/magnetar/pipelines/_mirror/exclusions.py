@@ -17,6 +17,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from magnetar.pipelines._mirror.tables import Table
 
+ANY_TABLE = "*."
+
 _T = TypeVar("_T", str, int, tuple[int, int])
 
 
@@ -50,7 +52,8 @@ class Exclusion(NamedTuple):
 
     def is_missing_from(self, table: Table) -> bool:
         """Returns whether the table must have the column, which has never been found in it."""
-        return bool(self.tables) and self.applies_to(table) and all(oid != table.oid for oid, _ in self.places)
+        is_required = not self.option.startswith(ANY_TABLE)
+        return is_required and self.applies_to(table) and all(oid != table.oid for oid, _ in self.places)
 
     def following(self, table: Table) -> Exclusion:
         """Returns the exclusion with the names and numbers that it matches in a definition of a table."""
@@ -65,6 +68,20 @@ class Exclusion(NamedTuple):
             tables=_with(self.tables, [table.name]),
             oids=_with(self.oids, [table.oid, *table.partitions]),
         )
+
+
+def followed(exclusions: Sequence[Exclusion], table: Table) -> list[Exclusion]:
+    """Returns the exclusions after they have seen a definition of a table.
+
+    If a column of `*.name` was renamed, a further exclusion with the same option keeps its names for this table alone.
+    """
+    found = [one.following(table) for one in exclusions]
+    covered = {one.option for one in found if one.tables and one.applies_to(table)}
+    for one in [one for one in found if not one.tables and one.option not in covered]:
+        places = tuple(place for place in one.places if place[0] == table.oid)
+        if (own := one._replace(tables=(table.name,), places=places).following(table)).names != one.names:
+            found.append(own)
+    return found
 
 
 def excluded_numbers(exclusions: Collection[Exclusion], table: Table) -> frozenset[int]:

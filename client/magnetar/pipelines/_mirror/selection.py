@@ -13,14 +13,14 @@ from typing import NamedTuple
 from magnetar.client import InvalidArgument
 from magnetar.client._core.names import full_topic
 from magnetar.pipelines._mirror.database import Database, FoundTable, NoSuchTable, TableRefused
-from magnetar.pipelines._mirror.exclusions import Exclusion, excluded_numbers
+from magnetar.pipelines._mirror.exclusions import ANY_TABLE, Exclusion, excluded_numbers, followed
 from magnetar.pipelines._mirror.state import MirrorFailed
 from magnetar.pipelines._mirror.tables import Table
 from magnetar.pipelines._model.value_types import quoted
 
 TABLES_MAX = 200
 
-_ALL_TABLES, _ANY_TABLE = ".*", "*."
+_ALL_TABLES = ".*"
 _OUTBOX = ".magnetar_outbox"
 """A relay already publishes this table's rows. As JSON they may exceed a message's size, which would stop a mirror."""
 
@@ -105,8 +105,10 @@ class Selection(NamedTuple):
         return found
 
     def notices(self, exclusions: Sequence[Exclusion]) -> list[str]:
-        earlier = [one.option for one in exclusions if one.option not in self.exclude_columns]
-        unused = [one.option for one in exclusions if not one.places and one.option not in earlier]
+        options = dict.fromkeys(one.option for one in exclusions)
+        used = {one.option for one in exclusions if one.places}
+        earlier = [one for one in options if one not in self.exclude_columns]
+        unused = [one for one in options if one not in used and one not in earlier]
         return [
             *(f"{one} stays excluded, as in an earlier run: to publish it, pass --include-column" for one in earlier),
             *(f"no table has the excluded column {one} yet" for one in unused),
@@ -114,8 +116,8 @@ class Selection(NamedTuple):
 
 
 async def _new_exclusion(database: Database, option: str, tables: Collection[Table]) -> Exclusion:
-    *table, column = await database.name_parts(option.removeprefix(_ANY_TABLE)) or [""]
-    if not column or bool(table) == option.startswith(_ANY_TABLE):
+    *table, column = await database.name_parts(option.removeprefix(ANY_TABLE)) or [""]
+    if not column or bool(table) == option.startswith(ANY_TABLE):
         raise InvalidArgument(
             f"an excluded column must be written as in SQL, such as users.password or *.password (column=`{option}`)"
         )
@@ -133,7 +135,7 @@ def excluding(exclusions: Sequence[Exclusion], table: Table) -> tuple[list[Exclu
     Raises:
         MirrorFailed: An excluded column is part of the key, or cannot be found.
     """
-    found = [one.following(table) for one in exclusions]
+    found = followed(exclusions, table)
     for one in found:
         if one.is_missing_from(table):
             raise MirrorFailed(
