@@ -395,3 +395,14 @@ async def test_a_128_bit_column_takes_its_whole_range(target, type, lowest):
     results = numbered("n", [lowest, highest, "7", 7.0, lowest - 1, highest + 1, 0.5, "0.5"])
     assert len(await target.run(*results, declared={"n": BIGINT} if lowest else None)) == 4
     assert target.column("digits") == [str(lowest), str(highest), "7"]
+
+
+@pytest.mark.parametrize("target", [*DATABASES, "delta", "iceberg"], indirect=True)
+@pytest.mark.parametrize(("stored", "fits"), [("9" + "0" * 33, True), ("-1" + "0" * 34, False)], ids=["fits", "too-large"])
+async def test_a_sum_gets_more_decimal_places_if_the_stored_sums_leave_room(target, stored, fits):
+    totals = [Decimal(stored), Decimal("0.0001")]
+    for scale, total in zip((2, 4), totals, strict=True):
+        declared = {"id": BIGINT, "total": pa.decimal128(38, scale)}
+        reasons = await target.run({"id": scale, "total": total}, declared=declared)
+    assert bool(reasons) != fits
+    assert [Decimal(str(one)) for one in target.column("total")] == (totals if fits else totals[:1])

@@ -20,6 +20,7 @@ from magnetar.pipelines._model.json_values import LongNumber, from_json, json_te
 from magnetar.pipelines._model.value_types import (
     BLOB,
     BOOLEAN,
+    DIGITS_MAX,
     DOUBLE,
     FINE_DECIMAL,
     JSON,
@@ -48,10 +49,17 @@ def declared_type(known: ValueType, new: ValueType, *, widens: bool) -> ValueTyp
         return _declared_nested(known, new, widens=widens)
     if is_number(known) and is_number(new):
         both_decimal = pa.types.is_decimal(known) and pa.types.is_decimal(new)
-        return merged(known, new) if widens and both_decimal and merged(known, new) != JSON else known
+        return _wider_decimal(known, new) if widens and both_decimal else known
     both_text = not any(is_number(one) or one == BOOLEAN for one in (known, new))
     is_alike = VARCHAR in (known, new) or (pa.types.is_timestamp(known) and pa.types.is_timestamp(new))
     return known if both_text and is_alike else None
+
+
+def _wider_decimal(known: ValueType, new: ValueType) -> ValueType:
+    """A sum has all digits, so more places leave it fewer before the point. The sink checks the stored values."""
+    if (found := merged(known, new)) != JSON:
+        return found
+    return pa.decimal128(DIGITS_MAX, max(known.scale, new.scale))
 
 
 def _declared_nested(known: ValueType, new: ValueType, *, widens: bool) -> ValueType | None:

@@ -159,8 +159,7 @@ def _extended(type: pa.DataType, source: pa.DataType, substitutes: Substitutes) 
 def wider_columns(existing: Sequence[Column], rows: pa.Table) -> list[Column]:
     """Returns the numeric columns that cannot hold a value of the rows, each with the wider type of those values.
 
-    A wider decimal type holds every stored value. The caller must check the stored values before it changes a column
-    from integer to floating-point.
+    The caller must check the stored values before it changes a column to a type for which `may_lose_values` is true.
     """
     columns = {column.name: column for column in existing}
     found = []
@@ -174,6 +173,11 @@ def wider_columns(existing: Sequence[Column], rows: pa.Table) -> list[Column]:
     return found
 
 
+def may_lose_values(wider: pa.DataType) -> bool:
+    """Returns whether a type from `wider_columns` may be unable to hold a large stored value."""
+    return bool(wider == pa.float64() or (wider.precision == DECIMAL_DIGITS_MAX and wider.scale))
+
+
 def _is_wider(type: pa.DataType, other: pa.DataType) -> bool:
     if type == pa.float64():
         return bool(other == pa.int64())
@@ -182,6 +186,8 @@ def _is_wider(type: pa.DataType, other: pa.DataType) -> bool:
     other = pa.decimal128(19, 0) if other == pa.int64() else other
     if not pa.types.is_decimal(other):
         return False
+    if type.precision == DECIMAL_DIGITS_MAX and type.scale > other.scale:
+        return True
     return bool(type.scale >= other.scale and type.precision - type.scale >= other.precision - other.scale)
 
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key, key_columns
-from magnetar.pipelines.sinks.column_types import Column, matching_names, needed_columns, wider_columns
+from magnetar.pipelines.sinks.column_types import Column, matching_names, may_lose_values, needed_columns, wider_columns
 from magnetar.pipelines.sinks.duckdb_changes import TableChanges, registered
 from magnetar.pipelines.sinks.duckdb_types import column_of, sql_type
 from magnetar.pipelines.sinks.fitting import changes_of
@@ -213,9 +213,7 @@ class DuckDB:
             column
             for column in wider_columns(existing, rows)
             if numbers.is_created_by_sink()
-            and not (
-                column.type == pa.float64() and database.execute(find_inexact(self._table, column.name)).fetchall()
-            )
+            and not (may_lose_values(column.type) and database.execute(find_inexact(self._table, column)).fetchall())
         ]
         for column in changed:
             name, type = quoted(column.name), sql_type(column.type, types.get(column.name))

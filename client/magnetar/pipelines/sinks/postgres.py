@@ -19,7 +19,7 @@ import pyarrow as pa
 from magnetar.client._core.names import checked_name
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key, key_columns
-from magnetar.pipelines.sinks.column_types import Column, matching_names, needed_columns, wider_columns
+from magnetar.pipelines.sinks.column_types import Column, matching_names, may_lose_values, needed_columns, wider_columns
 from magnetar.pipelines.sinks.fitting import changes_of
 from magnetar.pipelines.sinks.kept_columns import check_not_kept, checked_replace, mark_of, replaced_columns
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
@@ -313,10 +313,10 @@ class Postgres:
 
         The table is locked, so that no other value is written before the type changes.
         """
-        if column.type != pa.float64():
+        if not may_lose_values(column.type):
             return True
         database.execute(f"LOCK TABLE {self._table} IN SHARE ROW EXCLUSIVE MODE")
-        return not database.execute(find_inexact(self._table, column.name)).fetchall()
+        return not database.execute(find_inexact(self._table, column)).fetchall()
 
     def _check_names(self, names: Sequence[str]) -> None:
         for name in names:

@@ -73,11 +73,11 @@ def with_defaults(changes: Changes, columns: Sequence[Column]) -> tuple[pa.Table
     return rows, ", ".join(selected.values())
 
 
-def find_inexact(table: str, name: str) -> str:
-    """Returns the query that finds an integer of a column that a double might round."""
-    return (
-        f"SELECT 1 FROM {table} WHERE {quoted(name)} NOT BETWEEN -{EXACT_INTEGER_MAX} AND {EXACT_INTEGER_MAX} LIMIT 1"
-    )
+def find_inexact(table: str, column: Column) -> str:
+    """Returns the query that finds a stored number that is too large for the new double or decimal type of a column."""
+    type, name = column.type, quoted(column.name)
+    limit = 10 ** (type.precision - type.scale) if pa.types.is_decimal(type) else EXACT_INTEGER_MAX + 1
+    return f"SELECT 1 FROM {table} WHERE {name} <= -{limit} OR {name} >= {limit} LIMIT 1"
 
 
 class ResultNumbers:
