@@ -401,3 +401,60 @@ async def test_the_rows_of_a_former_copy_are_deleted_although_a_reset_came_betwe
         for program in programs:
             await shop.run(program, drop={"people"} - program.keys())
         await shop.check(program)
+
+
+async def test_another_indentation_is_an_edit_of_a_function(shop):
+    def f(age: int) -> int:
+        if age > 5:
+            age *= 2
+        age += 1
+        return age
+
+    first = f
+
+    def f(age: int) -> int:
+        if age > 5:
+            age *= 2
+            age += 1
+        return age
+
+    for function in (first, f):
+        queries = {"copy": "SELECT id, f(price) AS price FROM orders"}
+        await shop.run(shop.pipeline(queries, prepare=lambda one, f=function: one.function(f)))
+    await shop.check({"copy": "SELECT id, if(price > 5, 2 * price + 1, price) FROM orders"})
+
+
+async def test_try_cast_brings_back_the_rows_of_a_table_that_were_dead_letters(shop):
+    for cast in ("CAST", "TRY_CAST"):
+        queries = {"people": f"SELECT id, {cast}(if(id = 2, land, '1') AS INT) AS n FROM users"}
+        await shop.run(shop.pipeline(queries, errors="dead-letter"))
+    await shop.check(queries)
+    assert await shop.actions(queries) == {"people": "continues"}
+
+
+@pytest.mark.parametrize("remedy", ["DROP TABLE copy", "TRUNCATE copy"])
+async def test_a_reset_with_another_key_needs_a_table_without_the_former_rows(shop, remedy):
+    first = {"copy": "SELECT shop AS id, price, count(*) AS n FROM orders GROUP BY ALL"}
+    await shop.run(shop.pipeline(first, key=None))
+    await reset_pipeline(shop.client, shop.name, EARLIEST)
+    queries = {"copy": "SELECT shop AS id, sum(price) AS price FROM orders GROUP BY ALL"}
+    for _ in range(2):
+        with pytest.raises(InvalidArgument, match=r"has changed from \(id, price\).*--no-rebuild copy"):
+            await shop.run(shop.pipeline(queries, key=None))
+    with duckdb.connect(shop.file) as database:
+        database.execute(remedy)
+    await shop.run(shop.pipeline(queries, key=None), no_rebuild=[] if "DROP" in remedy else ["copy"])
+    await shop.check(queries)
+
+
+@pytest.mark.parametrize("resets", [False, True])
+async def test_a_dropped_table_gets_the_columns_of_the_edited_query(shop, resets):
+    await shop.run({"copy": "SELECT id, age AS price, land FROM users"})
+    with duckdb.connect(shop.file) as database:
+        database.execute("DROP TABLE copy")
+    if resets:
+        await reset_pipeline(shop.client, shop.name, EARLIEST)
+    await shop.run(queries := {"copy": "SELECT land AS id, max(land) AS price FROM users GROUP BY ALL"})
+    await shop.check(queries)
+    with duckdb.connect(shop.file) as database:
+        assert database.table("copy").columns == ["id", "price"]

@@ -398,7 +398,9 @@ async def test_a_128_bit_column_takes_its_whole_range(target, type, lowest):
 
 
 @pytest.mark.parametrize("target", [*DATABASES, "delta", "iceberg"], indirect=True)
-@pytest.mark.parametrize(("stored", "fits"), [("9" + "0" * 33, True), ("-1" + "0" * 34, False)], ids=["fits", "too-large"])
+@pytest.mark.parametrize(
+    ("stored", "fits"), [("9" + "0" * 33, True), ("-1" + "0" * 34, False)], ids=["fits", "too-large"]
+)
 async def test_a_sum_gets_more_decimal_places_if_the_stored_sums_leave_room(target, stored, fits):
     totals = [Decimal(stored), Decimal("0.0001")]
     for scale, total in zip((2, 4), totals, strict=True):

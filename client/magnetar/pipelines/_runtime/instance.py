@@ -146,6 +146,7 @@ class PipelineInstance:
             return
         with self._waiting.on("the schemas of the topics are fetched"):
             await check_mirrored(self._client, self._pipeline)
+        edit.check_keys(self._publishing.filled_sinks)
         if not await edit.apply(self._publishing.columns, self._commit_and_publish):
             return
         self._publishing.hold(())

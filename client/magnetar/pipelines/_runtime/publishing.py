@@ -81,6 +81,11 @@ class Publishing:
         return sum(writer.pending for writer in self._sinks)
 
     @property
+    def filled_sinks(self) -> set[str]:
+        """The sinks whose tables existed at the start, and have received results."""
+        return {writer.sink.name for writer in self._sinks if writer.is_filled}
+
+    @property
     def has_dead_letters(self) -> bool:
         """Whether, after `finish`, results that a sink rejected still have to be committed or published."""
         return self._has_rejected or not all(map(is_sink, results_waiting(self._state)))

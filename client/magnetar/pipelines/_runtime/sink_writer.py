@@ -29,7 +29,7 @@ from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.first_results import first_numbers
 from magnetar.pipelines._state.outbox import PLACEHOLDER, confirm, last_number, set_last_number
 from magnetar.pipelines._state.result_columns import ResultColumns, to_table
-from magnetar.pipelines._state.store import RESULTS, PipelineState
+from magnetar.pipelines._state.store import PIPELINE, RESET_FROM, RESULTS, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.sinks import Conflict, RowsRejected, Sink, SinkRejected, SinkUnavailable
 
@@ -130,6 +130,11 @@ class SinkWriter:
         return self._state.rows(RESULTS + self.sink.name)
 
     @property
+    def is_filled(self) -> bool:
+        """Whether the table existed when the writer was opened, and has received results."""
+        return bool(self._existing and self.has)
+
+    @property
     def is_full(self) -> bool:
         return self.pending_bytes > PENDING_BYTES_MAX
 
@@ -149,6 +154,8 @@ class SinkWriter:
         if read_columns := getattr(self.sink, "columns", None):
             if (columns := await self._read(read_columns, when_unavailable)) is None:
                 return
+            if not columns and not self._rows and (self.is_held or RESET_FROM in self._state.rows(PIPELINE)):
+                self._columns.forget(name)
             self._columns.use_table(name, columns)
             self._is_missing = not columns and not has
             self._existing = {column.name.lower() for column in columns}

@@ -91,6 +91,8 @@ class ResultColumns:
         """Like `_tables`, but with all columns."""
         self.dropped: dict[str, set[str]] = {}
         """For each target of a query on mirrored tables, the result columns that those tables have dropped."""
+        self.forgotten: set[str] = set()
+        """The sinks that were passed to `forget`. They have no former results."""
         self.from_debezium: set[str | None] = set()
         """The targets of the steps that have received messages of Debezium."""
         self._binary: set[tuple[str, str]] = set()
@@ -133,6 +135,12 @@ class ResultColumns:
     def _widens(self, target: str) -> bool:
         sink, columns = self._sinks[target], self._stored.get(target, {}).values()
         return sink.widens or (getattr(sink, "widens_own_tables", False) and all(one.widens for one in columns))
+
+    def forget(self, target: str) -> None:
+        """Forgets the columns of a dropped table, so that the current steps decide those of the new one."""
+        self.forgotten.add(target)
+        if self.types(target):
+            self._keep(target, {})
 
     def use_table(self, target: str, columns: Sequence[Column]) -> None:
         """Checks the following results against the columns that the user or another pipeline created or changed."""

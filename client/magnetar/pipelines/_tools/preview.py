@@ -42,7 +42,8 @@ async def preview_pipeline(
         state = PipelineState()
     options = RunOptions(start=None, drop=drop, no_rebuild=no_rebuild, memory=None, wait=False, report=lambda _: None)
     survey = await Surveyor(client, pipeline, state, options, OutageMonitor(options.report)).survey()
-    return survey.plan, await find_pipeline_columns(client, pipeline, survey.columns)
+    known = survey.columns if survey.columns.spaces else state  # Without an edit, the survey has no table keys.
+    return survey.plan, await find_pipeline_columns(client, pipeline, known)
 
 
 async def find_pipeline_columns(
@@ -51,7 +52,7 @@ async def find_pipeline_columns(
     """Determines the columns of a pipeline. As in a real run, columns stored by an earlier run take precedence.
 
     Args:
-        edited: A state with the columns that an edit has changed.
+        edited: A state with the columns and table keys that the next start will use.
 
     Raises:
         InvalidArgument: A query or a target does not fit the columns.

@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable
 from dataclasses import asdict
 from hashlib import sha256
+from textwrap import dedent
 from typing import Any
 
 from magnetar.pipelines._model.steps import EachStep, SqlStep
@@ -59,6 +60,13 @@ def changed_part(before: StepRecord, now: StepRecord) -> str | None:
     return next((f"function {name}" for name in known if before.functions[name] != now.functions[name]), None)
 
 
+def has_other_casts(before: StepRecord, step: SqlStep) -> bool:
+    """Returns whether a query without a `changed_part` has TRY_CAST in place of CAST, or the reverse."""
+    from magnetar.pipelines._model.plan import query_text, syntax_tree
+
+    return before.query != step.query and query_text(syntax_tree(before.query)) != query_text(syntax_tree(step.query))
+
+
 def _inputs(record: StepRecord) -> list[tuple[str, str]]:
     return sorted((one["topic"], str(one.get("key", "stream"))) for one in record.inputs)
 
@@ -66,7 +74,8 @@ def _inputs(record: StepRecord) -> list[tuple[str, str]]:
 def _digest(function: Callable[..., Any]) -> str:
     """Returns a digest of a function's source without blank lines and comment lines, or "" if it has no source."""
     try:
-        lines = [line.strip() for line in inspect.getsource(function).splitlines()]
+        lines = inspect.getsource(function).splitlines()
     except (OSError, TypeError):
         return ""
-    return sha256("\n".join(line for line in lines if line and not line.startswith("#")).encode()).hexdigest()[:16]
+    code = "\n".join(line.rstrip() for line in lines if line.strip() and not line.lstrip().startswith("#"))
+    return sha256(dedent(code).encode()).hexdigest()[:16]

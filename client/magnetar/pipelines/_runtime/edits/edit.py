@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING
 
 from magnetar.client import Client, InvalidArgument
@@ -106,6 +106,23 @@ class Edit:
     def has_sweeps(self) -> bool:
         return bool(topics_in(self._state, SWEEPS))
 
+    def check_keys(self, filled: Collection[str]) -> None:
+        """Raises InvalidArgument if a reset would mix results with different keys in one of the `filled` sinks."""
+        for step in self._pipeline.queries if self._survey.plan.is_after_reset else ():
+            if step.target not in filled or step.name in self._options.no_rebuild:
+                continue
+            from magnetar.pipelines._sql.running.table_keys import table_key
+
+            now = {*map(str.lower, key_columns(self._pipeline.sinks[step.target].key))}
+            for record in (one for one in step_records(self._state).values() if one.target == step.target):
+                key = record.key or (table_key(self._state, step.target) if record.kind == "changing" else None)
+                if key and now and {*map(str.lower, key)} != now:
+                    raise InvalidArgument(
+                        f"the key of {step.target} has changed from ({', '.join(key)}), so its former rows cannot be "
+                        "deleted: write to another table, drop the table, or empty it and pass "
+                        f"--no-rebuild {step.name} (step=`{step.name}`)"
+                    )
+
     async def finish_earlier(self, store: Commit) -> None:
         """Moves the results of an interrupted rebuild to the outbox, before a further edit outdates them."""
         plans = self._survey.plan.steps.values()
@@ -140,7 +157,7 @@ class Edit:
         rebuild = None
         if (plan.computed or plan.tables or formers) and (rebuild := await self._computed(results, formers)) is None:
             return False
-        await self._carry_out(self._installed(rebuild), commit)
+        await self._carry_out(self._installed(rebuild, results.forgotten), commit)
         return True
 
     async def release(self, commit: Commit) -> bool:
@@ -194,7 +211,7 @@ class Edit:
             if name not in current or changed_part(record, current[name])
         ]
 
-    def _installed(self, rebuild: Rebuild | None) -> Work:
+    def _installed(self, rebuild: Rebuild | None, empty_sinks: Collection[str]) -> Work:
         """Replaces the state of the rebuilt steps, and then records the program."""
         state, plan = self._state, self._survey.plan
         yield from former.retired_by_resets(state)
@@ -209,6 +226,8 @@ class Edit:
             yield from former.retired(state, f"{RUNNING}{name}/")
         if rebuild is not None:
             yield from self._copied(rebuild)
+        # The former keys of a dropped table may not fit the columns of the new one.
+        yield from former.emptied(state, [FORMER_KEYS + sink for sink in sorted(empty_sinks)])
         # The following changes are committed together.
         for topic in self._survey.relearned:
             state.put(COLUMNS, topic, None)

@@ -18,7 +18,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from magnetar.pipelines._model.steps import EachStep, SqlStep
-from magnetar.pipelines._runtime.edits.changes import changed_part, record_of
+from magnetar.pipelines._runtime.edits.changes import changed_part, has_other_casts, record_of
 from magnetar.pipelines._runtime.removed_steps import already_emptied, steps_with_state
 from magnetar.pipelines._state.outbox import last_number
 from magnetar.pipelines._state.processed_rows import Loss
@@ -36,6 +36,7 @@ from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.sinks import key_columns
 
 NEW = "it is new"
+OTHER_CASTS = "its casts have changed"
 
 
 class Action(StrEnum):
@@ -104,6 +105,8 @@ def edited_steps(pipeline: Pipeline, state: PipelineState) -> dict[str, str]:
             found[step.name] = f"its {part} has changed"
         elif step.is_running and step.name not in definitions:
             found[step.name] = NEW if before is None else "it has no state"
+        elif before is not None and not step.streams and has_other_casts(before, step):
+            found[step.name] = OTHER_CASTS  # The state fits, but lacks the rows for which a cast has failed.
         elif before is None and not step.is_running and (records or _has_never_run(pipeline, state, step)):
             found[step.name] = NEW
         elif not step.is_running and not step.session and step.name in definitions:

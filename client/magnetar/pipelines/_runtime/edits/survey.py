@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from magnetar.client import Client, InvalidArgument
 from magnetar.pipelines._model.topic_schema import TopicSchema
 from magnetar.pipelines._runtime.compacted_topics import compacted
-from magnetar.pipelines._runtime.edits.plan import EditPlan, Facts, edited_steps, new_tables, plan_edit
+from magnetar.pipelines._runtime.edits.plan import OTHER_CASTS, EditPlan, Facts, edited_steps, new_tables, plan_edit
 from magnetar.pipelines._runtime.edits.stored_input import StoredInput
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.run_state import RunOptions
@@ -84,8 +84,8 @@ class Surveyor:
         queries = await self._queries(columns)
         unfit = await asyncio.to_thread(self._unfit, queries, changes)
         # The definition of a running query tells more exactly than its record whether its state still fits.
-        running = {step.name for step in self._running}
-        changes = {name: why for name, why in changes.items() if name not in running or why.startswith("its function")}
+        running, unseen = {step.name for step in self._running}, ("its function", OTHER_CASTS)
+        changes = {name: why for name, why in changes.items() if name not in running or why.startswith(unseen)}
         with self._waiting.on("the stored rows of the topics are checked"):
             losses = {topic: loss for topic in pipeline.topics if (loss := await find_loss(client, self._state, topic))}
             targets = [step.target for step in pipeline.queries if not is_sink(step.target)]
