@@ -427,3 +427,13 @@ def test_the_commands_report_a_failed_row_in_their_exit_codes(sqlite_url, addres
     assert json.loads(capfd.readouterr().out)["failures"][0]["key"] == "\\xff"
     assert run_command_line(["outbox", "status", sqlite_url]) == 3
     assert "not a name" in capfd.readouterr().out
+
+
+def test_a_relay_polls_less_often_only_while_its_reads_stay_slow(sqlite_url, client, monkeypatch):
+    relay, pauses_s = Relay(sqlite_url, client), []
+    monkeypatch.setattr(relay, "_sleep", lambda seconds, _: pauses_s.append(seconds))
+    with closing(relay._database):
+        for read_s in 15, 0, 2, 2, 0:
+            monkeypatch.setattr("magnetar.integrations.outbox._relay.monotonic", iter([0, read_s]).__next__)
+            relay._step(client, waits=True)
+    assert pauses_s == [0.1, 0.1, 0.1, 8, 0.1]

@@ -84,6 +84,7 @@ class Relay:
         self._paused_until: dict[str, float] = {}
         self._problems: dict[str, str] = {}
         self._has_read = False
+        self._last_read_s = 0.0
 
     def run(
         self,
@@ -149,12 +150,14 @@ class Relay:
         by_topic = self._read(began)
         if (read_s := monotonic() - began) > READ_AGE_S_MAX:
             by_topic = self._read(monotonic())
+        # A single slow read has probably waited for a lock or a pooler, and says nothing about the cost of the next.
+        cost_s, self._last_read_s = min(read_s, self._last_read_s), read_s
         started = [self._start(client, topic, rows) for topic, rows in by_topic.items()]
         if started:
             self._sleep(SLOW_TOPIC_S, lambda: all(one.done() for one in started))
         elif waits or self._busy:
             # A read that skips a large backlog is slow, and must not occupy the database all the time.
-            pause_s = max(self._poll_interval_s, min(4 * read_s, POLL_INTERVAL_S_MAX))
+            pause_s = max(self._poll_interval_s, min(4 * cost_s, POLL_INTERVAL_S_MAX))
             self._sleep(pause_s, lambda: any(one.done() for one, _ in self._busy.values()))
         return waits or bool(self._busy)
 
