@@ -290,6 +290,40 @@ def test_the_relay_connects_with_timeouts_unless_the_project_has_its_own(shop, c
     assert {"connect_timeout=77", "tcp_user_timeout=30000", "keepalives_idle=10"} <= set(shop.log.split())
 
 
+BEHIND_A_POOLER = """
+    import os
+    import socket
+
+    from django.db.backends.signals import connection_created
+    from django.dispatch import receiver
+
+
+    @receiver(connection_created)
+    def lose_the_server(connection, **_):
+        if os.path.exists("outage"):
+            with socket.socket(fileno=os.dup(connection.connection.fileno())) as duplicate:
+                duplicate.shutdown(socket.SHUT_RDWR)
+
+
+    atomic = client.queue_consumer("jobs", subscription="a", dead_letter=DeadLetter(1))
+    worker(atomic)(transaction.atomic(store))
+"""
+
+
+@pytest.mark.parametrize("subscription", ["p", "a"], ids=["autocommit", "atomic"])
+def test_an_outage_behind_a_pooler_uses_up_no_attempt(shop, client, postgres, subscription):
+    """PgBouncer accepts a connection while PostgreSQL is down, and closes it at its first query."""
+    shop.add("workers.py", FRAGILE_WORKERS + BEHIND_A_POOLER)
+    (shop.folder / "outage").touch()
+    shop.command("magnetar_worker", subscription)
+    with client.producer("jobs") as jobs:
+        jobs.send(b"1")
+    shop.until(lambda: "postponed" in shop.log or "Traceback" in shop.log)
+    (shop.folder / "outage").unlink()
+    wait_until_empty(client, "jobs", subscription, timeout=WAIT_S)
+    assert rows(postgres, "SELECT reference FROM shop_invoice") == [("p1",)]
+
+
 def test_the_broken_connections_of_a_pool_fail_no_handler(shop, client, postgres):
     shop.add("workers.py", FRAGILE_WORKERS)
     shop.add("settings.py", 'DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": {"min_size": 4}}}\n')

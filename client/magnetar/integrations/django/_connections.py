@@ -109,12 +109,18 @@ def _check_pools() -> None:
 
 
 def _is_outage() -> bool:
-    """Returns whether a database on which the handler had an error refuses a new connection."""
+    """Returns whether a database whose connection has failed does not answer on a new connection either.
+
+    A pooler such as PgBouncer accepts connections while its database is down, so only a query reveals the outage. After
+    a failed rollback, `atomic` connects to the pooler again, which clears `errors_occurred`.
+    """
     for connection in _own_connections():
-        if connection.errors_occurred:
+        if connection.errors_occurred or (connection.connection is not None and not connection.is_usable()):
             try:
                 connection.close()
                 connection.ensure_connection()
             except Error:
+                return True
+            if not connection.is_usable():
                 return True
     return False
