@@ -155,3 +155,14 @@ def test_a_token_is_printed_once(cli: Any) -> None:
 
 def test_the_mode_is_shown(cli: Any) -> None:
     assert cli.call("access", "mode").out == "enforce\n"
+
+
+def test_apply_reports_what_a_listed_principal_keeps_beyond_the_file(cli: Any) -> None:
+    cli.call("access", "grant", "token:nia", "produce,consume", "narrow/x/*")
+    cli.call("access", "grant", "token:nia", "admin", "unrelated/x/*")
+    for topics, kept in (("narrow/x/*", "consume"), ("narrow/x/orders", "produce, consume")):
+        file = json.dumps({"grants": [{"principal": "token:nia", "actions": ["produce"], "topics": topics}]}).encode()
+        shown = cli.run("apply", "-", "--dry-run", input=file).err
+        assert f"narrow/x/*: {kept} is not in the file, but stays" in shown
+        assert "unrelated" not in shown
+    assert "stays" not in cli.run("apply", "-", "--prune-grants", "narrow", input=file).err

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum, StrEnum
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -28,6 +29,7 @@ from magnetar.cli.framework.command import (
     fail,
     run_with_client,
 )
+from magnetar.cli.framework.drop_warnings import warn_of_policy
 from magnetar.cli.framework.output import emit_json, emit_table, note, plain
 from magnetar.cli.framework.quantities import (
     human_period,
@@ -216,7 +218,7 @@ def of_topic(
     async def change(client: Client) -> PolicyDescription:
         if not is_confirmed and (values["cleanup"] is not None or "cleanup" in changes["unset"]):
             await _check_empty(client, topic, values["cleanup"] or "delete")
-        return await client.admin.topics.policy(topic, **changes)
+        return await _change(client, "topic", topic, changes)
 
     _run(change, dry_run, output, server, timeout)
 
@@ -245,7 +247,7 @@ def of_namespace(
 ) -> None:
     """Shows or changes a namespace's policy. Its topics inherit the values that they do not set."""
     changes = _changes(values, unset, dry_run)
-    _run(lambda client: client.admin.namespaces.policy(namespace, **changes), dry_run, output, server, timeout)
+    _run(lambda client: _change(client, "namespace", namespace, changes), dry_run, output, server, timeout)
 
 
 @_with_values
@@ -259,11 +261,28 @@ def of_cluster(
 ) -> None:
     """Shows or changes the cluster's policy. Namespaces and topics inherit the values that they do not set."""
     changes = _changes(values, unset, dry_run)
-    _run(lambda client: client.admin.cluster.policy(**changes), dry_run, output, server, timeout)
+    _run(lambda client: _change(client, "cluster", "", changes), dry_run, output, server, timeout)
 
 
 def _changes(values: dict[str, Any], unset: list[Any] | None, dry_run: bool) -> dict[str, Any]:
     return {**values, "unset": [field.name for field in unset or ()], "dry_run": dry_run}
+
+
+async def _change(client: Client, scope: str, name: str, changes: dict[str, Any]) -> PolicyDescription:
+    """Makes the changes, if there are any, and warns if they can drop messages."""
+    from magnetar.client._admin.definitions.keys import POLICY_KEYS
+
+    calls: dict[str, Callable[..., Awaitable[PolicyDescription]]] = {
+        "topic": partial(client.admin.topics.policy, name),
+        "namespace": partial(client.admin.namespaces.policy, name),
+        "cluster": client.admin.cluster.policy,
+    }
+    if not any(POLICY_KEYS[key].keeps for key in VALUES if changes[key] is not None or key in changes["unset"]):
+        return await calls[scope](**changes)
+    before = await calls[scope]()
+    after = await calls[scope](**changes)
+    await warn_of_policy(client, scope, name, before, after)
+    return after
 
 
 def _run(

@@ -25,6 +25,7 @@ from magnetar.cli.framework.command import (
     run_with_client,
     show_list,
 )
+from magnetar.cli.framework.drop_warnings import warn_of_first_subscription
 from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
 from magnetar.cli.framework.position import parse_position, parse_where
 from magnetar.text.format import at_least
@@ -62,6 +63,7 @@ def create(
     async def body(client: Client) -> None:
         from magnetar.client._core.names import checked_name
 
+        await warn_of_first_subscription(client, topic, position, conditions)
         if not dry_run:
             await client.admin.subscriptions.create(
                 topic, subscription, type=type.value if type else None, start=position, where=dict(conditions)

@@ -26,6 +26,7 @@ from magnetar.cli.framework.command import (
     WhereOption,
     run_with_client,
 )
+from magnetar.cli.framework.drop_warnings import warn_of_first_subscription
 from magnetar.cli.framework.output import note
 from magnetar.cli.framework.position import parse_position, parse_where
 from magnetar.cli.framework.waiting import explaining_reads
@@ -128,6 +129,8 @@ async def _report_what_exists(client: Client, options: PrintOptions, *, from_giv
                 f"`magnetar subscriptions seek {options.topic} {options.subscription} --to earliest` moves it to the "
                 "first message"
             )
+        if may_create:
+            await warn_of_first_subscription(client, options.topic, options.start, options.where)
         return
     except TopicNotFound as unknown:
         meant = re.search(r"did you mean .*?\?", str(unknown))

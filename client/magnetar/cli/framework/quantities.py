@@ -38,9 +38,16 @@ def _rate_or_small_number(text: str) -> int:
     return quantities.parse_rate(text)
 
 
+def _period(text: str) -> float:
+    seconds = quantities.parse_period(text)
+    if text.rstrip().endswith("M"):
+        note(f"warning: {text.strip()} means minutes, not months: write minutes as in 30m, or days as in 30d")
+    return seconds
+
+
 parse_rate = _of_option(_rate_or_small_number)
 parse_traffic = _of_option(quantities.parse_traffic)
 parse_byte_limit = _of_option(quantities.parse_byte_limit)
 parse_message_limit = _of_option(quantities.parse_message_limit)
 parse_size = _of_option(quantities.parse_size)
-parse_period = _of_option(quantities.parse_period)
+parse_period = _of_option(_period)

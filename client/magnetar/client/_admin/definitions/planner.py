@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
+from fnmatch import fnmatchcase
 from typing import Any
 
 from magnetar.client._admin.definitions.calls import AdminApi, Progress, about, call, is_schedule, is_under, open_shards
@@ -156,7 +157,7 @@ class Planner:
             # A topic that a Pulsar client created has partitions but no default retention, and looks like any other.
             values["retention"] = timedelta(0)
         for key in dropping_keys(_values(before), values):
-            if _has_messages(found) or (key == "expire_subscriptions" and found.subscriptions):
+            if has_messages(found) or (key == "expire_subscriptions" and found.subscriptions):
                 sources = before[key].source, after[key].source
                 name = topic if "topic" in sources else _namespace_of(topic) if "namespace" in sources else ""
                 self._drops[name, key].add(topic)
@@ -190,7 +191,7 @@ class Planner:
             own = await self._kept(topic, wanted) if is_for_dead_letters else wanted.policy
             policy = await self._topic_policy(found, own)
             await self._check_subscriptions(found, wanted)
-            if not found.subscriptions and _has_messages(found) and drops_once_subscribed(policy):
+            if not found.subscriptions and has_messages(found) and drops_once_subscribed(policy):
                 self._check_first_subscriptions(topic, wanted)
         self._new_subscriptions(topic, wanted, found)
 
@@ -287,6 +288,7 @@ class Planner:
     async def _grants(self, prune_under: str | None) -> None:
         with about("grants"):
             held = await held_grants(self._admin)
+        self._report_kept_grants(held, prune_under)
         steps = []
         for target, actions in self._wanted._grants.items():
             if missing := actions - held.get(target, frozenset()):
@@ -310,6 +312,20 @@ class Planner:
         await self._progress.map(lambda step: call(self._admin, step, dry_run=True), steps)
         self._steps += steps
 
+    def _report_kept_grants(self, held: Mapping[GrantTarget, frozenset[str]], prune_under: str | None) -> None:
+        """Adds a notice for each grant that the file seems to narrow, but that the plan does not revoke."""
+        listed = defaultdict[str, list[str]](list)
+        for target in self._wanted._grants:
+            listed[target.principal].append(target.topics)
+        for target, actions in held.items():
+            unlisted = actions - self._wanted._grants.get(target, frozenset())
+            is_pruned = prune_under is not None and is_under(prune_under, target.topics)
+            if unlisted and not is_pruned and any(fnmatchcase(one, target.topics) for one in listed[target.principal]):
+                self._notices.append(
+                    f"{target}: {', '.join(ordered(unlisted))} is not in the file, but stays: revoke it with "
+                    "--prune-grants or `magnetar access revoke`"
+                )
+
     def _grant_step(self, action: str, target: GrantTarget, actions: frozenset[str]) -> Step:
         keys = {"actions": ordered(actions), "topics": target.topics, "subscriptions": target.subscriptions}
         if action == "grant":
@@ -324,7 +340,7 @@ async def held_grants(admin: AdminApi, principal: str | None = None) -> dict[Gra
     return {GrantTarget(one.principal, one.topics, one.subscriptions): frozenset(one.actions) for one in grants}
 
 
-def _has_messages(topic: TopicDescription) -> bool:
+def has_messages(topic: TopicDescription) -> bool:
     return any(shard.end_offset > shard.start_offset or not shard.end_known for shard in topic.shards)
 
 
