@@ -14,13 +14,13 @@ if TYPE_CHECKING:
 
 async def warn_of_first_subscription(client: Client, topic: str, start: Position, where: Filter) -> None:
     """Warns if a subscription that is about to be created ends the retention of the messages that it skips."""
-    from magnetar.client import EARLIEST, NotAuthorized, TopicNotFound
+    from magnetar.client import EARLIEST, MagnetarError
     from magnetar.client._admin.definitions.keys import drops_once_subscribed, values_of
     from magnetar.client._admin.definitions.planner import has_messages
 
     if start == EARLIEST and not where:
         return
-    with suppress(NotAuthorized, TopicNotFound):
+    with suppress(MagnetarError):  # The command may work without these calls, for example on an older broker.
         found = await client.admin.topics.describe(topic, open_only=True)
         if found.subscriptions or not has_messages(found):
             return
