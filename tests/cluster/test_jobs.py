@@ -159,7 +159,8 @@ def check_order(history: Sequence[tuple[Path, Note]], keys: int) -> None:
         done.setdefault(note.job, note.time) if note.what == DONE else None
         last[note.job] = note.time
     for job, time_s in begun.items():
-        if (before := job - keys) >= 0:
+        # A job can be given up before its first attempt, if the workers that had received it were killed.
+        if (before := next((one for one in range(job - keys, -1, -keys) if one in last), None)) is not None:
             assert done.get(before, last[before]) <= time_s, f"job {job} began before job {before} had ended"
 
 
