@@ -1,6 +1,6 @@
 """Scheduled messages wait while brokers of their schedule are killed: each comes once, and none before its time.
 
-make cluster-test ONLY='tests/cluster/test_scheduled.py -k hour'      # 1,000,000 messages
+make suite NAME=full-size ONLY=tests/cluster/test_scheduled.py      # 1,000,000 messages in an hour
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from cluster.harness import START_S, TAKEOVER_S, Cluster, backlog, until
 
 from magnetar.client import EARLIEST, Client, connect
 from magnetar.client.sync import Client as BlockingClient
+from testing.full_size import sized
 
 TOPIC, SCHEDULE = "reminders", "reminders.later"
 SHARDS = 4
@@ -105,16 +106,10 @@ async def publish_and_receive(servers: str, due: Sequence[int], timeout_s: float
         return receiving.result()
 
 
-@pytest.mark.parametrize(
-    ("messages", "over_s", "kills"),
-    [
-        pytest.param(2_000, 8.0, 1, id="seconds"),
-        pytest.param(1_000_000, 3600.0, 5, id="hour", marks=[pytest.mark.long, pytest.mark.timeout(5400)]),
-    ],
-)
-def test_each_message_comes_once_and_not_before_its_time(
-    cluster: Cluster, messages: int, over_s: float, kills: int
-) -> None:
+@pytest.mark.full_size
+@pytest.mark.timeout(sized(300, 5400))
+def test_each_message_comes_once_and_not_before_its_time(cluster: Cluster) -> None:
+    messages, over_s, kills = sized((2_000, 8.0, 1), (1_000_000, 3600.0, 5))
     random, begin = Random(SEED), time.time() + messages / SENT_PER_S
     due = array("q", (int((begin + random.uniform(0.0, over_s)) * 1e6) for _ in range(messages)))
     peaks = []
