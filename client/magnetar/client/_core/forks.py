@@ -151,7 +151,30 @@ def _before_fork() -> None:
     _at_fork.extend(_connected)
 
 
+def _busy_threads() -> int:
+    """Returns how many threads of this process are not sleeping, including this one. Works only on Linux."""
+    count = 0
+    for file in Path("/proc/self/task").glob("*/stat"):
+        with suppress(OSError):  # The thread has exited.
+            count += not file.read_bytes().rpartition(b") ")[2].startswith(b"S")
+    return count
+
+
+def _wait_for_restarted_threads() -> None:
+    """Waits briefly until the threads that gRPC has started in this child are sleeping.
+
+    `subprocess` with `preexec_fn` closes all files next, and a thread that then begins to poll aborts the child.
+    One thread may wake another during a check, so two checks in a row have to agree.
+    """
+    now = monotonic_clock()
+    deadline = now() + ENDS_S
+    while (_busy_threads() > 1 or _busy_threads() > 1) and now() < deadline:
+        time.sleep(CHECK_S)
+
+
 def _after_fork_in_child() -> None:
+    if _at_fork:
+        _wait_for_restarted_threads()
     _inherited.extend(_at_fork)
     _at_fork.clear()
 
