@@ -301,7 +301,9 @@ def test_percentiles_of_weighted_latencies_are_those_of_the_sorted_values() -> N
         latency_us, count = round(10 ** chance.uniform(0, 8)), chance.randint(1, 3)
         latencies.record(latency_us / 1e6, count)
         values += [latency_us / 1e3] * count
-    exact = duckdb.execute("select quantile_disc(v, [.5, .95, .99, .999, 1]) from unnest(?) t(v)", [values]).fetchone()
+    [exact] = duckdb.execute(
+        "select quantile_disc(v, [.5, .95, .99, .999, 1]) from unnest(?) t(v)", [values]
+    ).fetchall()
     assert list(latencies.figures_ms().values()) == pytest.approx(exact[0], 1e-3)
 
 
