@@ -107,6 +107,20 @@ async def test_a_creation_whose_reply_was_lost_is_recognised(store: FaultyStore,
         await topics.create("public/default/third", 2)
 
 
+async def test_a_shard_of_a_recreated_topic_is_found_before_the_watch_reports_it(
+    store: FaultyStore, topics: TopicCatalog
+) -> None:
+    lagging = make(store)  # Its watch is never started.
+    (former,) = (await topics.create(TOPIC, 1)).shards
+    await topics.mark_deleting(TOPIC)
+    with pytest.raises(RpcError, match="being deleted"):
+        await lagging.layout_with(TOPIC, former.shard_id)
+    await store.txn([], [Delete(KEYSPACE.shard(former.shard_id))])
+    await topics.finish_deleting(TOPIC)
+    record = await topics.create(TOPIC, 1)
+    assert await lagging.layout_with(TOPIC, record.shards[0].shard_id) == record
+
+
 async def test_a_cached_record_follows_the_watch(store: FaultyStore, topics: TopicCatalog) -> None:
     other = make(store)
     await other.create(TOPIC, 1)

@@ -209,10 +209,12 @@ class TopicCatalog:
 
     async def layout_with(self, topic: str, shard_id: int) -> TopicRecord:
         """Like `get`, but rereads the record if it lacks this shard, because a recent reshard may have created the
-        shard.
+        shard, or the cached record may belong to a deleted topic with the same name.
         """
-        record = await self.get(topic)
-        return record if shard_of(record, shard_id) is not None else (await self._cache.read_usable(topic)).record
+        stored = await self._cache.get(topic)
+        if stored is not None and shard_of(stored.record, shard_id) is None:
+            stored = await self._cache.read(topic)
+        return usable(topic, stored).record
 
     async def layout_since(self, topic: str, layout_epoch: int) -> TopicRecord:
         """Like `get`, but rereads the record if it is older than the given layout epoch."""
