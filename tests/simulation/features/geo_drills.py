@@ -17,6 +17,7 @@ from simulation.engine import Site
 from simulation.feature import Feature, Life
 from simulation.features.resharding import reshard
 from simulation.geo_clients import (
+    DEAD,
     JOBS,
     KEYED,
     LATE,
@@ -186,7 +187,7 @@ class GeoDrills(Feature):
         await sites.at(sites.primary, self._find_late_subscription)
         if LATE in history.created_s:  # A switch is refused until it has consumed what the standby may have deleted.
             await sites.at(sites.primary, partial(self._drain, names=[LATE]))
-        await sites.switch()
+        await sites.switch(partial(sites.at, sites.primary, self._catch_up) if history.has_failed_over else None)
         await sites.at(sites.primary, partial(self._drain, names=list(history.created_s)))
         await sites.until(history.missing, "lost")
         for site in SITES:
@@ -215,6 +216,14 @@ class GeoDrills(Feature):
         await asyncio.sleep(geo_scenarios.REPORTED_S * 2 * ("subscribe" in self.extras))
         if any(one.subscription == LATE for one in await client.admin.subscriptions.list(ORDERS)):
             self.history.created_s.setdefault(LATE, self.sites.now())
+
+    async def _catch_up(self, client: Client) -> None:
+        """Protects the subscriptions that the standby had not yet received when it took over, as the manual advises."""
+        await self._drain(client, list(self.history.created_s))
+        if f"{DEAD} redrive" in self.sites.refusal:
+            async with client.stream_consumer(DEAD, subscription="redrive") as letters:
+                for message in await letters.receive_batch(1000, timeout=RECEIVE_S):
+                    await letters.ack(message)
 
     async def _drain(self, client: Client, names: list[str]) -> None:
         async def drain(name: str, topic: str) -> None:
