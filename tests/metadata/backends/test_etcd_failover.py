@@ -7,7 +7,7 @@ import gc
 import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -18,6 +18,7 @@ from magnetar.broker.health.etcd_version import unsupported_members
 from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_channel import WATCH, Connection, NoResponse, Times
+from magnetar.metadata.backends.etcd_endpoints import EndpointChoice
 from magnetar.metadata.store import (
     Changes,
     KeyValue,
@@ -432,23 +433,39 @@ async def test_a_range_that_is_compacted_while_it_is_read_is_read_again(fake_etc
 
 
 @pytest.mark.slow
-async def test_a_lookup_that_outlasts_an_attempt_is_not_started_again(fake_etcd: Any, monkeypatch: Any) -> None:
-    resolved: dict[Connection, float] = {}
+@pytest.mark.parametrize("connects_first", [False, True])
+async def test_a_lookup_that_outlasts_an_attempt_is_not_started_again(
+    fake_etcd: Any, monkeypatch: Any, connects_first: bool
+) -> None:
+    """The first endpoint responds after three attempts. With `connects_first`, it connects as the third one ends."""
+    connections: list[Connection] = []
+    timeouts: list[float] = []
+    responds = asyncio.Event()
     send = Connection._send
 
-    async def after_lookup(connection: Connection, method: Any, request: Any, timeout_s: float, headers: Any) -> Any:
-        left_s = resolved.setdefault(connection, time.monotonic() + 3 * QUICK.attempt_s) - time.monotonic()
-        with suppress(TimeoutError):
-            await asyncio.wait_for(connection.disconnected.wait(), max(0, min(left_s, timeout_s)))
-        if left_s > timeout_s:
-            raise NoResponse("no response in time")
-        return await send(connection, method, request, timeout_s, headers)
+    def was_slow(choice: EndpointChoice, now: float) -> None:
+        timeouts.append(now)
+        if len(timeouts) == 3:
+            responds.set()
 
+    async def after_lookup(connection: Connection, method: Any, request: Any, timeout_s: float, headers: Any) -> Any:
+        if connection not in connections:
+            connections.append(connection)
+        try:
+            await asyncio.wait_for((connection.disconnected if connection.index else responds).wait(), timeout_s)
+        except TimeoutError:
+            raise NoResponse("no response in time") from None
+        return await send(connection, method, request, WAIT_S, headers)
+
+    monkeypatch.setattr(EndpointChoice, "was_slow", was_slow)
     monkeypatch.setattr(Connection, "_send", after_lookup)
+    monkeypatch.setattr(
+        Connection, "is_established", property(lambda one: connects_first and one.index == 0 and len(timeouts) == 3)
+    )
     url = f"etcd://localhost:{fake_etcd.port},LOCALHOST:{fake_etcd.port}"
     async with await EtcdMetadata.open(url, times=QUICK, open_s=WAIT_S) as store:
         assert await store.get("a") is None
-        assert sorted(connection.disconnected.is_set() for connection in resolved) == [False, True]
+        assert [connection.disconnected.is_set() for connection in connections] == [False, True]
 
 
 async def test_etcd_reports_its_release_and_the_metadata_server_has_none(etcd: Any, metadata_server: Any) -> None:

@@ -594,6 +594,8 @@ class EtcdChannel:
             index, wait_s = self._choice.next(self.clock())
             await asyncio.sleep(wait_s)
             newest = next((one for one in lookups if one.index == index), None)
+            # A slow lookup can end at the last moment of this attempt, and leave the endpoint no time to respond.
+            was_looking_up = newest is not None and not newest.is_established
             if newest is None:
                 newest = self._new_connection(index)
                 lookups[newest] = asyncio.create_task(newest.look_up(), name=f"metadata-lookup {newest.endpoint}")
@@ -602,7 +604,7 @@ class EtcdChannel:
                 if lookup.done():
                     return connection
             self._choice.was_slow(self.clock())
-            if newest.is_established:
+            if newest.is_established and not was_looking_up:
                 self._failed(index, NoResponse("no response in time"))
                 self._abandon(newest, lookups)
             else:
