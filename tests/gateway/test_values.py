@@ -10,6 +10,8 @@ from pydantic import BaseModel
 
 from magnetar.client import LATEST, Schema, SchemaMismatch
 from magnetar.client.schema import prefix_of
+from magnetar.gateway.core import leased_queue, values
+from testing.broker_world import PATIENCE_S
 from testing.gateway_world import JSONL
 
 pytestmark = pytest.mark.process
@@ -28,6 +30,12 @@ SCHEMAS = [
     (JSON, {"file_name": NAME}),
     (SourceContext, SourceContext(file_name=NAME)),
 ]
+
+
+@pytest.fixture(autouse=True)
+def patient_lookups(monkeypatch):
+    """A message has no value if the lookup of its schema times out."""
+    monkeypatch.setattr(values, "LOOKUP_S", PATIENCE_S)
 
 
 async def messages_of(client, topic, schema):
@@ -61,12 +69,13 @@ async def test_a_typed_message_has_a_value_in_every_response(gateway, client, to
     assert first.payload == copy.payload
 
 
-async def test_only_valid_json_becomes_a_value_and_it_keeps_its_digits(gateway, client, topic):
+async def test_only_valid_json_becomes_a_value_and_it_keeps_its_digits(gateway, client, topic, monkeypatch):
+    monkeypatch.setattr(leased_queue, "LINGER_S", PATIENCE_S)
     prefix = prefix_of((await client.admin.schemas.register(f"{topic}-value", Schema.json("{}"))).id)
     exact = prefix + b"[\r\n0.12345678901234567890123]"
     for body in (exact, prefix + b'1,"id":"x"', prefix + b"NaN", prefix_of(2**31 - 1) + b"1", b"1"):
         await gateway.publish(body)
-    page = json.loads((await gateway.on_queue("pull", max_messages=10)).text, parse_float=Decimal)
+    page = json.loads((await gateway.on_queue("pull", max_messages=5, wait=PATIENCE_S)).text, parse_float=Decimal)
     assert [one.get("value") for one in page["messages"]] == [[Decimal("0.12345678901234567890123")], *[None] * 4]
 
 
