@@ -9,7 +9,13 @@ pytestmark = pytest.mark.together
 
 
 def test_crashed_brokers_are_a_notice_and_keep_the_last_broker_from_being_restarted(tmp_path):
-    settings = {"broker": {"ensemble_size": 1, "write_quorum": 1, "ack_quorum": 1, "lease_s": 2}}
+    # Only the brokers that are killed have a short lease, because a stalled broker would count as down too.
+    settings = {
+        "bookie": {"lease_s": 30},
+        "broker": {"ensemble_size": 1, "write_quorum": 1, "ack_quorum": 1, "lease_s": 30, "failure_detection": "false"},
+        "broker1": {"lease_s": 2},
+        "broker2": {"lease_s": 2},
+    }
     with Cluster(tmp_path, bookies=1, brokers=4, settings=settings) as cluster, cluster.connect() as client:
 
         def run(command):
@@ -32,7 +38,8 @@ def test_crashed_brokers_are_a_notice_and_keep_the_last_broker_from_being_restar
         code, text = run("cluster check-rollout")
         assert (code, "would stop the cluster" in text) == (1, True)
 
-        cluster.restart("broker1")
+        cluster.launch("broker1", "--set", "lease_s=30")
+        cluster.wait_ready("broker1")
         assert client.admin.cluster.check_rollout() == ()
         assert client.admin.cluster.check_ports().problems == ()
         assert client.admin.brokers.forget("broker2", dry_run=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import pickle
 from datetime import UTC, datetime, timedelta
 
@@ -21,6 +22,7 @@ from magnetar.client import (
     sync,
 )
 from magnetar.client._producer.shard_producer import ShardProducer
+from magnetar.client._transport import reconnect
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.store import Put
@@ -143,7 +145,8 @@ async def test_simultaneous_sends_store_one_message_and_all_return_its_id(broker
 
 async def test_a_first_message_that_never_becomes_durable_does_not_count(cluster, broker, client, monkeypatch):
     spare = await cluster.start_broker("spare")
-    await client.admin.topics.describe(TOPIC)
+    await eventually(lambda: len(broker.view.brokers()) == 2)
+    await send(client, [])  # The lookup tells the client of the spare broker.
     appended = []
     with monkeypatch.context() as patched:
         patched.setattr(ManagedLog, "append", lambda self, batch: appended.append(self))
@@ -241,10 +244,13 @@ async def test_a_key_is_new_again_after_the_window(pass_time, broker, client):
 async def test_at_the_limit_new_keys_are_refused_and_old_ones_kept(pass_time, client, monkeypatch, limit):
     monkeypatch.setattr(idempotency, limit, 2)
     monkeypatch.setattr(idempotency, "FULL_RETRY_MS", 10)
-    async with client.producer(TOPIC) as producer, client.producer(TOPIC, timeout=0.5) as hasty:
+    async with client.producer(TOPIC) as producer, client.producer(TOPIC) as hasty:
         first, _ = [await producer.send(b"", key="k", idempotency_key=one) for one in "ab"]
-        with pytest.raises(QuotaExceeded, match=r"too many idempotency keys.*idempotency_window"):
-            await hasty.send(b"", key="k", idempotency_key="c")
+        with monkeypatch.context() as patched:  # The timeout expires once the broker has refused the message.
+            patched.setattr(reconnect, "SILENCE_S", 0.1)
+            patched.setattr(ShardProducer, "_deadline", lambda self: math.inf if self.quota is None else 0.0)
+            with pytest.raises(QuotaExceeded, match=r"too many idempotency keys.*idempotency_window"):
+                await hasty.send(b"", key="k", idempotency_key="c")
         assert await producer.send(b"", key="k", idempotency_key="a") == first
         await producer.send(b"plain", key="k")
         pass_time(11)

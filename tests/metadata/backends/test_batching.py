@@ -13,7 +13,7 @@ from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends import etcd as etcd_module
 from magnetar.metadata.backends.batching import IndependentTxns, Txn
 from magnetar.metadata.backends.etcd import EtcdMetadata
-from magnetar.metadata.backends.etcd_channel import Connection
+from magnetar.metadata.backends.etcd_channel import Connection, Times
 from magnetar.metadata.store import Delete, DeletePrefix, LeaseExpired, MetadataUnavailable, Put, absent, exists
 from magnetar.runtime.batcher import UNBATCHED_MAX, Batcher, BatchRejected
 from testing.memory_store import MemoryStore
@@ -90,6 +90,7 @@ async def test_cancelled_callers_do_not_affect_the_others_of_their_batch():
 @pytest.fixture
 async def served(served_engine, request, tmp_path, clock):
     async with await served_engine.open(request, tmp_path, clock) as store:
+        store._channel.times = Times(attempt_s=30.0, call_s=30.0)  # A retry would count as another call.
         yield store
 
 

@@ -231,8 +231,12 @@ async def test_revoking_a_lease_without_an_answer_has_an_unknown_outcome(alone: 
         assert lease.lost
 
 
-async def test_a_late_renewal_keeps_the_connection_to_an_endpoint_that_serves_requests(etcd, clock, monkeypatch):
+async def test_a_late_renewal_keeps_the_connection_to_an_endpoint_that_serves_requests(fake_etcd, clock, monkeypatch):
+    """The endpoint runs in this process, because one that stalls on its own would rightly be disconnected."""
     receive, renewed = EtcdStream.receive, asyncio.Event()
+    lease = {"header": fake_etcd.header(), "id": 1, "ttl": 3}
+    fake_etcd.responses["Lease/LeaseGrant"] = lambda request: pb.LeaseGrantResponse(**lease).SerializeToString()
+    fake_etcd.responses["Lease/LeaseKeepAlive"] = lambda request: pb.LeaseKeepAliveResponse(**lease).SerializeToString()
 
     async def late(stream):
         until = time.monotonic() + 1.5  # Twice the timeout of a renewal.
@@ -243,7 +247,7 @@ async def test_a_late_renewal_keeps_the_connection_to_an_endpoint_that_serves_re
         return response
 
     monkeypatch.setattr(EtcdStream, "receive", late)
-    async with await EtcdMetadata.open(f"etcd://{etcd.address}", clock=clock) as store:
+    async with await EtcdMetadata.open(fake_etcd.url, times=Times(WAIT_S, WAIT_S), clock=clock) as store:
         connection = await store._channel.connected(None)
         await store.grant_lease(3)
         await asyncio.wait_for(renewed.wait(), WAIT_S)

@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 from metadata.conftest import Etcd
 
+from magnetar.metadata.backends import etcd_lease
 from magnetar.metadata.backends.etcd import EtcdMetadata
+from magnetar.metadata.backends.etcd_channel import Times
 from magnetar.metadata.backends.etcd_login import HEADERS, EtcdUser, Login, LoginRejected
 from magnetar.metadata.store import MetadataError, MetadataUnavailable, Put, absent
 from testing.etcd_programs import etcd_program
@@ -52,10 +54,13 @@ async def next_value(watch):
 
 
 @pytest.mark.process
-async def test_calls_watches_and_leases_outlive_expired_tokens_on_one_connection(secured, user, tmp_path):
+async def test_calls_watches_and_leases_outlive_expired_tokens_on_one_connection(secured, user, tmp_path, monkeypatch):
+    # A slow response must end neither the connection nor the lease.
+    monkeypatch.setattr(etcd_lease.LeaseTerm, "response_s", 30.0)
+    monkeypatch.setattr(etcd_lease, "RENEWALS", 10)
     (tmp_path / "key").write_text("secret")
     secured.start_with_users(f"--auth-token=jwt,priv-key={tmp_path / 'key'},sign-method=HS256,ttl=2s")
-    async with await EtcdMetadata.open(secured.url, user=user) as store:
+    async with await EtcdMetadata.open(secured.url, times=Times(attempt_s=30.0, call_s=30.0), user=user) as store:
         connection = await store._channel.connected(None)
         lease = await store.grant_lease(4)
         secured.control("auth", "enable")

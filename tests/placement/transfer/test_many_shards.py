@@ -12,13 +12,13 @@ from prometheus_client import CollectorRegistry
 from magnetar.client import connect
 from magnetar.client._transport import reconnect
 from magnetar.metadata.backends.etcd import EtcdMetadata
-from magnetar.metadata.backends.etcd_channel import Connection
+from magnetar.metadata.backends.etcd_channel import Connection, Times
 from magnetar.metadata.server.server import MetadataServer
 from magnetar.metadata.store import Delete
 from magnetar.native import handshake
 from magnetar.native.produce import ProduceSession
 from magnetar.placement import opening_queue
-from magnetar.placement.transfer import failover, incoming
+from magnetar.placement.transfer import failover, incoming, target_calls
 from magnetar.runtime import batcher
 from magnetar.runtime.batcher import UNBATCHED_MAX
 from magnetar.shard.shard import ServedShard
@@ -33,7 +33,8 @@ QUIET = {"share_after_s": 3600, "trim_interval_s": 3600, "lease_s": 60}
 async def served_cluster(tmp_path):
     async with await MetadataServer.open(tmp_path / "metadata", "127.0.0.1:0", CollectorRegistry()) as server:
         cluster = Cluster(tmp_path)
-        cluster.store = FaultyStore(await EtcdMetadata.open(f"etcd://{server.address}"))
+        times = Times(attempt_s=PATIENCE_S, call_s=PATIENCE_S)  # The server shares a busy event loop.
+        cluster.store = FaultyStore(await EtcdMetadata.open(f"etcd://{server.address}", times=times))
         async with cluster:
             for number in range(3):
                 await cluster.start_bookie(f"bookie{number}")
@@ -166,7 +167,11 @@ async def test_shards_are_handed_off_together_whatever_happens_to_the_batch(clus
             await asyncio.Event().wait()
         return await plan(topic, shard_id, epoch)
 
+    for module, timeout in (target_calls, "READY_S"), (incoming, "SILENCE_S"), (incoming, "BATCH_S"):
+        monkeypatch.setattr(module, timeout, PATIENCE_S)
     if problem == "one is slow":
+        # With the topic and ledger ids at hand, the target prepares the other shards before any timer can fire.
+        await plan(await b.topics.get(TOPICS[0]), shards[0], 2)
         slow.add(shards[-1])
         monkeypatch.setattr(incoming, "BATCH_S", 0.1)
     monkeypatch.setattr(a.peers, "call", count)
