@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection
+from itertools import count
 from uuid import UUID, uuid4
 
 import pytest
@@ -29,6 +30,7 @@ from magnetar.client import (
 from magnetar.client.app import shared
 from magnetar.client.sync import connect
 from magnetar.client.testing import StandaloneServer
+from testing.ports import free_port
 
 pytestmark = pytest.mark.process
 
@@ -57,11 +59,6 @@ def until(condition):
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
 
 
 def probe(port, path):
@@ -230,11 +227,12 @@ def test_the_coroutine_that_a_plain_handler_returns_also_runs_inside_around(app)
 
 
 async def test_sends_that_wait_for_the_cluster_leave_the_threads_of_the_event_loop_free():
-    app = shared(f"127.0.0.1:{free_port()}", timeout=3)
+    app = shared(f"127.0.0.1:{free_port()}", timeout=0.2)
     sends = [asyncio.create_task(app.producer("down").asend(b"x")) for _ in range(33)]
-    await asyncio.sleep(0)
-    await asyncio.to_thread(int)
-    ended = sum(one.done() for one in sends)
+    with app._connection.lock:  # The sends wait in their threads, and their timeout has not begun.
+        await asyncio.sleep(0)
+        await asyncio.wait_for(asyncio.to_thread(int), WAIT_S)
+        ended = sum(one.done() for one in sends)
     errors = await asyncio.gather(*sends, return_exceptions=True)
     app.close()
     assert (ended, {type(one) for one in errors}) == (0, {ClusterUnavailable})
@@ -364,7 +362,7 @@ async def test_a_stopped_consumer_stops_all_workers_of_an_asyncio_client(server)
         assert (await client.admin.subscriptions.describe("async-a", "work")).backlog_messages == 0
 
 
-def test_drain_runs_the_handler_in_this_thread_and_raises_its_error(app):
+def test_drain_runs_the_handler_in_this_thread_and_raises_its_error(app, monkeypatch):
     jobs, seen = app.producer("drained", schema=dict), []
     queue = app.queue_consumer("drained", subscription="work", schema=dict, dead_letter=DeadLetter(after=1))
     jobs.send({"left": 2})
@@ -379,8 +377,15 @@ def test_drain_runs_the_handler_in_this_thread_and_raises_its_error(app):
     assert testing.drain(queue, handle) == 3
     assert seen == [(left, threading.current_thread()) for left in (2, 1, 0)]
     jobs.send({"left": 0})
+    postponed, seconds = [], count()
+
+    def now():
+        """Stands still until the handler has run, because an earlier timeout would have another reason."""
+        return next(seconds) if postponed else 0
+
+    monkeypatch.setattr("magnetar.client.testing._handlers.monotonic_clock", lambda: now)
     with pytest.raises(TimeoutError, match="its backlog is 1"):
-        testing.drain(queue, lambda message: queue.postpone(message, "1h"), timeout=0.3)
+        testing.drain(queue, lambda message: postponed.append(queue.postpone(message, "1h")), timeout=3)
 
 
 def test_a_message_is_built_from_a_value():

@@ -248,14 +248,34 @@ FRAGILE_WORKERS = """
         raise ValueError(f"attempt {context.attempt}")
 """
 
+THIRD_CALLS_WAIT = """
+    import os
+    import time
+
+    from django.db.models.signals import pre_save
+    from django.dispatch import receiver
+
+    saved = []
+
+
+    @receiver(pre_save, sender=Invoice)
+    def wait_for_the_restart(instance, **_):
+        saved.append(instance.reference)
+        while saved.count(instance.reference) > 2 and not os.path.exists("restarted"):
+            time.sleep(0.05)
+"""
+"""A call would use up its attempt if the database returned between its failure and the worker's check for an outage."""
+
 
 def test_a_restart_of_the_database_makes_no_dead_letters_but_a_failing_task_does(shop, client, postgres):
-    shop.add("workers.py", FRAGILE_WORKERS)
+    shop.add("workers.py", FRAGILE_WORKERS + THIRD_CALLS_WAIT)
     shop.add("settings.py", 'TASKS["default"]["OPTIONS"] = {"ATTEMPTS": 2, "RETRY_DELAY": 0.1, "OUTBOX": None}\n')
     workers = shop.command("magnetar_worker")
 
     def handled(count):
         shop.until(lambda: rows(postgres, "SELECT count(*) FROM shop_invoice") == [(2 * count,)])
+        for subscription in "pc":  # A row is visible before its handler has the database's response.
+            wait_until_empty(client, "jobs", subscription, timeout=WAIT_S)
 
     with client.producer("jobs") as jobs:
         jobs.send(b"1")
@@ -270,6 +290,7 @@ def test_a_restart_of_the_database_makes_no_dead_letters_but_a_failing_task_does
         shop.until(lambda: shop.log.count("postponed") >= 4)
         assert stored(client, "jobs.p.dead") == []
         postgres.start()
+        (shop.folder / "restarted").touch()
         handled(3)
     shop.manage("shell", "-c", "from shop.workers import fail; fail.enqueue()")
     with client.queue_consumer("tasks.default.tasks.dead", subscription="s", start="earliest") as dead:

@@ -32,6 +32,7 @@ from magnetar.v1.admin_pb2 import SkipMessagesRequest
 from testing.forked_standalone import standalone
 from testing.ports import free_port
 from testing.postgres_server import postgres_server
+from testing.timeouts import quotas_reported_early
 
 WAIT_S = 60.0
 
@@ -378,7 +379,7 @@ def test_a_blocked_topic_does_not_stop_other_topics(sqlite_url, address, client,
     with transaction(sqlite_url) as connection:
         for _ in range(8):
             Outbox(topic).send(connection, bytes(1 << 20), key="k")
-    with connect(address, timeout=2) as own, running(relay := Relay(sqlite_url, own)):
+    with quotas_reported_early(), connect(address) as own, running(relay := Relay(sqlite_url, own)):
         until(lambda: relay._problems)
         blocked = status(sqlite_url).rows
         with transaction(sqlite_url) as connection:

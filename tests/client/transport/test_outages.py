@@ -13,6 +13,7 @@ from magnetar.client._transport import reconnect
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import common_pb2
 from testing.scripted_broker import ScriptedCluster, Shard, error
+from testing.steady_clock import steady_clock  # noqa: F401
 from testing.timeouts import outages_reported_after
 
 
@@ -121,6 +122,7 @@ async def test_only_who_may_create_a_topic_does(cluster: ScriptedCluster, client
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_a_send_outlasts_its_timeout_while_other_shards_keep_recovering(cluster, client, monkeypatch) -> None:
     """A broker that takes over thousands of shards may need longer than the timeout for the last one."""
     monkeypatch.setattr(reconnect, "SILENCE_S", 0.1)
