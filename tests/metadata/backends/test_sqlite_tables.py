@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sqlite3
 import tempfile
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
@@ -55,9 +56,12 @@ def check(tables: Tables, model: Model, span: Span) -> None:
     assert list(tables.scan(EVERYTHING)) == list(model.snapshots[tables.revision].values())
     for at in range(max(1, tables.compacted), tables.revision + 1):
         expected = [version for key, version in model.snapshots[at].items() if key in span]
-        assert list(tables.scan(span, at=at)) == expected
-        assert list(tables.scan(span, at=at, limit=2)) == expected[:2]
-        assert tables.count(span, at=at) == len(expected)
+        for recent_max in (-1, tables.revision):
+            with patch.object(sqlite_tables, "RECENT_REVISIONS_MAX", recent_max):
+                assert list(tables.scan(span, at=at)) == expected
+                assert list(tables.scan(span, at=at, limit=2)) == expected[:2]
+                assert list(tables.scan(span, at=at, keys_only=True)) == [one._replace(value=b"") for one in expected]
+                assert tables.count(span, at=at) == len(expected)
     first = max(0, tables.compacted)
     expected = [revision for revision in model.revisions if revision.number >= first]
     found = list(tables.revisions(first))
@@ -186,3 +190,19 @@ def test_a_migration_that_is_cut_off_has_changed_nothing(tmp_path: Path, monkeyp
     tables = Tables(path)
     assert tables.get("/ä".encode()) is not None
     tables.close()
+
+
+def test_a_page_of_a_recent_revision_costs_no_more_with_a_long_history(tmp_path: Path) -> None:
+    def instructions(versions: int) -> int:
+        with closing(Tables(tmp_path / f"{versions}.sqlite")) as tables:
+            tables.begin()
+            for number in range(100 * versions):
+                tables.put(b"%d" % (number % 100), b"")
+                tables.end_request()
+            executed: list[None] = []
+            tables._connection.set_progress_handler(lambda: executed.append(None), 1)
+            assert len(list(tables.scan(EVERYTHING, at=tables.revision - 5, limit=50))) == 50
+            assert tables.count(EVERYTHING, at=tables.revision - 5) == 100
+            return len(executed)
+
+    assert instructions(20) < 1.2 * instructions(2)

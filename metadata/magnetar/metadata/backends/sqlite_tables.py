@@ -30,6 +30,11 @@ FIRST_REVISION = 1
 WAL_BYTES_MAX = 16 << 20
 SWEEP_VERSIONS_MAX = 1024
 """The maximum number of compacted versions deleted in one step."""
+RECENT_REVISIONS_MAX = 2_000
+"""A read of a revision that is at most this old corrects the current versions by the changes since then.
+
+A read of an older revision visits the whole history of its keys, which is too slow for the pages of every listing.
+"""
 
 _SCHEMA = """
 CREATE TABLE facts (name TEXT PRIMARY KEY, value INTEGER NOT NULL);
@@ -68,6 +73,13 @@ DROP TABLE old_facts
 """
 
 _COLUMNS = "key, value, create_revision, revision, version, lease_id"
+
+# These conditions select versions relative to the revision :at.
+_CURRENT = "INDEXED BY current_versions WHERE until IS NULL"
+_CURRENT_AND_OLDER = f"{_CURRENT} AND revision <= :at"
+_CURRENT_AND_NEWER = "INDEXED BY versions_in_order WHERE revision > :at AND until IS NULL"
+_ENDED_SINCE = "INDEXED BY ended_versions WHERE until IS NOT NULL AND until > :at AND revision <= :at"
+_IN_HISTORY = "INDEXED BY versions_of_key WHERE revision <= :at AND (until IS NULL OR until > :at)"
 
 
 class Version(NamedTuple):
@@ -254,14 +266,23 @@ class Tables:
         The tables must not be modified until the iterator is exhausted or closed.
         """
         columns = _COLUMNS.replace("value", "x''") if keys_only else _COLUMNS
-        where, values = _visible(span, at)
-        query = f"SELECT {columns} FROM versions {where} ORDER BY key LIMIT ?"
-        return map(Version._make, self._connection.execute(query, (*values, limit or -1)))
+        parts = [_CURRENT_AND_OLDER, _ENDED_SINCE] if self._is_recent(at) else [_IN_HISTORY if at else _CURRENT]
+        query = " UNION ALL ".join([_select(columns, part, span) for part in parts])
+        values = {"low": span.low, "high": span.high, "at": at, "limit": limit or -1}
+        return map(Version._make, self._connection.execute(f"{query} ORDER BY key LIMIT :limit", values))
 
     def count(self, span: Span, *, at: int = 0) -> int:
-        where, values = _visible(span, at)
-        count: int = self._connection.execute(f"SELECT count(*) FROM versions {where}", values).fetchone()[0]
-        return count
+        def count_of(condition: str) -> int:
+            values = {"low": span.low, "high": span.high, "at": at}
+            return int(self._connection.execute(_select("count(*)", condition, span), values).fetchone()[0])
+
+        if self._is_recent(at):
+            # Unlike _CURRENT_AND_OLDER, _CURRENT is counted from its index alone.
+            return count_of(_CURRENT) - count_of(_CURRENT_AND_NEWER) + count_of(_ENDED_SINCE)
+        return count_of(_IN_HISTORY if at else _CURRENT)
+
+    def _is_recent(self, at: int) -> bool:
+        return at > 0 and self.revision - at <= RECENT_REVISIONS_MAX
 
     def revisions(self, first: int) -> Generator[Revision, None, None]:
         """Yields the revisions starting at `first`, oldest first.
@@ -418,11 +439,7 @@ class Tables:
         self._connection.execute("UPDATE facts SET value = ? WHERE name = ?", (value, name))
 
 
-def _visible(span: Span, at: int) -> tuple[str, tuple[bytes | int, ...]]:
-    """Returns the SQL condition and parameters that select the versions in `span` visible at revision `at`."""
-    keys: tuple[bytes, ...] = (span.low,) if span.high is None else (span.low, span.high)
-    upper = "" if span.high is None else " AND key < ?"
-    if not at:
-        return f"INDEXED BY current_versions WHERE until IS NULL AND key >= ?{upper}", keys
-    now = "revision <= ? AND (until IS NULL OR until > ?)"
-    return f"INDEXED BY versions_of_key WHERE key >= ?{upper} AND {now}", (*keys, at, at)
+def _select(columns: str, condition: str, span: Span) -> str:
+    """Returns a query for the versions in `span` that meet the condition. Its parameters are :low, :high and :at."""
+    upper = "" if span.high is None else " AND key < :high"
+    return f"SELECT {columns} FROM versions {condition} AND key >= :low{upper}"

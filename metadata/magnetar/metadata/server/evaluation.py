@@ -88,7 +88,7 @@ def run_range(tables: Tables, request: RangeRequest) -> RangeResponse:
     by_value = request.sort_target == RangeRequest.SORT_TARGET_VALUE
     found = list(_bounded(tables.scan(span, at=at, limit=wanted, keys_only=request.keys_only and not by_value)))
     response.count = tables.count(span, at=at) if len(found) == wanted else len(found)
-    found = _sorted(request, [version for version in found if _is_chosen(request, version)])
+    found = _sorted(request, [version for version in found if _is_chosen(request, version)] if chooses else found)
     if len(found) > request.limit > 0:
         del found[request.limit :]
         response.more = True
