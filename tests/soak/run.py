@@ -162,6 +162,6 @@ if __name__ == "__main__":
     arguments.folder.joinpath("logs").mkdir(parents=True)
     logging.basicConfig(filename=arguments.folder / "logs/clients.log", format="%(asctime)s %(name)s %(message)s")
     structlog.configure(logger_factory=structlog.stdlib.LoggerFactory())
-    with Deployment(arguments.folder.resolve()) as deployment:
+    with Deployment(arguments.folder.resolve(), arguments.topics) as deployment:
         probe_every_loop(deployment.probes)
         sys.exit(asyncio.run(main(deployment, arguments)))
