@@ -101,7 +101,9 @@ class Availability(Feature):
             for payload in self._payloads:
                 await producer.send(payload)
                 await asyncio.sleep(0.5)  # The broker needs time to start the next segment.
-        self._ledgers = sorted(one.ledger for one in await client.admin.ledgers.list(TOPIC) if one.bytes)
+        filled = sorted(one.ledger for one in await client.admin.ledgers.list(TOPIC) if one.bytes)
+        # A broker whose watch lags can put a ledger on the bookie that has just stopped. That ledger need not move.
+        self._ledgers = [number for number in filled if CUT_OFF not in self._copies.ledgers[number].bookies()]
         await client.admin.rebalance.auto(delay=DELAY_S)
 
     async def _until_spread(self, over: str) -> None:
