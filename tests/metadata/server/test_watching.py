@@ -12,7 +12,7 @@ import pytest
 
 from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.server import watch_stream, watches
-from magnetar.metadata.server.server import MetadataServer
+from magnetar.metadata.server.server import PROGRESS_EVERY_REVISIONS, MetadataServer
 
 WAIT_S = 30.0
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -323,6 +323,14 @@ async def test_quiet_watches_get_progress_answers_on_request(
     assert (response.watch_id, response.header.revision, len(response.events)) == (1, revision, 0)
     stream.send_progress()
     assert {(await watcher.read()).watch_id for _ in range(2)} == {1, 2}
+
+
+@pytest.mark.slow
+async def test_a_quiet_watch_of_a_busy_store_keeps_a_recent_position(watcher: Watcher, put: Any) -> None:
+    await watcher.create(key=b"quiet", progress_notify=True)
+    revisions = [await put(b"busy") for _ in range(PROGRESS_EVERY_REVISIONS)]
+    response = await watcher.read()
+    assert (response.header.revision, len(response.events)) == (revisions[-1], 0)
 
 
 async def test_a_large_revision_is_sent_in_fragments_to_clients_that_accept_them(

@@ -45,6 +45,8 @@ LEASES_MAX = 100_000
 STREAMS_MAX = 4096
 """The maximum number of watch streams and, separately, of keep-alive streams."""
 PROGRESS_EVERY_S = 600.0
+PROGRESS_EVERY_REVISIONS = 250
+"""A busy store reports progress sooner, because a watch that reconnects reads all revisions since its last report."""
 HOUSEKEEPING_EVERY_S = 5.0
 RECEIVED_BYTES_MAX = checks.REQUEST_BYTES_MAX + (512 << 10)
 _OPTIONS = {"grpc.max_receive_message_length": RECEIVED_BYTES_MAX, "grpc.max_send_message_length": -1}
@@ -411,11 +413,11 @@ class MetadataServer:
 
     async def _keep_house(self) -> None:
         clock = self._engine.clock
-        progress_at = clock() + PROGRESS_EVERY_S
+        progress_at, reported = clock() + PROGRESS_EVERY_S, self._watches.revision
         while True:
             await asyncio.sleep(HOUSEKEEPING_EVERY_S)
-            if clock() >= progress_at:
-                progress_at = clock() + PROGRESS_EVERY_S
+            if clock() >= progress_at or self._watches.revision - reported >= PROGRESS_EVERY_REVISIONS:
+                progress_at, reported = clock() + PROGRESS_EVERY_S, self._watches.revision
                 for stream in self._streams:
                     stream.send_progress()
             try:
