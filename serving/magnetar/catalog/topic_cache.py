@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -14,6 +15,8 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.outage import LastKnownRecords, read_or_recall
 from magnetar.metadata.store import Compare, MetadataStore, absent, unchanged
+from magnetar.runtime.shielding import shield
+from magnetar.runtime.tasks import TaskSet
 
 CACHED_TOPICS_MAX = 100_000
 
@@ -48,6 +51,7 @@ class TopicCache:
         self._keyspace = keyspace
         self._topics: OrderedDict[str, StoredTopic] = OrderedDict()
         self._reads: dict[str, set[_Read]] = {}
+        self._tasks = TaskSet()
 
     async def get(self, topic: str) -> StoredTopic | None:
         """Returns the record, which lags the store by no more than the watch does, or None if there is no such
@@ -59,10 +63,19 @@ class TopicCache:
         # Do not trust a cached record that says "restoring". The watch may lag, and a topic must be usable as soon as
         # `magnetar tier restore` has returned.
         if stored is None or stored.record.restoring or (stored.record.deleting and not self._has_session()):
-            read, recall = partial(self.read, topic), partial(self._recall, topic)
+            read, recall = partial(self._fill, topic), partial(self._recall, topic)
             return await read_or_recall(read, recall, has_session=self._has_session())
         self._topics.move_to_end(topic)
         return stored
+
+    def _fill(self, topic: str) -> asyncio.Future[StoredTopic | None]:
+        """Starts a read that continues if its caller stops waiting, until the store responds or times out.
+
+        Otherwise a slow store would never fill the cache, and every request would wait for it again.
+        """
+        task = self._tasks.spawn(self.read(topic))
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # The caller may be gone.
+        return shield(task)
 
     def _recall(self, topic: str) -> StoredTopic | None:
         if (found := self._last_known.recall(self._keyspace.topic(topic))) is None:

@@ -7,7 +7,9 @@ shard. A topic that was deleted and recreated has new shards, so it has no offse
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
+from itertools import islice
 from weakref import WeakSet
 
 from magnetar.broker_api.api import BrokerApi
@@ -34,6 +36,7 @@ from magnetar.kafka.transactions.epochs import Rejected
 from magnetar.metadata.model.leader_epochs import NO_EPOCH
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError
+from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import common_pb2
 
 METADATA_LENGTH_MAX = 4096
@@ -42,6 +45,9 @@ MEMBER_FROM = 3
 IMPLICIT_FROM = 5
 """The first TxnOffsetCommit version that adds the group to the transaction. Its clients never reuse an epoch."""
 NO_OFFSET = -1
+PRELOADED_AT_ONCE = 64
+PRELOADED_MAX = 5_000
+"""The records of further topics in a request are read one after another."""
 ASK_AGAIN = {
     "partition_index": -1,
     "committed_offset": NO_OFFSET,
@@ -96,6 +102,22 @@ class OffsetHandler:
                 await adopt_leftovers(self._broker, groups, group, names)
             groups.shard.check_served()
 
+    async def _preload(self, request: KafkaRequest, group: str, names: Iterable[str]) -> None:
+        """Reads the uncached records of these topics together, because the member's heartbeats wait for this request.
+
+        Raises MetadataError. The caller finds the errors of single topics when it looks them up.
+        """
+        catalog = self._broker.topics
+
+        async def read(topic: str) -> None:
+            with suppress(RpcError):
+                if request.connection.shows_group(group, topic_name(topic)):
+                    await catalog.get(topic)
+
+        topics = dict.fromkeys(f"{self._namespace}/{name}" for name in islice(names, PRELOADED_MAX))
+        if len(missing := [topic for topic in topics if catalog.known_layout(topic) is None]) > 1:
+            await bounded_map(read, missing, PRELOADED_AT_ONCE)
+
     # --- committing ---
 
     async def _commit(self, store: Store, request: KafkaRequest) -> Response:
@@ -107,6 +129,7 @@ class OffsetHandler:
             try:
                 offsets: dict[int, GroupOffset] = {}
                 records: dict[str, TopicRecord] = {}
+                await self._preload(request, group, (topic["name"] for topic, _ in topics))
                 async for topic, errors in in_slices(topics):
                     errors[:] = await self._take(request, topic, offsets, records)
                 groups = await self._coordinator.groups(group)
@@ -228,6 +251,7 @@ class OffsetHandler:
         if error is ErrorCode.NONE:
             try:
                 groups = await self._coordinator.groups(group)
+                await self._preload(request, group, (topic["name"] for topic in asked or ()))
                 await self._failover.admit(groups, group, self._consumable(request, groups, group, asked))
                 await self._adopt_leftovers(groups, group, self._consumable(request, groups, group, asked))
                 await groups.check_newest()
