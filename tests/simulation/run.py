@@ -112,6 +112,7 @@ class Child:
 
     def _run(self, arguments: argparse.Namespace, writer: int) -> NoReturn:
         gc.disable()
+        gc.collect = lambda: 0  # A collection would run the `finally` blocks of killed processes.
         signal.setitimer(signal.ITIMER_PROF, SEED_CPU_S_MAX)
         try:
             digest = bool(arguments.seed) or arguments.twice

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import signal
 import socket
@@ -10,6 +11,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
@@ -330,6 +332,35 @@ async def test_an_owner_that_does_not_answer_is_waited_for(client, monkeypatch):
     silent[state_topic("unasked")] = 1
     with pytest.raises(ClusterUnavailable, match="try again"):
         await describe_pipeline(client, "unasked")
+
+
+@pytest.mark.parametrize("error", [ClusterUnavailable, ProducerFenced])
+async def test_a_failed_instance_frees_its_database_before_the_next_one_runs(client, monkeypatch, error):
+    monkeypatch.setattr(runner, "RETRY_S", 0.05)
+    name, process, databases, counts = (
+        error.__name__.lower(),
+        instances.PipelineInstance._process,
+        weakref.WeakSet(),
+        [],
+    )
+
+    async def fail_twice(self, *arguments):
+        databases.add(self._steps.queries)
+        counts.append(len(databases))
+        await process(self, *arguments)
+        if len(counts) < 3:
+            raise error("the instance has failed")
+
+    monkeypatch.setattr(instances.PipelineInstance, "_process", fail_twice)
+    await publish(client, f"{name}_in", 1)
+    pipeline = Pipeline(name)
+    pipeline.sql(f"SELECT * FROM {name}_in", to=f"{name}_out")
+    gc.disable()
+    try:
+        await finish(client, pipeline)
+    finally:
+        gc.enable()
+    assert counts == [1, 1, 1]
 
 
 async def test_a_replaced_instance_cannot_commit(client):

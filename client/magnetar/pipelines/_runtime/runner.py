@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import time
 from collections.abc import Callable, Collection
@@ -113,8 +114,10 @@ class PipelineRun:
     async def _run(self) -> None:
         outdated, rebuilds = "", 0
         while not self.options.stopping:
+            has_run = False
             try:
                 if await self._is_free():
+                    has_run = True
                     await self._run_instance()
                     return
             except ProducerFenced:
@@ -127,6 +130,9 @@ class PipelineRun:
             except RetriableError as error:
                 self.waiting.failed(error)
                 await asyncio.sleep(RETRY_S)
+            if has_run:
+                # Reference cycles keep the instance's state and DuckDB's tables, and full collections are rare.
+                gc.collect()
 
     async def _run_instance(self) -> None:
         self.statistics.role = Role.STARTING
