@@ -73,6 +73,8 @@ def shorten_histories(command: str) -> None:
     elif command == "broker":
         import_module("magnetar.shard.state_table").StateLog.__init__.__kwdefaults__["rewrite_bytes_min"] = 4 << 10
         import_module("magnetar.catalog.layout").RESHARDS_KEPT = 6
+    elif command == "standalone":
+        import_module("magnetar.metadata.backends.sqlite").SqliteStore.open.__kwdefaults__["history_changes_max"] = 1000
     elif command == "run":
         import_module("magnetar.pipelines._state.store").LOG_BYTES_MIN = 32 << 10
 

@@ -38,6 +38,8 @@ from magnetar.client import connect
 
 SAMPLE_S = 13.0
 """No divisor of a minute, so that the samples fall into all phases of a fault."""
+TOPICS_PER_PAUSE = 200
+"""Each sample lists all metadata, so the pause grows by SAMPLE_S for this many topics."""
 OVERDUE_MINUTES = 5
 JUDGED_MINUTES_MIN = 45
 """A shorter run is still warming up in its middle third."""
@@ -61,7 +63,7 @@ async def run(trial: Trial, minutes: float, fault_every_s: float, topics: int) -
     with trial.recording("many topics"):
         await many_topics.start(trial, topics)
     await sample()
-    trial.sender("sampling", sample, SAMPLE_S)
+    trial.sender("sampling", sample, SAMPLE_S * (1 + topics // TOPICS_PER_PAUSE))
     faults.start(trial, fault_every_s)
     await watch(trial, minutes, samples)
     judge_resources(trial, samples, is_long=minutes >= JUDGED_MINUTES_MIN)
