@@ -10,11 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from magnetar.catalog.errors import not_owner
 from magnetar.client import NotAuthorized
 from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.node.authorization import Authorizer, Caller, Resource, Rule
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.shard.geo.incoming import ORIGINS_MAX
+from magnetar.shard.shard import ServedShard
 from magnetar.v1 import common_pb2, geo_pb2
 from magnetar.wire.batch import overwritten
 from magnetar.wire.names import LINK
@@ -104,6 +106,23 @@ async def test_active_active_stores_each_message_once_in_each_cluster(regions: R
     for first in range(0, 200, 40):
         await asyncio.gather(*(publish(site, range(first, first + 40)) for site in (regions.east, regions.west)))
     await assert_equal(regions, 400)
+
+
+async def test_a_takeover_at_the_peer_during_a_write_is_not_taken_for_a_rollback(regions: Regions, monkeypatch) -> None:
+    store = ServedShard.store_pieces
+
+    async def store_and_lose_the_shard(shard, *arguments):
+        monkeypatch.setattr(ServedShard, "store_pieces", store)
+        await store(shard, *arguments)
+        raise not_owner(shard.shard_id, regions.west.broker.address)
+
+    await link_topic(regions, shards=(1, 1))
+    await publish(regions.east, range(10))
+    await drained(regions.east)
+    monkeypatch.setattr(ServedShard, "store_pieces", store_and_lose_the_shard)
+    await publish(regions.east, range(10, 20))
+    await assert_equal(regions, 20)
+    assert not (await regions.east.broker.topics.get(TOPIC)).geo.is_diverged
 
 
 async def test_children_send_nothing_until_their_ancestors_have_sent_everything(regions: Regions) -> None:

@@ -85,6 +85,12 @@ class Receiver:
                 "the topic has an exclusive producer there, so the unsent messages are held back: to append them after "
                 f"that producer's messages, run `magnetar topics share {topic}` there"
             ) from None
+        except RpcError as refused:
+            if not refused.owner:
+                raise
+            # The pieces may be stored. A sender that followed the redirect would find them in the next owner's
+            # `known_end` before it counts them as sent, and would conclude that its own cluster was rolled back.
+            raise RpcError(refused.reason, refused.message) from None
         steps = map(step_to_message, _steps_of(pieces, shard.producers.frontiers))
         response = pb.ReplicateResponse(
             is_complete=is_complete, frontiers=steps, term=namespace.term, known_end=known_end
