@@ -33,7 +33,7 @@ def outcome(features, plant):
     chosen.simulation, chosen.plants = run.Simulation, run.planted.PLANTS
     chosen.jobs = 1
     for found in run.outcomes(range(1, 6 if plant else 2), chosen):
-        if found.violation:
+        if found.violation and not found.violation.startswith("internal error"):
             break
     return found.violation, found.digest
 
