@@ -30,6 +30,8 @@ NOT_COMMITTED = COMMIT_AGAIN | {
     KafkaError.COORDINATOR_NOT_AVAILABLE,
 }
 ABORTED_SHARE = 0.2
+ENDED_DURING_WRITE = "Internal error from Core"
+"""grpcio's client reports this instead of a call's status if the call ends, as at its deadline, during a write."""
 PAGES = ("/", "/topics", "/topics/public/default/steady", "/brokers", "/storage", "/groups", "/geo", "/pipelines")
 
 
@@ -171,7 +173,8 @@ async def _subscribe(trial: Trial, account: Account) -> None:
                 if response.messages:
                     requests.put_nowait(request(ack=request.Ack(receipts=[one.receipt for one in response.messages])))
         except grpc.aio.AioRpcError as error:
-            if error.code() not in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE):
+            is_expected = error.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE)
+            if not is_expected and error.details() != ENDED_DURING_WRITE:
                 raise
         finally:
             requests.put_nowait(None)
