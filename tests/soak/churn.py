@@ -17,6 +17,8 @@ from soak.trial import Trial
 from magnetar.client import EARLIEST, TopicNotFound, connect
 
 LOAD_S = 20.0
+GRANT_S = 5.0
+"""The time that the other brokers get to learn of a grant."""
 
 
 class Order(BaseModel):
@@ -68,6 +70,7 @@ async def tenants(trial: Trial) -> None:
             await access.grant(f"token:{name}", "guests/app/*", "admin")
             stack.push_async_callback(access.revoke, f"token:{name}")
             stack.push_async_callback(_delete, trial, topic)
+            await asyncio.sleep(GRANT_S)
             client = await stack.enter_async_context(connect(token=token.secret, timeout=TIMEOUT_S))
             async with client.producer(topic, name=name, access="exclusive", schema=Order) as producer:
                 await producer.send_many(orders)
@@ -82,7 +85,7 @@ async def tenants(trial: Trial) -> None:
                     assert list(received.values()) == orders, received
                     await reader.seek(EARLIEST)
 
-    trial.sender("tenant", run, 25)
+    trial.sender("tenant", run, 20)
 
 
 async def _delete(trial: Trial, topic: str) -> None:
