@@ -14,7 +14,7 @@ from magnetar.bookie import garbage_collector
 from magnetar.bookie.garbage_collector import TOMBSTONE_US, Collector
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.storage.disk import DiskUsage
-from magnetar.bookie.storage.entry_store import StoreUsage
+from magnetar.bookie.storage.entry_store import GroupWrites, LedgerMark, StoreUsage
 from magnetar.ledger.transport.bookie_rpc import AddStatus, EntryOutcome
 from magnetar.metadata.cluster.instance import join_cluster
 from magnetar.metadata.listing import PAGE_KEYS
@@ -234,6 +234,22 @@ async def test_tombstones_outlive_a_restart_and_are_forgotten_after_their_time(b
     bookies.now_us += 2
     assert (await bookie.collector.collect()).forgotten == (7,)
     assert (await local.read(writer(7).read(0, 0))).responses[0].outcome is EntryOutcome.PROVABLY_NOT
+
+
+async def test_a_pass_keeps_no_recent_tombstones_in_memory(bookies: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    bookie = await bookies.start()
+    recent = dict.fromkeys(range(1, 100), LedgerMark(b"token", 1, deleted_us=bookies.now_us + TOMBSTONE_US))
+    await bookies.store.commit(GroupWrites(marks=recent | {100: LedgerMark(b"token", 1, deleted_us=bookies.now_us)}))
+    bookies.now_us += TOMBSTONE_US + 1
+    marks, listed = bookies.store.marks, []
+
+    async def recorded(*arguments: Any) -> Any:
+        listed.extend(found := await marks(*arguments))
+        return found
+
+    monkeypatch.setattr(bookies.store, "marks", recorded)
+    assert (await bookie.collector.collect()).forgotten == (100,)
+    assert [ledger_id for ledger_id, _ in listed] == [100]
 
 
 async def test_a_copy_that_returns_to_this_bookie_outlives_its_tombstone(

@@ -158,8 +158,8 @@ class MemoryEntryStore:
             return Damaged("the entry is damaged")
         return value
 
-    async def marks(self) -> list[tuple[int, LedgerMark]]:
-        return sorted(self._written.marks.items())
+    async def marks(self, wanted: Callable[[LedgerMark], bool] = lambda _: True) -> list[tuple[int, LedgerMark]]:
+        return sorted((ledger_id, mark) for ledger_id, mark in self._written.marks.items() if wanted(mark))
 
     async def reclaim(self, ledger_ids: Sequence[int]) -> None:
         """Memory is free at once."""

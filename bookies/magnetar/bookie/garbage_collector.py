@@ -167,7 +167,7 @@ class Collector:
         """Runs one pass. Nothing is deleted if a listing fails."""
         try:
             holds = [await self.is_own_cluster()]
-            local = await self._entries.marks()
+            local = await self._local_marks()
             forgotten = await self._forget(local)
             candidates = [i for i, mark in local if mark.stored or not mark.deleted_us]
             self._local_count = len(candidates)
@@ -223,6 +223,13 @@ class Collector:
         fitting = disk.free_bytes / 2 / usage.stored_bytes
         await self._entries.rewrite_oldest(min(REWRITE_SHARE, fitting), REWRITE_BYTES_PER_S)
         return True
+
+    async def _local_marks(self) -> list[tuple[int, LedgerMark]]:
+        """Returns all marks except the tombstones that must stay, which can far outnumber the stored ledgers."""
+        horizon_us = self._now_us() - TOMBSTONE_US
+        return await self._entries.marks(
+            lambda mark: mark.stored or not mark.deleted_us or mark.deleted_us < horizon_us
+        )
 
     async def _unnamed(self, local: Iterable[int]) -> list[tuple[int, int]]:
         """Returns the local ledgers in which the listed records give this bookie no role.

@@ -130,8 +130,8 @@ class BookieHandlers:
 
     async def ledgers(self) -> list[LedgerFacts]:
         """Returns the ledgers that may have entries here, sorted by id. Raises StoreDamaged if one is unreadable."""
-        marks = await self._store.marks()
-        return [LedgerFacts(i, mark.fenced, self._is_incomplete(i), mark.epoch) for i, mark in marks if mark.stored]
+        marks = await self._store.marks(lambda mark: mark.stored)
+        return [LedgerFacts(i, mark.fenced, self._is_incomplete(i), mark.epoch) for i, mark in marks]
 
     async def close(self) -> None:
         while self._calls:

@@ -105,6 +105,7 @@ async def test_committed_entries_marks_and_meta_survive_a_crash(disk: Disk, writ
     assert not store.empty
     assert dict(store.meta) == {"cookie": b"me"}
     assert await store.marks() == [(7, MARK), (9, LedgerMark(b"other", 5, fenced=True))]
+    assert await store.marks(lambda mark: not mark.fenced) == [(7, MARK)]
     [read] = await store.read([EntryQuery(7, 0, 5, 1 << 20)])
     assert read.values == [ledger.entry(0), big, None, None, None, None]
     assert read.mark == MARK

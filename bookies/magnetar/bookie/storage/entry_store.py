@@ -17,7 +17,7 @@ The interface is implemented by `rocksdb.RocksEntryStore` and by an in-memory st
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -203,8 +203,8 @@ class EntryStore(Protocol):
 
     async def read(self, queries: Sequence[EntryQuery]) -> list[EntryRead]: ...
 
-    async def marks(self) -> list[tuple[int, LedgerMark]]:
-        """Returns all marks, sorted by ledger id. Raises StoreDamaged if a mark cannot be read."""
+    async def marks(self, wanted: Callable[[LedgerMark], bool] = lambda _: True) -> list[tuple[int, LedgerMark]]:
+        """Returns the wanted marks, sorted by ledger id. Raises StoreDamaged if any mark cannot be read."""
         ...
 
     async def reclaim(self, ledger_ids: Sequence[int]) -> None:

@@ -396,10 +396,10 @@ class RocksEntryStore:
             chunk = max(1, min(fitting, chunk * CHUNK_GROWTH, CHUNK_ENTRIES_MAX))
         return values
 
-    async def marks(self) -> list[tuple[int, LedgerMark]]:
-        return await self._run(self._readers, self._marks)
+    async def marks(self, wanted: Callable[[LedgerMark], bool] = lambda _: True) -> list[tuple[int, LedgerMark]]:
+        return await self._run(self._readers, self._marks, wanted)
 
-    def _marks(self) -> list[tuple[int, LedgerMark]]:
+    def _marks(self, wanted: Callable[[LedgerMark], bool]) -> list[tuple[int, LedgerMark]]:
         marks: list[tuple[int, LedgerMark]] = []
         try:
             iterator = self._ledgers.iter()
@@ -408,7 +408,8 @@ class RocksEntryStore:
                 mark = decode_mark(iterator.value())
                 if isinstance(mark, Damaged):
                     raise StoreDamaged(mark.message)
-                marks.append((_LEDGER_KEY.unpack(iterator.key())[0], mark))
+                if wanted(mark):
+                    marks.append((_LEDGER_KEY.unpack(iterator.key())[0], mark))
                 iterator.next()
             iterator.status()
         except StoreDamaged:
