@@ -5,8 +5,13 @@ from __future__ import annotations
 import random
 import time
 
+import pytest
+
 from magnetar.client import EARLIEST as FROM_EARLIEST
+from magnetar.gateway.core.leased_queue import LeasedQueue, QueueOptions
+from magnetar.gateway.core.receipts import Subscription
 from magnetar.managed_log.cursors.redeliveries import DELAY_MAX_US, DUE_STEP_US, postponed_until
+from magnetar.v1.broker_pb2 import LEASE_ACTION_ACK, LEASE_ACTION_NACK
 from testing.pulsar_consumers import KEY_SHARED, SHARED, TOPIC
 
 HOUR_S = 3600
@@ -57,6 +62,31 @@ async def test_a_delay_holds_up_no_key_even_at_a_new_owner(producer, consume, re
     assert await consumer.values(1) == [b"b"]
     advance(*successor.served.of_topic(TOPIC), HOUR_S)
     assert await consumer.values(1) == [b"later"]
+
+
+@pytest.mark.parametrize("ending", [LEASE_ACTION_ACK, LEASE_ACTION_NACK, None], ids=["ack", "nack", "expiry"])
+async def test_a_due_message_waits_for_the_lease_of_a_message_that_overtook_it(broker, native, producer, ending):
+    async def pull(expected, visibility_s=10 * HOUR_S):
+        leased = await queue.pull(5, 20, visibility_s)
+        assert [message.payload for message in leased.values()] == [expected]
+        return leased
+
+    await producer.publish(b"later", key=b"k", deliver_at_ms=in_seconds(HOUR_S))
+    await producer.publish(b"other key", key=b"other", deliver_at_ms=in_seconds(HOUR_S + 600))
+    await producer.publish(b"now", key=b"k")
+    [shard] = broker.served.of_topic(TOPIC)
+    async with LeasedQueue.open(native, Subscription("", "t", "s"), QueueOptions(0, True), FROM_EARLIEST) as queue:
+        receipts = await pull(b"now", 3 * HOUR_S)
+        advance(shard, 2 * HOUR_S)
+        await pull(b"other key")
+        if ending is None:
+            advance(shard, 2 * HOUR_S)
+        else:
+            await queue.settle(ending, receipts, 0.0)
+        receipts = await pull(b"later")
+        if ending != LEASE_ACTION_ACK:
+            await queue.settle(LEASE_ACTION_ACK, receipts, 0.0)
+            await pull(b"now")
 
 
 async def test_the_ttl_counts_from_the_due_time(broker, native, producer, monkeypatch):

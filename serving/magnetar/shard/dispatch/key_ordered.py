@@ -25,7 +25,8 @@ its slot. Rules:
 7. A consumer may limit how many messages of one slot it holds (see `slot_limit.py`). The excess is withheld too.
 8. A delayed message withholds nothing if its consumer reported that the message has no key. The broker cannot tell
    whether a message has a key, because it does not unpack batches. The report is not stored, so a new owner withholds
-   the later messages of the slot until the delay ends. A postponed message always counts as having no key.
+   the later messages of the slot until the delay ends. A postponed message always counts as having no key, so
+   later messages can overtake it. A leased message therefore withholds the earlier messages of its slot too.
 9. The header of a batch from a Kafka client has only one slot, so the slots of its records are derived from their keys.
    Older brokers use the header's slot, and store it with delays and leases. Deriving therefore begins only when all
    brokers support it, and only while no message is tracked under the header's slot.
@@ -605,17 +606,20 @@ class KeyOrderedDispatch(QueueDispatch):
     def _is_blocked(self, slot: int) -> bool:
         return bool(self.barred) and self._blocked_slots[slot] == SET
 
+    def _is_leased(self, slot: int) -> bool:
+        return slot in self.delayed and self.delayed[slot].intersect(self.cursor.returned.leases.offsets)
+
     @property
     def _are_all_blocked(self) -> bool:
         return bool(self.barred) and not self._own_slots & ~self.barred
 
     def _behind(self, start: int, bits: int) -> int:
-        """Returns the given messages that ancestors block or that follow a delayed or withheld message in their
-        slot."""
+        """Returns the given messages that ancestors or a lease block, or that follow a delayed or withheld message in
+        their slot."""
         found = 0
         for index in indices(bits):
             slot = self.slots[start + index]
-            if self._is_blocked(slot):
+            if self._is_blocked(slot) or self._is_leased(slot):
                 found |= 1 << index
                 continue
             for earlier in (self.delayed.get(slot), self.withheld.get(slot)):
@@ -648,14 +652,14 @@ class KeyOrderedDispatch(QueueDispatch):
     def _release_freed(self) -> None:
         """Moves the first withheld messages of each slot in `freed` to the waiting messages.
 
-        Messages stay withheld if their slot already has waiting messages, if an earlier message is delayed, or if the
-        slot's consumer is at its limit.
+        Messages stay withheld if their slot already has waiting or leased messages, if an earlier message is delayed,
+        or if the slot's consumer is at its limit.
         """
         freed, self.freed = self.freed, set()
         unacked: list[int] = []
         for slot in freed:
             offsets = self.withheld.get(slot)
-            if offsets is None or slot in self.waiting_slots or self._is_blocked(slot):
+            if offsets is None or slot in self.waiting_slots or self._is_blocked(slot) or self._is_leased(slot):
                 continue
             capacity = self._capacity_of(slot)
             if not capacity:
