@@ -14,7 +14,7 @@ from simulation.features.shared import DAY_S, TOPIC, TopicFeature
 from simulation.history import NUMBER, Outcome, Sent
 from simulation.workload import Actor
 
-from magnetar.client import LATEST, Client, MessageId, Producer
+from magnetar.client import LATEST, Client, InvalidArgument, MessageId, Producer
 from magnetar.shard.producers import idempotency
 
 RECENT = 4
@@ -59,8 +59,16 @@ class Idempotency(TopicFeature):
         """Each cluster has the messages with their idempotency keys, also after they were due or compacted."""
 
         async def read(client: Client) -> dict[int, str | None]:
-            async with client.reader(TOPIC, stop=LATEST) as reader:
-                return {int(message.properties[NUMBER]): message.idempotency_key async for message in reader}
+            keys = {}
+            try:
+                async with client.reader(TOPIC, stop=LATEST) as reader:
+                    async for message in reader:
+                        keys[int(message.properties[NUMBER])] = message.idempotency_key
+            except InvalidArgument as error:
+                # Without retention, the acknowledged messages can be deleted while they are read.
+                if self.shared.retains or "messages were trimmed" not in str(error):
+                    raise
+            return keys
 
         expected = {sent.number: f"request-{sent.number}" for sent in self._sent}
         for site in self.run.sites:
