@@ -118,6 +118,9 @@ KAFKA_KEY_SLOTS = "kafka-key-slots"
 PULSAR = "pulsar"
 """Pulsar's clients publish and read: batches, topics and subscriptions store what only those clients need."""
 
+GENERATIONS = "generations"
+"""Bookies store the entries of new ledgers in the order of their arrival."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -153,11 +156,12 @@ FEATURE_LEVELS = {
     FILTERS: 9,
     KAFKA_KEY_SLOTS: 9,
     PULSAR: 9,
+    GENERATIONS: 10,
 }
 """The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)
-BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE)
+BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE, GENERATIONS)
 """The features that bookies must support, too.
 
 Bookies rewrite ledger records during repair, and an older bookie would drop the fields that it does not know.
