@@ -24,3 +24,8 @@ def parse_seconds(text: str) -> float | None:
     if unit in _SECONDS:
         return number * _SECONDS[unit]
     return 0.0 if not unit and not number else None
+
+
+def could_mean_months(text: str) -> bool:
+    """Returns whether a duration ends in a capital M, which `parse_seconds` reads as minutes."""
+    return text.rstrip().endswith("M")

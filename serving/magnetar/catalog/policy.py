@@ -2,7 +2,8 @@
 
 Each field is resolved separately. The value comes from the first of these that sets it: the topic's policy, the
 namespace's policy, the cluster's policy, DEFAULT. To define a new policy field, add it to `ScalingPolicy` or
-`RetentionPolicy`, and to DEFAULT.
+`RetentionPolicy` and its codec, to DEFAULT, to the features in `broker/admin/policies.py`, and to the table in
+`runtime/policies.py`.
 
 Pure: this module does no I/O.
 """

@@ -1,12 +1,38 @@
-"""Commands say when they let a topic delete its stored messages."""
+"""Commands and the console say when they let a topic delete its stored messages."""
 
 from __future__ import annotations
 
+import asyncio
 import json
+import re
+import shlex
 from collections.abc import Iterator
+from html import unescape
 from typing import Any
 
+import httpx
 import pytest
+
+from magnetar.client import connect
+from magnetar.console.app import create_app
+from magnetar.console.data.query_cache import QueryCache
+from magnetar.runtime.policies import POLICIES, option_name
+from testing.console_text import HERE, forms_of, main_text
+
+DROPPING_CHANGES = [
+    ("retention", {"retention": "forever"}, "7d"),
+    ("retention", {"retention": "7d"}, None),
+    ("retention_bytes", {"retention": "7d"}, "1GB"),
+    ("ttl", {"ttl": "never"}, "30d"),
+    ("quota_bytes", {"quota_action": "drop-oldest"}, "1GB"),
+    ("quota_action", {"quota_bytes": "1GB"}, "drop-oldest"),
+    ("expire_subscriptions", {}, "9d"),
+    ("cleanup", {}, "compact"),
+    ("cleanup", {"cleanup": "compact"}, None),
+    ("compaction_lag", {"cleanup": "compact", "compaction_lag": "2h"}, "1h"),
+    ("tombstone_retention", {"cleanup": "compact", "tombstone_retention": "forever"}, "1h"),
+]
+"""A setting, the topic's policy before the change, and the new value. None removes the setting."""
 
 
 @pytest.fixture(scope="module")
@@ -56,3 +82,66 @@ def test_a_policy_that_keeps_less(cli: Any) -> None:
 def test_a_period_that_looks_like_months(cli: Any) -> None:
     assert warns(cli, "namespaces policy a/months --ttl 6M")
     assert not warns(cli, "namespaces policy a/months --ttl 6m")
+
+
+def preview(cli: Any, topic: str, **values: str) -> tuple[str, list[str]]:
+    """Returns the text of the console's preview of a policy, and the arguments of the command that it prints."""
+
+    async def submit() -> httpx.Response:
+        async with connect(cli.environment["MAGNETAR_SERVER"]) as client:
+            responses = QueryCache(30)
+            transport = httpx.ASGITransport(create_app(client, responses))
+            async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1:7640") as browser:
+                path = f"/topics/public/default/{topic}/change/policy"
+                page = await browser.post(path, data=forms_of(await browser.get(path))[0] | values, headers=HERE)
+            await responses.close()
+        return page
+
+    page = asyncio.run(submit())
+    (printed,) = re.findall(r"In the terminal: <code>(.*?)</code>", page.text)
+    return unescape(main_text(page)).partition("This would be the new policy.")[2], shlex.split(unescape(printed))[1:]
+
+
+def apply(cli: Any, file: Any, topic: str, policy: dict[str, str], *options: str) -> Any:
+    file.write_text(json.dumps({"topics": {topic: policy}}))
+    return cli.call("apply", file, "--output", "json", *options)
+
+
+def test_every_setting_that_can_drop_messages_has_a_case() -> None:
+    assert {name for name, _, _ in DROPPING_CHANGES} == {name for name, one in POLICIES.items() if one.keeps}
+
+
+@pytest.mark.parametrize(("name", "before", "value"), DROPPING_CHANGES)
+def test_all_interfaces_warn_of_a_dropping_change(cli: Any, tmp_path: Any, name: str, before: Any, value: Any) -> None:
+    topic, file, label = f"{name}-{value}", tmp_path / "topics.json", POLICIES[name].label
+    after = {key: one for key, one in (before | {name: value}).items() if one is not None}
+    assert apply(cli, file, topic, before).code == 0
+    assert cli.call("produce", topic, "--key", "k", "--message", "x").code == 0
+
+    planned = json.loads(apply(cli, file, topic, after, "--dry-run").out)
+    assert [one["key"] for one in planned["changes"] if one["drops_from"]] == [name]
+
+    text, printed = preview(cli, topic, **({name: value} if value else {"unset": label}))
+    assert text.startswith(f" Notice The change of {label} can drop messages of {topic}.")
+    assert f"Changed settings setting value source former value {label} {value or ''}" in text
+
+    ran = cli.call(*printed)
+    assert (ran.code, ran.err) == (0, f"warning: the change of {option_name(name)} can drop messages of {topic}\n")
+    assert json.loads(apply(cli, file, topic, after, "--dry-run").out)["changes"] == []
+
+
+def test_no_interface_takes_months_for_minutes_silently(cli: Any, tmp_path: Any) -> None:
+    cli.call("topics", "create", "months")
+    assert "could mean months" in apply(cli, tmp_path / "topics.json", "months", {"ttl": "6M"}).err
+    text, printed = preview(cli, "months", ttl="6M")
+    assert text.startswith(" Notice 6M means minutes, not months")
+    assert "6M means minutes, not months" in cli.call(*printed).err
+
+
+def test_all_interfaces_read_and_show_unlimited_retention_as_forever(cli: Any) -> None:
+    cli.call("topics", "create", "kept")
+    text, printed = preview(cli, "kept", retention="forever")
+    assert text.startswith(" Changed settings setting value source former value retention time forever topic none")
+    assert "retention size no limit default" in text
+    assert re.search(r"^retention +forever +topic", cli.call(*printed).out, re.MULTILINE)
+    assert 'retention = "forever"' in cli.call("export", "public/default").out

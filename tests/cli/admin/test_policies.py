@@ -8,18 +8,19 @@ from datetime import timedelta
 
 import pytest
 
-from magnetar.cli.admin.policies import VALUES, show
+from magnetar.cli.admin.policies import show
 from magnetar.cli.framework.command import Output
 from magnetar.client import PolicyDescription
 from magnetar.client._admin.policies import PolicyValues
+from magnetar.runtime.policies import POLICIES
 
-SOURCES = dict.fromkeys(VALUES, "default") | {"auto": "cluster", "max_shards": "topic", "retention": "topic"}
+SOURCES = dict.fromkeys(POLICIES, "default") | {"auto": "cluster", "max_shards": "topic", "retention": "topic"}
 POLICY = PolicyDescription("by-use", 1, 64, 16_000_000, SOURCES, retention=timedelta(hours=36))
 
 
 def test_every_value_of_a_policy_can_be_set_by_call_and_command() -> None:
     described = {field.name for field in fields(PolicyDescription)} - {"sources"}
-    assert described == set(VALUES) == set(PolicyValues.__annotations__)
+    assert described == set(POLICIES) == set(PolicyValues.__annotations__)
 
 
 def test_each_value_is_shown_with_its_source(capsys: pytest.CaptureFixture[str]) -> None:

@@ -106,7 +106,7 @@ async def test_archived_messages_are_drawn_counted_and_readable(
     await client.admin.tier.set((tmp_path / "archive").as_uri())
     assert "archive after never default" in await text_of(browser, f"{topic}/change/policy")
     _, done = await change(browser, f"{topic}/change/policy", offload_after="0", local_retention="0")
-    assert "archive after immediately topic" in done
+    assert "archive after at once topic" in done
     await client.admin.tier.offload("orders", wait=True)
     async with asyncio.timeout(PATIENCE_S):
         while any(one.messages for one in (await client.admin.topics.describe("orders")).shards[0].segments):

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from magnetar.cli.framework.output import note
+from magnetar.runtime.policies import option_name
 
 if TYPE_CHECKING:
     from magnetar.client import Client, PolicyDescription, Position
@@ -15,8 +16,8 @@ if TYPE_CHECKING:
 async def warn_of_first_subscription(client: Client, topic: str, start: Position, where: Filter) -> None:
     """Warns if a subscription that is about to be created ends the retention of the messages that it skips."""
     from magnetar.client import EARLIEST, MagnetarError
-    from magnetar.client._admin.definitions.keys import drops_once_subscribed, values_of
-    from magnetar.client._admin.definitions.planner import has_messages
+    from magnetar.client._admin.definitions.drops import drops_once_subscribed, has_messages
+    from magnetar.client._admin.definitions.keys import values_of
 
     if start == EARLIEST and not where:
         return
@@ -35,20 +36,8 @@ async def warn_of_policy(
     client: Client, scope: str, name: str, before: PolicyDescription, after: PolicyDescription
 ) -> None:
     """Warns if the new policy of a "topic", a "namespace" or the "cluster" keeps less than the old one."""
-    from magnetar.client import MagnetarError
-    from magnetar.client._admin.definitions.keys import dropping_keys, values_of
-    from magnetar.client._admin.definitions.planner import PARTITIONS_RETENTION, has_messages
+    from magnetar.client._admin.definitions.drops import keys_to_warn_of
 
-    old = values_of(before)
-    if scope != "topic" and before.sources["retention"] == "default" != after.sources["retention"]:
-        old["retention"] = PARTITIONS_RETENTION  # The new value also replaces the default of topics with partitions.
-    keys = dropping_keys(old, values_of(after))
-    if not keys:
-        return
-    with suppress(MagnetarError):  # The change has succeeded. If its topics are unknown, they may have messages.
-        if scope == "topic" and not has_messages(await client.admin.topics.describe(name, open_only=True)):
-            return
-        if scope == "namespace" and not await client.admin.topics.list(name):
-            return
-    topics = name if scope == "topic" else "the topics that inherit it"
-    note(f"warning: the change of {' and '.join(keys).replace('_', '-')} can drop messages of {topics}")
+    if keys := await keys_to_warn_of(client.admin, scope, name, before, after):
+        topics = name if scope == "topic" else "the topics that inherit it"
+        note(f"warning: the change of {' and '.join(map(option_name, keys))} can drop messages of {topics}")

@@ -9,18 +9,19 @@ from typing import TypeVar
 import typer
 
 from magnetar.cli.framework.output import note
-from magnetar.text import quantities
+from magnetar.runtime.durations import could_mean_months
+from magnetar.text import policies, quantities
 from magnetar.text.quantities import BYTES_MAX as BYTES_MAX
 from magnetar.text.quantities import human_period as human_period
 from magnetar.text.quantities import human_rate as human_rate
 from magnetar.text.quantities import human_size as human_size
 
-NumberT = TypeVar("NumberT", int, float)
+ValueT = TypeVar("ValueT")
 
 
-def _of_option(parse: Callable[[str], NumberT]) -> Callable[[str], NumberT]:
+def _of_option(parse: Callable[[str], ValueT]) -> Callable[[str], ValueT]:
     @wraps(parse)
-    def parse_option(text: str) -> NumberT:
+    def parse_option(text: str) -> ValueT:
         try:
             return parse(text)
         except ValueError as error:
@@ -40,9 +41,21 @@ def _rate_or_small_number(text: str) -> int:
 
 def _period(text: str) -> float:
     seconds = quantities.parse_period(text)
-    if text.rstrip().endswith("M"):
-        note(f"warning: {text.strip()} means minutes, not months: write minutes as in 30m, or days as in 30d")
+    if could_mean_months(text):
+        note(f"warning: {quantities.minutes_warning(text)}")
     return seconds
+
+
+def policy_parser(name: str) -> Callable[[str], object]:
+    """Returns the parser for the option of a policy setting."""
+
+    def parse(text: str) -> object:
+        value = policies.parse_value(name, text)
+        if policies.is_ambiguous(name, text):
+            note(f"warning: {quantities.minutes_warning(text)}")
+        return value
+
+    return _of_option(parse)
 
 
 parse_rate = _of_option(_rate_or_small_number)

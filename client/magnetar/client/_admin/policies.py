@@ -1,47 +1,29 @@
 """Policies, which control automatic shard splits and merges, and retention.
 
-To add a setting, add a field to PolicyDescription, whose metadata defines the wire encoding, and add its type to
-PolicyValues.
+The wire encoding of each setting follows from its row in the table in `runtime/policies.py`.
 """
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, TypedDict
 
 from magnetar.client._core.text_forms import quantity_of, seconds_of
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument, OrderRefused
+from magnetar.runtime.policies import NEVER, ON_OFF, PERIOD_MAX, PERIOD_WORDS, POLICIES, Kind, PolicySetting
 from magnetar.runtime.sizes import parse_size, parse_traffic
 from magnetar.v1 import admin_pb2, metadata_pb2
 from magnetar.wire.idempotency import WINDOW_DEFAULT_US
-from magnetar.wire.pulsar.policy import SCHEMA_RULE_DEFAULT, SCHEMA_RULES
+from magnetar.wire.pulsar.policy import SCHEMA_RULE_DEFAULT
 
-AUTO_SCALING = {
-    "on": metadata_pb2.AUTO_SCALING_ON,
-    "off": metadata_pb2.AUTO_SCALING_OFF,
-    "by-use": metadata_pb2.AUTO_SCALING_BY_USE,
-}
-QUOTA_ACTIONS = {
-    "wait": metadata_pb2.QUOTA_ACTION_WAIT,
-    "drop-oldest": metadata_pb2.QUOTA_ACTION_DROP_OLDEST,
-}
-RACK_MODES = {"prefer": metadata_pb2.RACK_MODE_PREFER, "strict": metadata_pb2.RACK_MODE_STRICT}
-CLEANUPS = {
-    "delete": metadata_pb2.CLEANUP_DELETE,
-    "compact": metadata_pb2.CLEANUP_COMPACT,
-    "compact,delete": metadata_pb2.CLEANUP_COMPACT_DELETE,
-}
 NEVER_US = -1
 NUMBER_MAX = 1 << 31
 RATE_MAX = 1 << 60
 SIZE_MAX = 1 << 60
-TIME_S_MAX = 36_500 * 24 * 3600
-"""The longest period that a policy accepts: 100 years."""
 
 
 class PolicyValues(TypedDict, total=False):
@@ -60,8 +42,8 @@ class PolicyValues(TypedDict, total=False):
     replicas: str | None
     racks: str | None
     offload_after: float | timedelta | str | None
-    local_retention: float | timedelta | None
-    local_bytes: int | None
+    local_retention: float | timedelta | str | None
+    local_bytes: int | str | None
     cleanup: str | None
     compaction_lag: float | timedelta | str | None
     compaction_max_lag: float | timedelta | str | None
@@ -76,33 +58,33 @@ class PolicyValues(TypedDict, total=False):
 
 
 @dataclass(frozen=True, slots=True)
-class _Sent:
-    """The wire encoding of a setting: its request part, field name and converters. `encode` raises InvalidArgument."""
+class Encoding:
+    """Converts a setting's value to and from its field in a message. `encode` raises InvalidArgument."""
 
-    part: str
-    wire_name: str
     encode: Callable[[str, Any], object]
     decode: Callable[[Any], Any]
-    is_optional: bool = False
-    """Whether the effective policy may lack this setting, which is then None."""
 
 
-def _choice(part: str, wire_name: str, choices: Mapping[str, int | str]) -> dict[str, _Sent]:
+def _choice(setting: PolicySetting) -> Encoding:
+    part, wire_name = setting.field.split(".")
+    field = getattr(admin_pb2.ConfigurePolicyRequest(), part).DESCRIPTOR.fields_by_name[wire_name]
+    choices: Mapping[str, int | str] = {choice: choice for choice in setting.choices}
+    if field.type == field.TYPE_BOOL:
+        choices = dict(zip(ON_OFF, (True, False), strict=True))
+    elif field.enum_type is not None:
+        prefix, numbers = field.enum_type.values[0].name.removesuffix("UNSPECIFIED"), field.enum_type.values_by_name
+        choices = {choice: numbers[prefix + re.sub("[-,]", "_", choice.upper())].number for choice in setting.choices}
+
     def encode(name: str, value: object) -> int | str:
         if not isinstance(value, str) or value not in choices:
             *others, last = choices
             raise InvalidArgument(f"{name} must be {', '.join(others)} or {last} ({name}=`{value}`)")
         return choices[value]
 
-    def decode(sent: int | str) -> str:
-        return next((name for name, value in choices.items() if value == sent), "")
-
-    return {"sent": _Sent(part, wire_name, encode, decode)}
+    return Encoding(encode, lambda sent: next((name for name, value in choices.items() if value == sent), ""))
 
 
-def _number(
-    part: str, wire_name: str, least: int, end: int, parse: Callable[[str], int] | None = None
-) -> dict[str, _Sent]:
+def _number(least: int, end: int, parse: Callable[[str], int] | None = None) -> Encoding:
     def encode(name: str, value: object) -> int:
         if parse is not None:
             value = quantity_of(name, value, parse)
@@ -111,62 +93,61 @@ def _number(
             raise InvalidArgument(f"{name} must be {kind} ({name}=`{value}`)")
         return value
 
-    return {"sent": _Sent(part, wire_name, encode, int)}
+    return Encoding(encode, int)
 
 
-def _ratio(part: str, wire_name: str) -> dict[str, _Sent]:
-    def encode(name: str, value: object) -> float:
-        if not isinstance(value, int | float) or not 0 <= value <= 1:
-            raise InvalidArgument(f"{name} must be a number from 0 to 1 ({name}=`{value}`)")
-        return value
-
-    return {"sent": _Sent(part, wire_name, encode, float)}
-
-
-def _replicas(part: str, wire_name: str) -> dict[str, _Sent]:
-    def encode(name: str, value: object) -> metadata_pb2.Replicas:
-        if not isinstance(value, str) or not re.fullmatch(r"[0-9]{1,4}(/[0-9]{1,4}){2}", value):
+def _period(words: Mapping[str, timedelta | str]) -> Encoding:
+    def encode(name: str, value: object) -> int:
+        meant = words.get(value, value) if isinstance(value, str) else value
+        if meant == NEVER and NEVER in words:
+            return NEVER_US
+        seconds = seconds_of(meant)
+        if seconds is None or not 0 <= seconds <= PERIOD_MAX.total_seconds():
+            others = "".join(f', or "{word}"' for word in words)
             raise InvalidArgument(
-                f"{name} must be the ensemble size, write quorum and ack quorum, such as 3/3/2 ({name}=`{value}`)"
-            )
-        ensemble_size, write_quorum, ack_quorum = map(int, value.split("/"))
-        return metadata_pb2.Replicas(ensemble_size=ensemble_size, write_quorum=write_quorum, ack_quorum=ack_quorum)
-
-    def decode(found: metadata_pb2.Replicas) -> str:
-        return f"{found.ensemble_size}/{found.write_quorum}/{found.ack_quorum}" if found.ensemble_size else ""
-
-    return {"sent": _Sent(part, wire_name, encode, decode)}
-
-
-def _time(part: str, wire_name: str) -> dict[str, _Sent]:
-    def encode(name: str, value: float | timedelta) -> int:
-        seconds = seconds_of(value)
-        if seconds is None or not math.isfinite(seconds) or not 0 <= seconds <= TIME_S_MAX:
-            raise InvalidArgument(
-                f"{name} must be a number of seconds or a timedelta, at most 100 years ({name}=`{value}`)"
+                f"{name} must be a number of seconds or a timedelta, at most 100 years{others} ({name}=`{value}`)"
             )
         return round(seconds * 1e6)
 
-    return {"sent": _Sent(part, wire_name, encode, lambda time_us: timedelta(microseconds=time_us))}
+    return Encoding(encode, lambda time_us: None if time_us < 0 else timedelta(microseconds=time_us))
 
 
-def _time_or_never(part: str, wire_name: str) -> dict[str, _Sent]:
-    time = _time(part, wire_name)["sent"]
-
-    def encode(name: str, value: float | timedelta | str) -> object:
-        return NEVER_US if value == "never" else time.encode(name, value)
-
-    return {"sent": _Sent(part, wire_name, encode, lambda time_us: None if time_us < 0 else time.decode(time_us))}
+def _encode_ratio(name: str, value: object) -> float:
+    if not isinstance(value, int | float) or not 0 <= value <= 1:
+        raise InvalidArgument(f"{name} must be a number from 0 to 1 ({name}=`{value}`)")
+    return value
 
 
-def _names(part: str, wire_name: str) -> dict[str, _Sent]:
-    def encode(name: str, value: object) -> str:
-        names = value.split(",") if isinstance(value, str) else value
-        if not isinstance(names, list | tuple) or not all(isinstance(one, str) for one in names):
-            raise InvalidArgument(f"{name} must be a list of names, such as billing,audit-* ({name}=`{value}`)")
-        return ",".join(filter(None, map(str.strip, names)))
+def _encode_replicas(name: str, value: object) -> metadata_pb2.Replicas:
+    if not isinstance(value, str) or not re.fullmatch(r"[0-9]{1,4}(/[0-9]{1,4}){2}", value):
+        raise InvalidArgument(
+            f"{name} must be the ensemble size, write quorum and ack quorum, such as 3/3/2 ({name}=`{value}`)"
+        )
+    ensemble_size, write_quorum, ack_quorum = map(int, value.split("/"))
+    return metadata_pb2.Replicas(ensemble_size=ensemble_size, write_quorum=write_quorum, ack_quorum=ack_quorum)
 
-    return {"sent": _Sent(part, wire_name, encode, str, is_optional=True)}
+
+def _decode_replicas(found: metadata_pb2.Replicas) -> str:
+    return f"{found.ensemble_size}/{found.write_quorum}/{found.ack_quorum}" if found.ensemble_size else ""
+
+
+def _encode_names(name: str, value: object) -> str:
+    names = value.split(",") if isinstance(value, str) else value
+    if not isinstance(names, list | tuple) or not all(isinstance(one, str) for one in names):
+        raise InvalidArgument(f"{name} must be a list of names, such as billing,audit-* ({name}=`{value}`)")
+    return ",".join(filter(None, map(str.strip, names)))
+
+
+_OF_KIND = {
+    Kind.SHARDS: _number(1, NUMBER_MAX),
+    Kind.RATIO: Encoding(_encode_ratio, float),
+    Kind.RATE: _number(1, RATE_MAX, parse_traffic),
+    Kind.SIZE: _number(0, SIZE_MAX, parse_size),
+    Kind.REPLICAS: Encoding(_encode_replicas, _decode_replicas),
+    Kind.NAMES: Encoding(_encode_names, str),
+    **{kind: _period(words) for kind, words in PERIOD_WORDS.items()},
+}
+ENCODINGS = {name: _choice(one) if one.kind is Kind.CHOICE else _OF_KIND[one.kind] for name, one in POLICIES.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,7 +163,7 @@ class PolicyDescription:
         sources: The origin of each setting, by name: `topic`, `namespace`, `cluster` or `default`. It is `compaction`
             for an `offload_after` that does not apply because the topic is compacted.
         retention: How long acknowledged messages are retained, measured from their publish time. With 0, age alone is
-            no reason to retain them.
+            no reason to retain them. To set the maximum of 100 years, pass `"forever"`.
         retention_bytes: The maximum bytes of acknowledged messages retained per shard; 0 means no limit. Without
             `retention`, this many bytes are retained regardless of age.
         ttl: The age at which messages count as acknowledged in every subscription; 0 means never.
@@ -217,42 +198,35 @@ class PolicyDescription:
             `full`, each optionally followed by `-transitive`, or `none` or `identical`.
     """
 
-    auto: str = field(metadata=_choice("scaling", "auto", AUTO_SCALING))
-    min_shards: int = field(metadata=_number("scaling", "min_shards", 1, NUMBER_MAX))
-    max_shards: int = field(metadata=_number("scaling", "max_shards", 1, NUMBER_MAX))
-    split_above: int = field(metadata=_number("scaling", "split_above", 1, RATE_MAX, parse_traffic))
+    auto: str
+    min_shards: int
+    max_shards: int
+    split_above: int
     sources: Mapping[str, str]
-    retention: timedelta = field(default=timedelta(0), metadata=_time("keeping", "retention_us"))
-    retention_bytes: int = field(default=0, metadata=_number("keeping", "retention_bytes", 0, SIZE_MAX, parse_size))
-    ttl: timedelta = field(default=timedelta(0), metadata=_time("keeping", "ttl_us"))
-    quota_bytes: int = field(default=0, metadata=_number("keeping", "quota_bytes", 0, SIZE_MAX, parse_size))
-    quota_action: str = field(default="wait", metadata=_choice("keeping", "quota_action", QUOTA_ACTIONS))
-    expire_subscriptions: timedelta = field(default=timedelta(0), metadata=_time("keeping", "expire_subscriptions_us"))
-    replicas: str = field(default="", metadata=_replicas("placement", "replicas"))
-    racks: str = field(default="prefer", metadata=_choice("placement", "racks", RACK_MODES))
-    offload_after: timedelta | None = field(default=None, metadata=_time_or_never("tiering", "offload_after_us"))
-    local_retention: timedelta = field(default=timedelta(hours=4), metadata=_time("tiering", "local_retention_us"))
-    local_bytes: int = field(default=0, metadata=_number("tiering", "local_bytes", 0, SIZE_MAX))
-    cleanup: str = field(default="delete", metadata=_choice("keeping", "cleanup", CLEANUPS))
-    compaction_lag: timedelta = field(default=timedelta(0), metadata=_time("keeping", "compaction_lag_us"))
-    compaction_max_lag: timedelta = field(default=timedelta(0), metadata=_time("keeping", "compaction_max_lag_us"))
-    compaction_ratio: float = field(default=0.5, metadata=_ratio("keeping", "compaction_ratio"))
-    tombstone_retention: timedelta = field(default=timedelta(1), metadata=_time("keeping", "tombstone_retention_us"))
-    geo: str = field(default="on", metadata=_choice("geo", "replicated", {"on": True, "off": False}))
-    geo_subscriptions: str | None = field(default=None, metadata=_names("geo", "subscriptions"))
-    compare_keys: str = field(default="on", metadata=_choice("keeping", "compare_keys", {"on": True, "off": False}))
-    idempotency_window: timedelta = field(
-        default=timedelta(microseconds=WINDOW_DEFAULT_US), metadata=_time("keeping", "idempotency_window_us")
-    )
-    pulsar_deduplication: str = field(
-        default="off", metadata=_choice("keeping", "pulsar_deduplication", {"on": True, "off": False})
-    )
-    pulsar_schemas: str = field(
-        default=SCHEMA_RULE_DEFAULT, metadata=_choice("keeping", "pulsar_schemas", {one: one for one in SCHEMA_RULES})
-    )
+    retention: timedelta = timedelta(0)
+    retention_bytes: int = 0
+    ttl: timedelta = timedelta(0)
+    quota_bytes: int = 0
+    quota_action: str = "wait"
+    expire_subscriptions: timedelta = timedelta(0)
+    replicas: str = ""
+    racks: str = "prefer"
+    offload_after: timedelta | None = None
+    local_retention: timedelta = timedelta(hours=4)
+    local_bytes: int = 0
+    cleanup: str = "delete"
+    compaction_lag: timedelta = timedelta(0)
+    compaction_max_lag: timedelta = timedelta(0)
+    compaction_ratio: float = 0.5
+    tombstone_retention: timedelta = timedelta(1)
+    geo: str = "on"
+    geo_subscriptions: str | None = None
+    compare_keys: str = "on"
+    idempotency_window: timedelta = timedelta(microseconds=WINDOW_DEFAULT_US)
+    pulsar_deduplication: str = "off"
+    pulsar_schemas: str = SCHEMA_RULE_DEFAULT
 
 
-_SENT: Mapping[str, _Sent] = {one.name: one.metadata["sent"] for one in fields(PolicyDescription) if one.metadata}
 _OF_COMPACTION = "cleanup", "compaction_lag", "compaction_max_lag", "compaction_ratio", "tombstone_retention"
 _OF_PULSAR = "pulsar_deduplication", "pulsar_schemas"
 
@@ -272,12 +246,12 @@ class PolicyCalls(AdminCalls):
         names = [unset] if isinstance(unset, str) else unset
         request = admin_pb2.ConfigurePolicyRequest(topic=topic, namespace=namespace, unset=names, dry_run=dry_run)
         for name, value in values.items():
-            if name not in _SENT:
-                raise InvalidArgument(f"a policy has no setting {name}: use one of {', '.join(_SENT)}")
+            if name not in POLICIES:
+                raise InvalidArgument(f"a policy has no setting {name}: use one of {', '.join(POLICIES)}")
             if value is not None:
-                sent = _SENT[name]
-                part = getattr(request, sent.part)
-                part.MergeFrom(type(part)(**{sent.wire_name: sent.encode(name, value)}))
+                part_name, wire_name = POLICIES[name].field.split(".")
+                part = getattr(request, part_name)
+                part.MergeFrom(type(part)(**{wire_name: ENCODINGS[name].encode(name, value)}))
         response = await self._call("ConfigurePolicy", request, admin_pb2.ConfigurePolicyResponse)
         if request.HasField("keeping") and not response.HasField("keeping"):
             raise OrderRefused(
@@ -306,16 +280,19 @@ class PolicyCalls(AdminCalls):
             if request.HasField("tiering"):
                 raise OrderRefused("the broker runs an older version, which has no tiered storage: upgrade it")
             response.tiering.offload_after_us = NEVER_US
+        if unknown := [name for name, value in values.items() if value is not None and name not in response.sources]:
+            raise OrderRefused(f"the broker runs an older version, which has no setting {unknown[0]}: upgrade it")
         return _description(response)
 
 
 def _description(response: admin_pb2.ConfigurePolicyResponse) -> PolicyDescription:
-    def value(sent: _Sent) -> Any:
-        part = getattr(response, sent.part)
-        is_unset = sent.is_optional and not part.HasField(sent.wire_name)
-        return None if is_unset else sent.decode(getattr(part, sent.wire_name))
+    def value(name: str, setting: PolicySetting) -> Any:
+        part_name, wire_name = setting.field.split(".")
+        part = getattr(response, part_name)
+        is_unset = setting.kind is Kind.NAMES and not part.HasField(wire_name)
+        return None if is_unset else ENCODINGS[name].decode(getattr(part, wire_name))
 
     return PolicyDescription(
-        **{name: value(sent) for name, sent in _SENT.items()},
-        sources={name: response.sources.get(name, "default") for name in _SENT},
+        **{name: value(name, setting) for name, setting in POLICIES.items()},
+        sources={name: response.sources.get(name, "default") for name in POLICIES},
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from operator import attrgetter
 
 from magnetar.broker.tier.service import TierService
 from magnetar.catalog.compaction import check_compactable, check_lags, is_only_requested, with_operator_values
@@ -50,6 +51,22 @@ from magnetar.node.declarations import rpc, sets_more_than
 from magnetar.node.rpc import Context, invalid_argument
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
+
+_FEATURES = (
+    (DELIVERY, attrgetter("keeping"), "retention policies cannot be set"),
+    (COMPARE_KEYS, attrgetter("keeping.compare_keys"), "compare_keys cannot be set"),
+    (IDEMPOTENCY, attrgetter("keeping.idempotency_window_us"), "idempotency_window cannot be set"),
+    (
+        PULSAR,
+        attrgetter("keeping.pulsar_deduplication", "keeping.pulsar_schemas"),
+        "the policies for Pulsar's clients cannot be set",
+    ),
+    (GEO, attrgetter("geo"), "geo-replication cannot be configured"),
+)
+"""The feature that a change of each part of a policy needs, and the start of the error without that feature.
+
+Older brokers would drop the fields that they do not know, and might then delete messages early.
+"""
 
 
 class PolicyAdmin:
@@ -155,30 +172,20 @@ class PolicyAdmin:
             await self._check_placement(applied.placement, applied_before.placement)
         if record is not None and record.partitions and values.scaling.auto is AutoScaling.ON:
             raise operation_refused(f"the topic has partitions, which never split or merge (topic=`{record.topic}`)")
+        for feature, part_of, refusal in _FEATURES:
+            is_changed = part_of(before) != part_of(after)
+            if is_changed and (blocker := await feature_blocker(self._store, self._keyspace, feature)):
+                raise operation_refused(f"{refusal} yet: {blocker}")
         if before.keeping != after.keeping:
-            await self._check_level()
             await self._check_compaction(record, after, values.keeping, applied.keeping)
-        if before.keeping.compare_keys != after.keeping.compare_keys:
-            await self._check_compare_keys()
-        if before.keeping.idempotency_window_us != after.keeping.idempotency_window_us:
-            await self._check_idempotency()
-        if values.keeping.pulsar_deduplication is not None or values.keeping.pulsar_schemas is not None:
-            await self._check_pulsar()
         if before.tiering != after.tiering:
             await self._check_tiering(
                 values.tiering, None if record is None else replace(record, policy=after), dry_run
             )
-        if before.geo != after.geo:
-            await self._check_geo()
         if scope == "namespace" and before.geo.geo_subscriptions != after.geo.geo_subscriptions:
             self._check_primary(namespace)
         if record is not None:
             self._topics.check_change(record, replace(record, policy=after))
-
-    async def _check_level(self) -> None:
-        """Checks the feature level. Older brokers would drop the retention fields and then delete messages early."""
-        if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
-            raise operation_refused(f"retention policies cannot be set yet: {blocker}")
 
     def _check_primary(self, namespace: str) -> None:
         record = self._topics.geo.of_topic(f"{namespace}/")
@@ -187,22 +194,6 @@ class PolicyAdmin:
                 f"the primary decides which subscriptions are replicated: change the policy at {record.peer} "
                 f"(namespace=`{namespace}`)"
             )
-
-    async def _check_compare_keys(self) -> None:
-        if blocker := await feature_blocker(self._store, self._keyspace, COMPARE_KEYS):
-            raise operation_refused(f"compare_keys cannot be set yet: {blocker}")
-
-    async def _check_idempotency(self) -> None:
-        if blocker := await feature_blocker(self._store, self._keyspace, IDEMPOTENCY):
-            raise operation_refused(f"idempotency_window cannot be set yet: {blocker}")
-
-    async def _check_pulsar(self) -> None:
-        if blocker := await feature_blocker(self._store, self._keyspace, PULSAR):
-            raise operation_refused(f"the policies for Pulsar's clients cannot be set yet: {blocker}")
-
-    async def _check_geo(self) -> None:
-        if blocker := await feature_blocker(self._store, self._keyspace, GEO):
-            raise operation_refused(f"geo-replication cannot be configured yet: {blocker}")
 
     async def _check_compaction(
         self, record: TopicRecord | None, own: Policy, values: RetentionPolicy, applied: RetentionPolicy

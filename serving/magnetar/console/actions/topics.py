@@ -1,99 +1,23 @@
-"""Console actions for a topic: create, publish, split, merge, set the policy, republish dead letters and delete."""
+"""Console actions for a topic: create, publish, split, merge, republish dead letters and delete."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from datetime import timedelta
 from typing import Any
 
 from magnetar.client import Client, CutDescription
 from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
+from magnetar.console.actions.policy import policy_change
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, message_path, number, short, topic_path
 from magnetar.text.format import human_bytes, number_of
-from magnetar.text.quantities import human_period, human_size, parse_period, parse_size, parse_traffic
-from magnetar.wire.pulsar.policy import SCHEMA_RULES
 
 PUBLISHED_BY = {"published-by": "console"}
 """Properties of a test message."""
 
 REDRIVEN_MAX = 10_000
 """Maximum number of dead letters that are republished while the page waits."""
-
-_POLICY = (
-    FormField(
-        "auto",
-        "automatic split and merge",
-        kind="select",
-        choices=("", "on", "off", "by-use"),
-        hint="by-use: only for auto-created topics",
-    ),
-    FormField("min_shards", "minimum shards", kind="number"),
-    FormField("max_shards", "maximum shards", kind="number"),
-    FormField("split_above", "split threshold", hint="publish rate per shard, such as 16MB/s"),
-    FormField("retention", "retention time", hint="for acknowledged messages, such as 7d"),
-    FormField("retention_bytes", "retention size", hint="for acknowledged messages per shard, such as 10GB"),
-    FormField("ttl", "message TTL", hint="for unacknowledged messages, such as 30d"),
-    FormField("expire_subscriptions", "subscription expiry", hint="time without a consumer, such as 90d"),
-    FormField("quota_bytes", "backlog quota", hint="per subscription and shard, such as 1GB"),
-    FormField(
-        "quota_action",
-        "action at the quota",
-        kind="select",
-        choices=("", "wait", "drop-oldest"),
-        hint="wait blocks producers",
-    ),
-    FormField("replicas", "replicas", hint="bookies per segment / copies / required acks, such as 3/3/2"),
-    FormField(
-        "racks",
-        "rack placement",
-        kind="select",
-        choices=("", "prefer", "strict"),
-        hint="strict: two racks must store each message",
-    ),
-    FormField("offload_after", "archive after", hint="age at which a segment is uploaded, such as 1h, or never"),
-    FormField("local_retention", "local retention time", hint="for archived segments on bookies, such as 4h"),
-    FormField("local_bytes", "local retention size", hint="on bookies per shard, such as 10GB"),
-    FormField(
-        "cleanup",
-        "cleanup",
-        kind="select",
-        choices=("", "delete", "compact", "compact,delete"),
-        hint="compact keeps only the last message of each key",
-    ),
-    FormField("compaction_lag", "compaction lag", hint="younger messages are not compacted, such as 1h"),
-    FormField("compaction_max_lag", "maximum compaction lag", hint="older messages are always compacted, such as 7d"),
-    FormField("compaction_ratio", "compaction ratio", hint="uncompacted share that starts a round, such as 0.5"),
-    FormField("tombstone_retention", "tombstone retention", hint="time for readers to see a deletion, such as 24h"),
-    FormField(
-        "compare_keys",
-        "compare keys",
-        kind="select",
-        choices=("", "on", "off"),
-        hint="off: retention does not search other partitions for older values",
-    ),
-    FormField("idempotency_window", "idempotency window", hint="how long repeats are recognized, such as 10m"),
-    FormField("pulsar_deduplication", "Pulsar deduplication", kind="select", choices=("", "on", "off")),
-    FormField("pulsar_schemas", "Pulsar schema compatibility", kind="select", choices=("", *SCHEMA_RULES)),
-)
-_PARSERS: Mapping[str, Callable[[str], object]] = {
-    **dict.fromkeys(("auto", "quota_action", "replicas", "racks", "cleanup", "compare_keys"), str.strip),
-    **dict.fromkeys(("pulsar_deduplication", "pulsar_schemas"), str.strip),
-    **dict.fromkeys(
-        ("compaction_lag", "compaction_max_lag", "tombstone_retention", "idempotency_window"), parse_period
-    ),
-    "compaction_ratio": lambda text: _ratio(text.strip()),
-    "offload_after": lambda text: "never" if text.strip() == "never" else parse_period(text),
-    "local_retention": parse_period,
-    "local_bytes": parse_size,
-    "quota_bytes": parse_size,
-    "split_above": parse_traffic,
-    "retention": parse_period,
-    "retention_bytes": parse_size,
-    "ttl": parse_period,
-    "expire_subscriptions": parse_period,
-}
 
 
 def topic_list_changes(client: Client) -> Changes:
@@ -158,7 +82,7 @@ class _TopicActions:
                 self._back,
                 [FormField("shards", "shards", hint="ids of adjacent shards, such as 7 9")],
             ),
-            "policy": PageChange(f"Policy of {self._name}", self.policy, self._back, _POLICY, previews_first=True),
+            "policy": policy_change(self._client, self._topic, self._back),
             "redrive": PageChange(
                 f"Republish dead letters from {self._name}",
                 self.redrive,
@@ -206,26 +130,6 @@ class _TopicActions:
         cut = await self._topics.merge(self._topic, map(int, shards), dry_run=dry_run)
         options = [word for shard in shards for word in ("--shard", shard)]
         return _reshard_outcome(cut, "merge", command("topics", "merge", self._name, *options), dry_run=dry_run)
-
-    async def policy(self, values: Values, dry_run: bool) -> Outcome:
-        given = {one.name: _policy_value(one.name, values) for one in _POLICY if values.get(one.name, "").strip()}
-        options = [word for one in given for word in (f"--{one.replace('_', '-')}", values[one].strip())]
-        found = await self._topics.policy(self._topic, dry_run=dry_run, **given)
-        options += ["--yes"] if "cleanup" in given else []
-        rows = [
-            (Cell(one.label), Cell(_shown(one.name, getattr(found, one.name))), Cell(found.sources[one.name]))
-            for one in _POLICY
-        ]
-        text = "This would be the new policy" if dry_run else "The policy was changed"
-        if dry_run and "cleanup" in given:
-            text += ". Another cleanup policy can delete the topic's messages"
-        section = Section("", ("setting", "value", "source"), rows)
-        return Outcome(
-            text if given else "This is the current policy",
-            "Save policy" if given else "",
-            [section],
-            command=command("topics", "policy", self._name, *options),
-        )
 
     async def redrive(self, values: Values, dry_run: bool) -> Outcome:
         to = values.get("to", "").strip() or None
@@ -276,34 +180,3 @@ def _reshard_outcome(cut: CutDescription, verb: str, words: str, *, dry_run: boo
     return Outcome(
         text, f"{verb.capitalize()} {'shard' if verb == 'split' else 'shards'}", [section], notes(cut.notices), words
     )
-
-
-def _policy_value(name: str, values: Values) -> Any:
-    """Parses one field of the policy form. Raises ValueError."""
-    parse = _PARSERS.get(name)
-    if parse is not None:
-        return parse(values[name])
-    return whole_number(values, name)
-
-
-def _ratio(text: str) -> float:
-    try:
-        return float(text)
-    except ValueError:
-        raise ValueError("enter the compaction ratio as a number from 0 to 1, such as 0.5") from None
-
-
-def _shown(name: str, value: object) -> str:
-    if name == "compaction_max_lag" and not value:
-        return "the lag + 7d"
-    if name == "compaction_ratio":
-        return f"{value:g}"
-    if name == "offload_after" and not value:
-        return "never" if value is None else "immediately"
-    if not value:
-        return "none"
-    if isinstance(value, timedelta):
-        return human_period(value.total_seconds())
-    if isinstance(value, int) and name in _PARSERS:
-        return human_size(value) + ("/s" if name == "split_above" else "")
-    return str(value)

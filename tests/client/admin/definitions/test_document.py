@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from magnetar.client import ClusterDefinitions, InvalidArgument, PolicyDescription
 from magnetar.client._admin.definitions import syntax
 from magnetar.client._admin.definitions.document import GRANT_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
-from magnetar.client._admin.definitions.keys import POLICY_KEYS, dropping_keys, read_value, values_of, written_value
+from magnetar.client._admin.definitions.drops import dropping_keys
+from magnetar.client._admin.definitions.keys import POLICY_KEYS, read_value, values_of, written_value
 from testing.checkout import ROOT
 
 NOT_IN_FILES = {"sources": "it says where a value comes from, and cannot be set"}
@@ -44,7 +45,7 @@ def test_every_policy_field_is_a_key_or_deliberately_excluded():
     from magnetar.catalog.policy import FIELDS
 
     of_clients = {one.name for one in fields(PolicyDescription)}
-    assert (of_clients | FIELDS.keys()) - NOT_IN_FILES.keys() == POLICY_KEYS.keys(), "add a line to POLICY_KEYS"
+    assert (of_clients | FIELDS.keys()) - NOT_IN_FILES.keys() == POLICY_KEYS.keys(), "add a row to POLICIES"
 
 
 def test_the_reference_has_every_key():
@@ -152,6 +153,7 @@ def test_written_values_are_read_back_exactly(milliseconds, size, text):
         ({"retention_bytes": "1GB"}, {"retention_bytes": "1GB", "retention": "30d"}, ["retention"]),
         ({"retention": "7d", "retention_bytes": "1GB"}, {"retention": "7d"}, []),
         ({"retention": "7d"}, {"retention": "7d", "retention_bytes": "1GB"}, ["retention_bytes"]),
+        ({"retention_bytes": "1GB"}, {"retention_bytes": "1GB", "retention": "forever"}, []),
         ({}, {"ttl": "30d"}, ["ttl"]),
         ({"ttl": "1h"}, {"ttl": "never"}, []),
         ({}, {"quota_bytes": "1GB"}, []),

@@ -13,10 +13,11 @@ from typing import Any, NamedTuple, get_args
 
 from magnetar.client._admin.access import AccessAction
 from magnetar.client._admin.definitions import syntax
-from magnetar.client._admin.definitions.keys import NEVER, POLICY_KEYS, Values, read_value, written_value
+from magnetar.client._admin.definitions.keys import POLICY_KEYS, read_value, written_value
 from magnetar.client._core.names import checked_name, checked_namespace, full_topic
 from magnetar.client._core.text_forms import time_of
 from magnetar.client.errors import InvalidArgument
+from magnetar.runtime.policies import NEVER, Values
 from magnetar.wire.filters import filter_of
 from magnetar.wire.names import DEFAULT_NAMESPACE, DEFAULT_TENANT
 

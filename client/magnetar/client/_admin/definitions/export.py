@@ -14,11 +14,11 @@ from magnetar.client._admin.definitions.document import (
     TopicDefinition,
     entry_name,
 )
-from magnetar.client._admin.definitions.keys import Values
 from magnetar.client._admin.definitions.planner import DEAD_LETTER_POLICY, held_grants
 from magnetar.client._admin.definitions.steps import effective, own_values
 from magnetar.client._admin.results import KAFKA_GROUP, SubscriptionSummary
 from magnetar.client.errors import NotAuthorized, TopicNotFound
+from magnetar.runtime.policies import Values
 from magnetar.wire.names import REDRIVE
 
 PIPELINE_STATES = "public/pipelines"

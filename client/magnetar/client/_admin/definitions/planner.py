@@ -21,13 +21,14 @@ from magnetar.client._admin.definitions.document import (
     entry_name,
     ordered,
 )
-from magnetar.client._admin.definitions.keys import (
-    POLICY_KEYS,
-    Values,
+from magnetar.client._admin.definitions.drops import (
+    PARTITIONS_RETENTION,
     dropping_keys,
     drops_once_subscribed,
-    written_value,
+    has_messages,
+    is_at_risk,
 )
+from magnetar.client._admin.definitions.keys import POLICY_KEYS, written_value
 from magnetar.client._admin.definitions.steps import (
     DefinitionChange,
     DefinitionPlan,
@@ -41,11 +42,10 @@ from magnetar.client._admin.definitions.steps import (
 )
 from magnetar.client._admin.results import TopicDescription
 from magnetar.client.errors import AlreadyExists, InvalidArgument, NotAuthorized, OrderRefused, TopicNotFound
+from magnetar.runtime.policies import Values
 from magnetar.wire.filters import filter_of, filter_text
 from magnetar.wire.names import REDRIVE
 
-PARTITIONS_RETENTION = timedelta(days=7)
-"""The default retention of a topic that was created with partitions."""
 DEAD_LETTER_POLICY = {"ttl": timedelta(0), "quota_bytes": 0, "expire_subscriptions": timedelta(0)}
 """The values that brokers give a dead letter topic, so that it inherits nothing that drops its messages."""
 
@@ -157,7 +157,7 @@ class Planner:
             # A topic that a Pulsar client created has partitions but no default retention, and looks like any other.
             values["retention"] = timedelta(0)
         for key in dropping_keys(_values(before), values):
-            if has_messages(found) or (key == "expire_subscriptions" and found.subscriptions):
+            if is_at_risk(found, key):
                 sources = before[key].source, after[key].source
                 name = topic if "topic" in sources else _namespace_of(topic) if "namespace" in sources else ""
                 self._drops[name, key].add(topic)
@@ -338,10 +338,6 @@ class Planner:
 async def held_grants(admin: AdminApi, principal: str | None = None) -> dict[GrantTarget, frozenset[str]]:
     grants = await admin.access.list(principal)
     return {GrantTarget(one.principal, one.topics, one.subscriptions): frozenset(one.actions) for one in grants}
-
-
-def has_messages(topic: TopicDescription) -> bool:
-    return any(shard.end_offset > shard.start_offset or not shard.end_known for shard in topic.shards)
 
 
 def _skipped_by(subscription: Mapping[str, Any]) -> tuple[float, bool]:

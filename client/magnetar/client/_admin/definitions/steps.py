@@ -21,8 +21,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-from magnetar.client._admin.definitions.keys import NEVER, POLICY_KEYS, Values, values_of
+from magnetar.client._admin.definitions.keys import POLICY_KEYS, values_of
 from magnetar.client._admin.policies import PolicyDescription
+from magnetar.runtime.policies import NEVER, Values
 
 
 @dataclass(frozen=True, slots=True)

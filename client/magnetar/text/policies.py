@@ -1,0 +1,71 @@
+"""Parses and formats the values of policy settings, for the command line and the console.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from typing import Any
+
+from magnetar.runtime.durations import could_mean_months
+from magnetar.runtime.policies import FOREVER, NEVER, PERIOD_MAX, PERIOD_WORDS, POLICIES, Kind
+from magnetar.text.quantities import human_period, human_rate, human_size, parse_period, parse_size, parse_traffic
+
+
+def parse_value(name: str, text: str) -> Any:
+    """Converts what a user typed for a setting to an argument of the `policy` methods. Raises ValueError."""
+    kind = POLICIES[name].kind
+    if kind not in PERIOD_WORDS:
+        return _PARSERS.get(kind, str.strip)(text)
+    if text.strip() in PERIOD_WORDS[kind]:
+        return text.strip()
+    try:
+        return parse_period(text)
+    except ValueError as error:
+        raise ValueError(", or ".join([str(error), *PERIOD_WORDS[kind]])) from None
+
+
+def is_ambiguous(name: str, text: str) -> bool:
+    """Returns whether the text is a period in minutes that the user may have meant as months."""
+    return POLICIES[name].kind in PERIOD_WORDS and could_mean_months(text)
+
+
+def shown_value(name: str, value: Any) -> str:
+    """Formats a value of PolicyDescription."""
+    setting = POLICIES[name]
+    if value is None:
+        return NEVER if setting.kind is Kind.DELAY else "all if one-way"
+    if setting.zero and not value:
+        return setting.zero
+    if isinstance(value, timedelta):
+        is_forever = setting.kind is Kind.RETENTION and value == PERIOD_MAX
+        return FOREVER if is_forever else human_period(value.total_seconds())
+    return _FORMATS.get(setting.kind, str)(value)
+
+
+def _parse_shards(text: str) -> int:
+    if not text.strip().isdecimal() or len(text) > 18:
+        raise ValueError(f"{text!r} is not a number of shards: use a whole number, such as 4")
+    return int(text)
+
+
+def _parse_ratio(text: str) -> float:
+    try:
+        return float(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is not a ratio: use a number from 0 to 1, such as 0.5") from None
+
+
+_PARSERS: Mapping[Kind, Callable[[str], object]] = {
+    Kind.SHARDS: _parse_shards,
+    Kind.RATIO: _parse_ratio,
+    Kind.RATE: parse_traffic,
+    Kind.SIZE: parse_size,
+}
+_FORMATS: Mapping[Kind, Callable[[Any], str]] = {
+    Kind.RATIO: "{:g}".format,
+    Kind.RATE: human_rate,
+    Kind.SIZE: human_size,
+}
