@@ -33,6 +33,14 @@ async def server(cluster):  # noqa: F811
     return f"127.0.0.1:{(await cluster.start_broker()).port}"
 
 
+async def test_releasing_and_requesting_a_dead_letter_are_refused(gateway):
+    await gateway.publish(b"job")
+    [message] = await gateway.pull()
+    for operation in ("release", "dead-letter"):
+        assert refusal(await gateway.on_queue(operation, message)) == (409, "refused")
+    ok(await gateway.on_queue("ack", message))
+
+
 async def test_only_an_unacknowledged_message_becomes_a_dead_letter(start_gateway, client, topic):
     holder, other = await start_gateway(), await start_gateway()
     await holder.publish_numbers(range(2))

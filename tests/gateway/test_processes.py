@@ -27,7 +27,7 @@ from magnetar.gateway.settings import Addresses, Settings
 from magnetar.node.certificates import new_authority
 from testing.certificate_files import write_certificate
 from testing.forked_server import ForkedServer
-from testing.gateway_world import PATIENCE_S, calling, gateway_for, numbers_in, ok, refusal
+from testing.gateway_world import MANAGEMENT, PATIENCE_S, calling, gateway_for, numbers_in, ok, refusal
 from testing.ports import free_ports
 
 pytestmark = pytest.mark.process
@@ -136,6 +136,37 @@ async def test_each_request_has_the_permissions_of_its_token(secure, topic):
             await admin.admin.access.tokens.revoke(tokens[1].id)
             *_, last = [event async for event in events]
         assert last["data"]["error"]["code"] == "not_authenticated"
+
+
+async def test_managing_a_queue_needs_the_permissions_of_the_reference(secure, topic):
+    addresses, context = secure
+    ca = (context.parent / "ca.crt").read_bytes()
+    async with AsyncExitStack() as stack:
+        client = await stack.enter_async_context(connect(context=context))
+        grants = {"sender": ["produce"], "taker": ["produce", "consume"], "owner": ["admin"]}
+        tokens = [(await token_with(client, name, actions, f"{topic}*")).secret for name, actions in grants.items()]
+        callers = [await stack.enter_async_context(calling(addresses, topic, ca, one)) for one in ("", *tokens)]
+        nobody, sender, taker, _ = callers
+
+        async def statuses(method, path):
+            return [(await one.http.request(method, f"{one.path}/{path}")).status_code for one in callers]
+
+        assert await statuses("POST", "create") == [401, 204, 204, 204]
+        assert await statuses("POST", "create?ttl=600") == [401, 403, 403, 204]
+        assert await statuses("POST", "subscriptions/work/create") == [401, 403, 204, 204]
+        assert await statuses("POST", "subscriptions/work/create") == [401, 204, 204, 204]
+        await sender.publish(b"later", deliver_after=600)
+        assert await statuses("GET", "subscriptions/work/backlog") == [401, 200, 200, 200]
+        assert await statuses("POST", "subscriptions/work/purge?scheduled=true") == [401, 403, 200, 200]
+        for operation in ("release", "dead-letter"):
+            await sender.publish(b"job")
+            [message] = await taker.pull()
+            answers = [(await one.on_queue(operation, message)).status_code for one in (nobody, sender, taker)]
+            assert answers == [401, 403, 204]
+        purge = nobody.channel.unary_unary(f"{MANAGEMENT}/Purge", pb.PurgeRequest.SerializeToString)
+        request = pb.PurgeRequest(topic=topic, subscription="work")
+        metadata = [("authorization", f"Bearer {tokens[0]}")]
+        assert await purge(request, metadata=metadata).code() == grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_a_gateway_never_lends_its_own_token(secure, topic):

@@ -20,6 +20,7 @@ from magnetar.rpc.channel import ChannelTls, open_channel
 PATIENCE_S = 60.0
 JSONL = {"content-type": "application/jsonl"}
 SERVICE = "/magnetar.api.v1.GatewayService"
+MANAGEMENT = "/magnetar.api.v1.ManagementService"
 
 
 class Caller:

@@ -20,6 +20,7 @@ class LeaseAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LEASE_ACTION_RELEASE: _ClassVar[LeaseAction]
     LEASE_ACTION_ACK: _ClassVar[LeaseAction]
     LEASE_ACTION_CHECK: _ClassVar[LeaseAction]
+    LEASE_ACTION_RETURN: _ClassVar[LeaseAction]
 LEASE_ACTION_UNSPECIFIED: LeaseAction
 LEASE_ACTION_TAKE: LeaseAction
 LEASE_ACTION_RENEW: LeaseAction
@@ -29,6 +30,7 @@ LEASE_ACTION_NACK: LeaseAction
 LEASE_ACTION_RELEASE: LeaseAction
 LEASE_ACTION_ACK: LeaseAction
 LEASE_ACTION_CHECK: LeaseAction
+LEASE_ACTION_RETURN: LeaseAction
 
 class Layout(_message.Message):
     __slots__ = ("topic", "epoch", "shards", "created_us", "requires_keys", "batch_bytes_max", "message_bytes_max", "has_partitions")

@@ -25,6 +25,10 @@ VISIBILITY_S_MIN = 0.1
 DURATION_S_MAX = 86_400.0
 """The longest visibility timeout and the longest delay of a nack."""
 DELIVERIES_MAX = 1000
+DEAD_LETTERS_MAX = 100
+"""The maximum number of receipts in a request for dead letters, each of which is read and copied."""
+KEPT_S_MAX = 10 * 366 * 86_400
+"""The longest TTL and retention that a caller can give to a topic."""
 FETCH_S = 0.5
 """The minimum time that a pull waits. Without it, a pull could return nothing while messages are in flight."""
 LINGER_S = 0.02

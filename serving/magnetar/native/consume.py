@@ -473,7 +473,8 @@ class ConsumeSession:
         without_effect = queue.lease(consumer, request) if is_current else range(len(request.leases))
         result = broker_pb2.AckResult(request_id=given.request_id, without_effect=without_effect)
         durable = consumer.last_ack = queue.flushed()
-        if without_effect and request.action in (LeaseAction.ACK, LeaseAction.NACK, LeaseAction.EXTEND):
+        of_workers = (LeaseAction.ACK, LeaseAction.NACK, LeaseAction.EXTEND, LeaseAction.RETURN)
+        if without_effect and request.action in of_workers:
             # A newer owner may have granted these leases, and the worker would give up on them.
             durable = self._spawn(_confirmed(durable, shard), f"confirm leases {consumer.handle}")
         self._respond_when(durable, given.request_id, lambda _: self.outbox.respond(result))

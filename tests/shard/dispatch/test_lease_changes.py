@@ -16,7 +16,7 @@ from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest, affected, 
 from magnetar.shard.subscriptions.lease_requests import lease_request
 from magnetar.v1 import broker_pb2
 
-TAKE, RENEW, COUNT, EXTEND, NACK, RELEASE, ACK, _ = LeaseAction
+TAKE, RENEW, COUNT, EXTEND, NACK, RELEASE, ACK, _, RETURN = LeaseAction
 SECOND = 1_000_000
 
 
@@ -62,6 +62,7 @@ def replayed(entries):
         ([COUNT, COUNT, RENEW, RELEASE], [True, False, False, False], 1),
         ([EXTEND, COUNT, EXTEND, NACK], [True, False, True, True], 1),
         ([NACK, NACK, EXTEND, COUNT], [True, False, False, False], 1),
+        ([COUNT, RETURN, RETURN, NACK], [True, True, False, False], 1),
     ],
 )
 def test_a_delivery_is_counted_at_most_once(actions, effects, count):
@@ -95,7 +96,8 @@ def test_changes_and_snapshots_restore_the_same_leases(seed):
         ]
 
     for _ in range(12):
-        for action in rng.choices([TAKE, RENEW, COUNT, EXTEND, NACK, RELEASE, ACK], [20, 8, 8, 20, 6, 4, 1], k=20):
+        actions = [TAKE, RENEW, COUNT, EXTEND, NACK, RELEASE, ACK, RETURN]
+        for action in rng.choices(actions, [20, 8, 8, 20, 6, 4, 1, 4], k=20):
             owner.request(action, rng.randrange(6), rng.randrange(2), rng.randrange(3), is_excused=rng.random() < 0.5)
         owner.store()
         snapshot = map(encode_part, owner.table.snapshot(1, [], 0))

@@ -247,7 +247,7 @@ class DeadLetters:
         error: MagnetarError | None = _closed()
         try:
             async with asyncio.timeout(self._cluster.timeout_s), self._at_once:
-                await self._store_either(batch, index, attempt, reason, deliveries)
+                await self.store_copy(batch, index, attempt, reason, deliveries)
             acknowledged = source.acknowledge_aside(batch, index)
             await EndOf(acknowledged)
             error = acknowledged.error
@@ -268,9 +268,7 @@ class DeadLetters:
             self.topic, attempt.shard, attempt.offset, error,
         )  # fmt: skip
 
-    async def _store_either(
-        self, batch: MessageBatch, index: int, attempt: Attempt, reason: str, deliveries: int
-    ) -> None:
+    async def store_copy(self, batch: MessageBatch, index: int, attempt: Attempt, reason: str, deliveries: int) -> None:
         """Stores a copy of the message, or of its compressed Kafka record batch if the message cannot be copied."""
         if batch.has_undecodable_records:
             # A record batch may contain very many messages, and copying it once for each would be too expensive. Only

@@ -121,6 +121,9 @@ PULSAR = "pulsar"
 GENERATIONS = "generations"
 """Bookies store the entries of new ledgers in the order of their arrival."""
 
+LEASE_RETURNS = "lease-returns"
+"""Gateways ask brokers to end a lease without a failed attempt."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -157,6 +160,7 @@ FEATURE_LEVELS = {
     KAFKA_KEY_SLOTS: 9,
     PULSAR: 9,
     GENERATIONS: 10,
+    LEASE_RETURNS: 10,
 }
 """The minimum feature level of each feature."""
 

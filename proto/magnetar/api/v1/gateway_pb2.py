@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dmagnetar/api/v1/gateway.proto\x12\x0fmagnetar.api.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xfc\x02\n\nNewMessage\x12\x0f\n\x07payload\x18\x01 \x01(\x0c\x12\x10\n\x03key\x18\x02 \x01(\x0cH\x00\x88\x01\x01\x12?\n\nproperties\x18\x03 \x03(\x0b\x32+.magnetar.api.v1.NewMessage.PropertiesEntry\x12.\n\nevent_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12L\n\x11\x62inary_properties\x18\x05 \x03(\x0b\x32\x31.magnetar.api.v1.NewMessage.BinaryPropertiesEntry\x12\x18\n\x0fidempotency_key\x18\xac\x02 \x01(\t\x1a\x31\n\x0fPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x37\n\x15\x42inaryPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x42\x06\n\x04_key\"\x82\x04\n\x07Message\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07payload\x18\x02 \x01(\x0c\x12\x10\n\x03key\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x12<\n\nproperties\x18\x04 \x03(\x0b\x32(.magnetar.api.v1.Message.PropertiesEntry\x12.\n\nevent_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x30\n\x0cpublish_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x18\n\x10redelivery_count\x18\x07 \x01(\r\x12\x0f\n\x07receipt\x18\x08 \x01(\t\x12\x0f\n\x07\x64\x65leted\x18\t \x01(\x08\x12I\n\x11\x62inary_properties\x18\n \x03(\x0b\x32..magnetar.api.v1.Message.BinaryPropertiesEntry\x12\x13\n\x0boriginal_id\x18\x0b \x01(\t\x12\x18\n\x0fidempotency_key\x18\xac\x02 \x01(\t\x1a\x31\n\x0fPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x37\n\x15\x42inaryPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x42\x06\n\x04_key\"\xc3\x01\n\x0ePublishRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12-\n\x08messages\x18\x02 \x03(\x0b\x32\x1b.magnetar.api.v1.NewMessage\x12\x10\n\x08producer\x18\x03 \x01(\t\x12\x15\n\x08sequence\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12#\n\x15\x64\x65liver_after_seconds\x18\xad\x02 \x01(\x01H\x01\x88\x01\x01\x42\x0b\n\t_sequenceB\x18\n\x16_deliver_after_seconds\"\x1e\n\x0fPublishResponse\x12\x0b\n\x03ids\x18\x01 \x03(\t\"\x95\x06\n\x10SubscribeRequest\x12\x36\n\x04open\x18\x01 \x01(\x0b\x32&.magnetar.api.v1.SubscribeRequest.OpenH\x00\x12\x34\n\x03\x61\x63k\x18\x02 \x01(\x0b\x32%.magnetar.api.v1.SubscribeRequest.AckH\x00\x12\x36\n\x04nack\x18\x03 \x01(\x0b\x32&.magnetar.api.v1.SubscribeRequest.NackH\x00\x12:\n\x06\x65xtend\x18\x04 \x01(\x0b\x32(.magnetar.api.v1.SubscribeRequest.ExtendH\x00\x1a\xd8\x02\n\x04Open\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x14\n\x0csubscription\x18\x02 \x01(\t\x12/\n\x04type\x18\x03 \x01(\x0e\x32!.magnetar.api.v1.SubscriptionType\x12\r\n\x05start\x18\x04 \x01(\t\x12\x15\n\rmax_in_flight\x18\x05 \x01(\r\x12\"\n\x1avisibility_timeout_seconds\x18\x06 \x01(\x01\x12\x16\n\x0emax_deliveries\x18\x07 \x01(\r\x12@\n\x05where\x18\x08 \x03(\x0b\x32\x31.magnetar.api.v1.SubscribeRequest.Open.WhereEntry\x1aV\n\nWhereEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x37\n\x05value\x18\x02 \x01(\x0b\x32(.magnetar.api.v1.SubscribeRequest.Values:\x02\x38\x01\x1a\x18\n\x06Values\x12\x0e\n\x06values\x18\x01 \x03(\t\x1a\x17\n\x03\x41\x63k\x12\x10\n\x08receipts\x18\x01 \x03(\t\x1a\x46\n\x04Nack\x12\x10\n\x08receipts\x18\x01 \x03(\t\x12\x1a\n\rdelay_seconds\x18\x02 \x01(\x01H\x00\x88\x01\x01\x42\x10\n\x0e_delay_seconds\x1a>\n\x06\x45xtend\x12\x10\n\x08receipts\x18\x01 \x03(\t\x12\"\n\x1avisibility_timeout_seconds\x18\x02 \x01(\x01\x42\t\n\x07request\"f\n\x11SubscribeResponse\x12*\n\x08messages\x18\x01 \x03(\x0b\x32\x18.magnetar.api.v1.Message\x12\x14\n\x0c\x61\x63knowledged\x18\x02 \x03(\t\x12\x0f\n\x07\x65xpired\x18\x03 \x03(\t\";\n\x0bReadRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05start\x18\x02 \x01(\t\x12\x0e\n\x06\x66ollow\x18\x03 \x01(\x08\"L\n\x0cReadResponse\x12*\n\x08messages\x18\x01 \x03(\x0b\x32\x18.magnetar.api.v1.Message\x12\x10\n\x08position\x18\x02 \x01(\t*\x99\x01\n\x10SubscriptionType\x12!\n\x1dSUBSCRIPTION_TYPE_UNSPECIFIED\x10\x00\x12\x1b\n\x17SUBSCRIPTION_TYPE_QUEUE\x10\x01\x12\'\n#SUBSCRIPTION_TYPE_KEY_ORDERED_QUEUE\x10\x02\x12\x1c\n\x18SUBSCRIPTION_TYPE_STREAM\x10\x03\x32\xfd\x01\n\x0eGatewayService\x12L\n\x07Publish\x12\x1f.magnetar.api.v1.PublishRequest\x1a .magnetar.api.v1.PublishResponse\x12V\n\tSubscribe\x12!.magnetar.api.v1.SubscribeRequest\x1a\".magnetar.api.v1.SubscribeResponse(\x01\x30\x01\x12\x45\n\x04Read\x12\x1c.magnetar.api.v1.ReadRequest\x1a\x1d.magnetar.api.v1.ReadResponse0\x01\x42=\n\x0fmagnetar.api.v1B\x0cGatewayProtoP\x01Z\x1amagnetar/api/v1;magnetarv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dmagnetar/api/v1/gateway.proto\x12\x0fmagnetar.api.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xfc\x02\n\nNewMessage\x12\x0f\n\x07payload\x18\x01 \x01(\x0c\x12\x10\n\x03key\x18\x02 \x01(\x0cH\x00\x88\x01\x01\x12?\n\nproperties\x18\x03 \x03(\x0b\x32+.magnetar.api.v1.NewMessage.PropertiesEntry\x12.\n\nevent_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12L\n\x11\x62inary_properties\x18\x05 \x03(\x0b\x32\x31.magnetar.api.v1.NewMessage.BinaryPropertiesEntry\x12\x18\n\x0fidempotency_key\x18\xac\x02 \x01(\t\x1a\x31\n\x0fPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x37\n\x15\x42inaryPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x42\x06\n\x04_key\"\x82\x04\n\x07Message\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07payload\x18\x02 \x01(\x0c\x12\x10\n\x03key\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x12<\n\nproperties\x18\x04 \x03(\x0b\x32(.magnetar.api.v1.Message.PropertiesEntry\x12.\n\nevent_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x30\n\x0cpublish_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x18\n\x10redelivery_count\x18\x07 \x01(\r\x12\x0f\n\x07receipt\x18\x08 \x01(\t\x12\x0f\n\x07\x64\x65leted\x18\t \x01(\x08\x12I\n\x11\x62inary_properties\x18\n \x03(\x0b\x32..magnetar.api.v1.Message.BinaryPropertiesEntry\x12\x13\n\x0boriginal_id\x18\x0b \x01(\t\x12\x18\n\x0fidempotency_key\x18\xac\x02 \x01(\t\x1a\x31\n\x0fPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x37\n\x15\x42inaryPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x42\x06\n\x04_key\"\xc3\x01\n\x0ePublishRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12-\n\x08messages\x18\x02 \x03(\x0b\x32\x1b.magnetar.api.v1.NewMessage\x12\x10\n\x08producer\x18\x03 \x01(\t\x12\x15\n\x08sequence\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12#\n\x15\x64\x65liver_after_seconds\x18\xad\x02 \x01(\x01H\x01\x88\x01\x01\x42\x0b\n\t_sequenceB\x18\n\x16_deliver_after_seconds\"\x1e\n\x0fPublishResponse\x12\x0b\n\x03ids\x18\x01 \x03(\t\"\xfe\x07\n\x10SubscribeRequest\x12\x36\n\x04open\x18\x01 \x01(\x0b\x32&.magnetar.api.v1.SubscribeRequest.OpenH\x00\x12\x34\n\x03\x61\x63k\x18\x02 \x01(\x0b\x32%.magnetar.api.v1.SubscribeRequest.AckH\x00\x12\x36\n\x04nack\x18\x03 \x01(\x0b\x32&.magnetar.api.v1.SubscribeRequest.NackH\x00\x12:\n\x06\x65xtend\x18\x04 \x01(\x0b\x32(.magnetar.api.v1.SubscribeRequest.ExtendH\x00\x12=\n\x07release\x18\xde\x02 \x01(\x0b\x32).magnetar.api.v1.SubscribeRequest.ReleaseH\x00\x12\x44\n\x0b\x64\x65\x61\x64_letter\x18\xdf\x02 \x01(\x0b\x32,.magnetar.api.v1.SubscribeRequest.DeadLetterH\x00\x1a\xd8\x02\n\x04Open\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x14\n\x0csubscription\x18\x02 \x01(\t\x12/\n\x04type\x18\x03 \x01(\x0e\x32!.magnetar.api.v1.SubscriptionType\x12\r\n\x05start\x18\x04 \x01(\t\x12\x15\n\rmax_in_flight\x18\x05 \x01(\r\x12\"\n\x1avisibility_timeout_seconds\x18\x06 \x01(\x01\x12\x16\n\x0emax_deliveries\x18\x07 \x01(\r\x12@\n\x05where\x18\x08 \x03(\x0b\x32\x31.magnetar.api.v1.SubscribeRequest.Open.WhereEntry\x1aV\n\nWhereEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x37\n\x05value\x18\x02 \x01(\x0b\x32(.magnetar.api.v1.SubscribeRequest.Values:\x02\x38\x01\x1a\x18\n\x06Values\x12\x0e\n\x06values\x18\x01 \x03(\t\x1a\x17\n\x03\x41\x63k\x12\x10\n\x08receipts\x18\x01 \x03(\t\x1a\x46\n\x04Nack\x12\x10\n\x08receipts\x18\x01 \x03(\t\x12\x1a\n\rdelay_seconds\x18\x02 \x01(\x01H\x00\x88\x01\x01\x42\x10\n\x0e_delay_seconds\x1a>\n\x06\x45xtend\x12\x10\n\x08receipts\x18\x01 \x03(\t\x12\"\n\x1avisibility_timeout_seconds\x18\x02 \x01(\x01\x1a\x32\n\x07Release\x12\x10\n\x08receipts\x18\x01 \x03(\t\x12\x15\n\rdelay_seconds\x18\x02 \x01(\x01\x1a.\n\nDeadLetter\x12\x10\n\x08receipts\x18\x01 \x03(\t\x12\x0e\n\x06reason\x18\x02 \x01(\tB\t\n\x07request\"f\n\x11SubscribeResponse\x12*\n\x08messages\x18\x01 \x03(\x0b\x32\x18.magnetar.api.v1.Message\x12\x14\n\x0c\x61\x63knowledged\x18\x02 \x03(\t\x12\x0f\n\x07\x65xpired\x18\x03 \x03(\t\";\n\x0bReadRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05start\x18\x02 \x01(\t\x12\x0e\n\x06\x66ollow\x18\x03 \x01(\x08\"L\n\x0cReadResponse\x12*\n\x08messages\x18\x01 \x03(\x0b\x32\x18.magnetar.api.v1.Message\x12\x10\n\x08position\x18\x02 \x01(\t\"\x83\x01\n\x12\x43reateTopicRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x18\n\x0bttl_seconds\x18\x02 \x01(\x01H\x00\x88\x01\x01\x12\x1e\n\x11retention_seconds\x18\x03 \x01(\x01H\x01\x88\x01\x01\x42\x0e\n\x0c_ttl_secondsB\x14\n\x12_retention_seconds\"\x15\n\x13\x43reateTopicResponse\"O\n\x19\x43reateSubscriptionRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x14\n\x0csubscription\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\t\"\x1c\n\x1a\x43reateSubscriptionResponse\"8\n\x11GetBacklogRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x14\n\x0csubscription\x18\x02 \x01(\t\"8\n\x12GetBacklogResponse\x12\x0f\n\x07\x62\x61\x63klog\x18\x01 \x01(\x04\x12\x11\n\tscheduled\x18\x02 \x01(\x04\"F\n\x0cPurgeRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x14\n\x0csubscription\x18\x02 \x01(\t\x12\x11\n\tscheduled\x18\x03 \x01(\x08\"3\n\rPurgeResponse\x12\x0f\n\x07\x62\x61\x63klog\x18\x01 \x01(\x04\x12\x11\n\tscheduled\x18\x02 \x01(\x04*\x99\x01\n\x10SubscriptionType\x12!\n\x1dSUBSCRIPTION_TYPE_UNSPECIFIED\x10\x00\x12\x1b\n\x17SUBSCRIPTION_TYPE_QUEUE\x10\x01\x12\'\n#SUBSCRIPTION_TYPE_KEY_ORDERED_QUEUE\x10\x02\x12\x1c\n\x18SUBSCRIPTION_TYPE_STREAM\x10\x03\x32\xfd\x01\n\x0eGatewayService\x12L\n\x07Publish\x12\x1f.magnetar.api.v1.PublishRequest\x1a .magnetar.api.v1.PublishResponse\x12V\n\tSubscribe\x12!.magnetar.api.v1.SubscribeRequest\x1a\".magnetar.api.v1.SubscribeResponse(\x01\x30\x01\x12\x45\n\x04Read\x12\x1c.magnetar.api.v1.ReadRequest\x1a\x1d.magnetar.api.v1.ReadResponse0\x01\x32\xfb\x02\n\x11ManagementService\x12X\n\x0b\x43reateTopic\x12#.magnetar.api.v1.CreateTopicRequest\x1a$.magnetar.api.v1.CreateTopicResponse\x12m\n\x12\x43reateSubscription\x12*.magnetar.api.v1.CreateSubscriptionRequest\x1a+.magnetar.api.v1.CreateSubscriptionResponse\x12U\n\nGetBacklog\x12\".magnetar.api.v1.GetBacklogRequest\x1a#.magnetar.api.v1.GetBacklogResponse\x12\x46\n\x05Purge\x12\x1d.magnetar.api.v1.PurgeRequest\x1a\x1e.magnetar.api.v1.PurgeResponseB=\n\x0fmagnetar.api.v1B\x0cGatewayProtoP\x01Z\x1amagnetar/api/v1;magnetarv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,8 +43,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MESSAGE_BINARYPROPERTIESENTRY']._serialized_options = b'8\001'
   _globals['_SUBSCRIBEREQUEST_OPEN_WHEREENTRY']._loaded_options = None
   _globals['_SUBSCRIBEREQUEST_OPEN_WHEREENTRY']._serialized_options = b'8\001'
-  _globals['_SUBSCRIPTIONTYPE']._serialized_start=2249
-  _globals['_SUBSCRIPTIONTYPE']._serialized_end=2402
+  _globals['_SUBSCRIPTIONTYPE']._serialized_start=2991
+  _globals['_SUBSCRIPTIONTYPE']._serialized_end=3144
   _globals['_NEWMESSAGE']._serialized_start=84
   _globals['_NEWMESSAGE']._serialized_end=464
   _globals['_NEWMESSAGE_PROPERTIESENTRY']._serialized_start=350
@@ -62,25 +62,47 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PUBLISHRESPONSE']._serialized_start=1181
   _globals['_PUBLISHRESPONSE']._serialized_end=1211
   _globals['_SUBSCRIBEREQUEST']._serialized_start=1214
-  _globals['_SUBSCRIBEREQUEST']._serialized_end=2003
-  _globals['_SUBSCRIBEREQUEST_OPEN']._serialized_start=1461
-  _globals['_SUBSCRIBEREQUEST_OPEN']._serialized_end=1805
-  _globals['_SUBSCRIBEREQUEST_OPEN_WHEREENTRY']._serialized_start=1719
-  _globals['_SUBSCRIBEREQUEST_OPEN_WHEREENTRY']._serialized_end=1805
-  _globals['_SUBSCRIBEREQUEST_VALUES']._serialized_start=1807
-  _globals['_SUBSCRIBEREQUEST_VALUES']._serialized_end=1831
-  _globals['_SUBSCRIBEREQUEST_ACK']._serialized_start=1833
-  _globals['_SUBSCRIBEREQUEST_ACK']._serialized_end=1856
-  _globals['_SUBSCRIBEREQUEST_NACK']._serialized_start=1858
-  _globals['_SUBSCRIBEREQUEST_NACK']._serialized_end=1928
-  _globals['_SUBSCRIBEREQUEST_EXTEND']._serialized_start=1930
-  _globals['_SUBSCRIBEREQUEST_EXTEND']._serialized_end=1992
-  _globals['_SUBSCRIBERESPONSE']._serialized_start=2005
-  _globals['_SUBSCRIBERESPONSE']._serialized_end=2107
-  _globals['_READREQUEST']._serialized_start=2109
-  _globals['_READREQUEST']._serialized_end=2168
-  _globals['_READRESPONSE']._serialized_start=2170
-  _globals['_READRESPONSE']._serialized_end=2246
-  _globals['_GATEWAYSERVICE']._serialized_start=2405
-  _globals['_GATEWAYSERVICE']._serialized_end=2658
+  _globals['_SUBSCRIBEREQUEST']._serialized_end=2236
+  _globals['_SUBSCRIBEREQUEST_OPEN']._serialized_start=1594
+  _globals['_SUBSCRIBEREQUEST_OPEN']._serialized_end=1938
+  _globals['_SUBSCRIBEREQUEST_OPEN_WHEREENTRY']._serialized_start=1852
+  _globals['_SUBSCRIBEREQUEST_OPEN_WHEREENTRY']._serialized_end=1938
+  _globals['_SUBSCRIBEREQUEST_VALUES']._serialized_start=1940
+  _globals['_SUBSCRIBEREQUEST_VALUES']._serialized_end=1964
+  _globals['_SUBSCRIBEREQUEST_ACK']._serialized_start=1966
+  _globals['_SUBSCRIBEREQUEST_ACK']._serialized_end=1989
+  _globals['_SUBSCRIBEREQUEST_NACK']._serialized_start=1991
+  _globals['_SUBSCRIBEREQUEST_NACK']._serialized_end=2061
+  _globals['_SUBSCRIBEREQUEST_EXTEND']._serialized_start=2063
+  _globals['_SUBSCRIBEREQUEST_EXTEND']._serialized_end=2125
+  _globals['_SUBSCRIBEREQUEST_RELEASE']._serialized_start=2127
+  _globals['_SUBSCRIBEREQUEST_RELEASE']._serialized_end=2177
+  _globals['_SUBSCRIBEREQUEST_DEADLETTER']._serialized_start=2179
+  _globals['_SUBSCRIBEREQUEST_DEADLETTER']._serialized_end=2225
+  _globals['_SUBSCRIBERESPONSE']._serialized_start=2238
+  _globals['_SUBSCRIBERESPONSE']._serialized_end=2340
+  _globals['_READREQUEST']._serialized_start=2342
+  _globals['_READREQUEST']._serialized_end=2401
+  _globals['_READRESPONSE']._serialized_start=2403
+  _globals['_READRESPONSE']._serialized_end=2479
+  _globals['_CREATETOPICREQUEST']._serialized_start=2482
+  _globals['_CREATETOPICREQUEST']._serialized_end=2613
+  _globals['_CREATETOPICRESPONSE']._serialized_start=2615
+  _globals['_CREATETOPICRESPONSE']._serialized_end=2636
+  _globals['_CREATESUBSCRIPTIONREQUEST']._serialized_start=2638
+  _globals['_CREATESUBSCRIPTIONREQUEST']._serialized_end=2717
+  _globals['_CREATESUBSCRIPTIONRESPONSE']._serialized_start=2719
+  _globals['_CREATESUBSCRIPTIONRESPONSE']._serialized_end=2747
+  _globals['_GETBACKLOGREQUEST']._serialized_start=2749
+  _globals['_GETBACKLOGREQUEST']._serialized_end=2805
+  _globals['_GETBACKLOGRESPONSE']._serialized_start=2807
+  _globals['_GETBACKLOGRESPONSE']._serialized_end=2863
+  _globals['_PURGEREQUEST']._serialized_start=2865
+  _globals['_PURGEREQUEST']._serialized_end=2935
+  _globals['_PURGERESPONSE']._serialized_start=2937
+  _globals['_PURGERESPONSE']._serialized_end=2988
+  _globals['_GATEWAYSERVICE']._serialized_start=3147
+  _globals['_GATEWAYSERVICE']._serialized_end=3400
+  _globals['_MANAGEMENTSERVICE']._serialized_start=3403
+  _globals['_MANAGEMENTSERVICE']._serialized_end=3782
 # @@protoc_insertion_point(module_scope)

@@ -114,7 +114,7 @@ class PublishResponse(_message.Message):
     def __init__(self, ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
-    __slots__ = ("open", "ack", "nack", "extend")
+    __slots__ = ("open", "ack", "nack", "extend", "release", "dead_letter")
     class Open(_message.Message):
         __slots__ = ("topic", "subscription", "type", "start", "max_in_flight", "visibility_timeout_seconds", "max_deliveries", "where")
         class WhereEntry(_message.Message):
@@ -165,15 +165,33 @@ class SubscribeRequest(_message.Message):
         receipts: _containers.RepeatedScalarFieldContainer[str]
         visibility_timeout_seconds: float
         def __init__(self, receipts: _Optional[_Iterable[str]] = ..., visibility_timeout_seconds: _Optional[float] = ...) -> None: ...
+    class Release(_message.Message):
+        __slots__ = ("receipts", "delay_seconds")
+        RECEIPTS_FIELD_NUMBER: _ClassVar[int]
+        DELAY_SECONDS_FIELD_NUMBER: _ClassVar[int]
+        receipts: _containers.RepeatedScalarFieldContainer[str]
+        delay_seconds: float
+        def __init__(self, receipts: _Optional[_Iterable[str]] = ..., delay_seconds: _Optional[float] = ...) -> None: ...
+    class DeadLetter(_message.Message):
+        __slots__ = ("receipts", "reason")
+        RECEIPTS_FIELD_NUMBER: _ClassVar[int]
+        REASON_FIELD_NUMBER: _ClassVar[int]
+        receipts: _containers.RepeatedScalarFieldContainer[str]
+        reason: str
+        def __init__(self, receipts: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ...) -> None: ...
     OPEN_FIELD_NUMBER: _ClassVar[int]
     ACK_FIELD_NUMBER: _ClassVar[int]
     NACK_FIELD_NUMBER: _ClassVar[int]
     EXTEND_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTER_FIELD_NUMBER: _ClassVar[int]
     open: SubscribeRequest.Open
     ack: SubscribeRequest.Ack
     nack: SubscribeRequest.Nack
     extend: SubscribeRequest.Extend
-    def __init__(self, open: _Optional[_Union[SubscribeRequest.Open, _Mapping]] = ..., ack: _Optional[_Union[SubscribeRequest.Ack, _Mapping]] = ..., nack: _Optional[_Union[SubscribeRequest.Nack, _Mapping]] = ..., extend: _Optional[_Union[SubscribeRequest.Extend, _Mapping]] = ...) -> None: ...
+    release: SubscribeRequest.Release
+    dead_letter: SubscribeRequest.DeadLetter
+    def __init__(self, open: _Optional[_Union[SubscribeRequest.Open, _Mapping]] = ..., ack: _Optional[_Union[SubscribeRequest.Ack, _Mapping]] = ..., nack: _Optional[_Union[SubscribeRequest.Nack, _Mapping]] = ..., extend: _Optional[_Union[SubscribeRequest.Extend, _Mapping]] = ..., release: _Optional[_Union[SubscribeRequest.Release, _Mapping]] = ..., dead_letter: _Optional[_Union[SubscribeRequest.DeadLetter, _Mapping]] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
     __slots__ = ("messages", "acknowledged", "expired")
@@ -202,3 +220,65 @@ class ReadResponse(_message.Message):
     messages: _containers.RepeatedCompositeFieldContainer[Message]
     position: str
     def __init__(self, messages: _Optional[_Iterable[_Union[Message, _Mapping]]] = ..., position: _Optional[str] = ...) -> None: ...
+
+class CreateTopicRequest(_message.Message):
+    __slots__ = ("topic", "ttl_seconds", "retention_seconds")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    TTL_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    ttl_seconds: float
+    retention_seconds: float
+    def __init__(self, topic: _Optional[str] = ..., ttl_seconds: _Optional[float] = ..., retention_seconds: _Optional[float] = ...) -> None: ...
+
+class CreateTopicResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class CreateSubscriptionRequest(_message.Message):
+    __slots__ = ("topic", "subscription", "start")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    subscription: str
+    start: str
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., start: _Optional[str] = ...) -> None: ...
+
+class CreateSubscriptionResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class GetBacklogRequest(_message.Message):
+    __slots__ = ("topic", "subscription")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    subscription: str
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ...) -> None: ...
+
+class GetBacklogResponse(_message.Message):
+    __slots__ = ("backlog", "scheduled")
+    BACKLOG_FIELD_NUMBER: _ClassVar[int]
+    SCHEDULED_FIELD_NUMBER: _ClassVar[int]
+    backlog: int
+    scheduled: int
+    def __init__(self, backlog: _Optional[int] = ..., scheduled: _Optional[int] = ...) -> None: ...
+
+class PurgeRequest(_message.Message):
+    __slots__ = ("topic", "subscription", "scheduled")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    SCHEDULED_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    subscription: str
+    scheduled: bool
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., scheduled: bool = ...) -> None: ...
+
+class PurgeResponse(_message.Message):
+    __slots__ = ("backlog", "scheduled")
+    BACKLOG_FIELD_NUMBER: _ClassVar[int]
+    SCHEDULED_FIELD_NUMBER: _ClassVar[int]
+    backlog: int
+    scheduled: int
+    def __init__(self, backlog: _Optional[int] = ..., scheduled: _Optional[int] = ...) -> None: ...

@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 from magnetar.client import LATEST, Reader, Start
 from magnetar.gateway.core.callers import Callers
 from magnetar.gateway.core.errors import Overloaded, Stopping
+from magnetar.gateway.core.management import Management
 from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.gateway.core.publishing import NewMessages, Publisher
 from magnetar.gateway.core.queues import Queues
@@ -37,6 +38,7 @@ class Gateway:
         self.metrics = GatewayMetrics(CollectorRegistry())
         self.callers = Callers(settings)
         self.queues = Queues(self.callers, self.limits, self.metrics)
+        self.management = Management(self.callers)
         self.values = JsonValues(self.callers)
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._publisher = Publisher(self.callers, self.limits)

@@ -19,6 +19,7 @@ from functools import partial
 from typing import NamedTuple
 
 from magnetar.client import Backoff, Client, DeadLetter, Message, QueueConsumer, Start
+from magnetar.client._admin.peek import peeked_messages
 from magnetar.client._fetcher.lease_fetcher import LeaseCall, LeaseFetcher
 from magnetar.client._producer.receipts import EndOf
 from magnetar.client.consumer import core_of, topic_consumer_of
@@ -26,6 +27,7 @@ from magnetar.gateway.core.receipts import LEASE_ID_BITS, Receipt, Subscription
 from magnetar.gateway.core.sizes import size_of
 from magnetar.gateway.settings import LINGER_S, LINGERS_MAX, RECEIPTS_MAX, REQUEST_BYTES_MAX
 from magnetar.runtime.tasks import TaskSet
+from magnetar.v1.admin_pb2 import PeekSubscriptionRequest, PeekSubscriptionResponse
 from magnetar.v1.broker_pb2 import LEASE_ACTION_NACK, LEASE_ACTION_RELEASE, LEASE_ACTION_RENEW, LeaseAction
 from magnetar.wire.filters import Filter
 
@@ -64,7 +66,8 @@ def is_suspect(message: Message) -> bool:
 class LeasedQueue:
     """Takes and changes the leases of one subscription, following the rules in the module docstring."""
 
-    def __init__(self, consumer: QueueConsumer, deliveries_max: int) -> None:
+    def __init__(self, client: Client, consumer: QueueConsumer, deliveries_max: int) -> None:
+        self._client = client
         self._consumer = consumer
         self._core = core_of(consumer)
         self._topic = topic_consumer_of(consumer)
@@ -93,7 +96,7 @@ class LeasedQueue:
             key_ordered=options.key_ordered,
             dead_letter=DeadLetter(options.deliveries_max) if options.deliveries_max else None,
         )
-        queue = cls(consumer, options.deliveries_max)
+        queue = cls(client, consumer, options.deliveries_max)
         queue._topic.use_fetchers(partial(LeaseFetcher, must_exist=start is None))
         queue._core.pause()
         async with consumer:
@@ -247,6 +250,31 @@ class LeasedQueue:
                 call = LeaseCall(action, version, offsets, ids, until_s, is_excused=is_excused)
                 calls.append((fetcher.send(call) if isinstance(fetcher, LeaseFetcher) else None, part))
         return calls
+
+    async def copy_to_dead_letters(self, subscription: Subscription, receipt: Receipt, reason: str) -> bool:
+        """Stores a dead letter for a leased message. Returns False if the message has been acknowledged.
+
+        The message is read again, because gateways keep no payloads. A repeated call stores no second copy.
+        """
+        request = PeekSubscriptionRequest(
+            topic=subscription.topic,
+            subscription=subscription.name,
+            shard_id=receipt.shard,
+            first_offset=receipt.offset,
+            limit=1,
+        )
+        page = await self._client.admin.subscriptions._ask("PeekSubscription", request, PeekSubscriptionResponse)
+        message = next((one.message for batch in page.batches for one in peeked_messages(request.topic, batch)), None)
+        if receipt.shard not in self._topic.fetchers:
+            await self._topic.find_shards({receipt.shard})
+        fetcher = self._topic.fetchers.get(receipt.shard)
+        if message is None or fetcher is None or (message.id.shard, message.id.offset) != receipt[:2]:
+            return False
+        assert isinstance(fetcher, LeaseFetcher)
+        assert self._topic.letters is not None
+        attempt = fetcher.attempt(receipt.offset)
+        await self._topic.letters.store_copy(message.batch, message.index, attempt, reason, message.redelivery_count)
+        return True
 
     def sweep(self) -> None:
         """Turns the messages that have used up their attempts into dead letters, in the background."""

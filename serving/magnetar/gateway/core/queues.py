@@ -12,8 +12,16 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import product
 from typing import Protocol, TypeVar
 
-from magnetar.client import MagnetarError, Message, OperationRefused, Start, SubscriptionNotFound, TopicNotFound
-from magnetar.client._transport.features import LEASES
+from magnetar.client import (
+    InvalidArgument,
+    MagnetarError,
+    Message,
+    OperationRefused,
+    Start,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
+from magnetar.client._transport.features import LEASE_RETURNS, LEASES, check_feature
 from magnetar.gateway.core.callers import Callers
 from magnetar.gateway.core.held_queues import HeldQueues
 from magnetar.gateway.core.leased_queue import LeasedQueue, QueueOptions
@@ -21,15 +29,27 @@ from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.gateway.core.pool import Pool
 from magnetar.gateway.core.pulls import Pulls
 from magnetar.gateway.core.receipts import Receipt, Subscription, parse_receipts
-from magnetar.gateway.settings import FETCH_S, Limits
+from magnetar.gateway.settings import DEAD_LETTERS_MAX, DELIVERIES_MAX, FETCH_S, Limits
+from magnetar.runtime.bounded import bounded_map
 from magnetar.runtime.tasks import TaskSet
-from magnetar.v1.broker_pb2 import LEASE_ACTION_ACK, LEASE_ACTION_EXTEND, LEASE_ACTION_NACK, LeaseAction
+from magnetar.v1.broker_pb2 import (
+    LEASE_ACTION_ACK,
+    LEASE_ACTION_EXTEND,
+    LEASE_ACTION_NACK,
+    LEASE_ACTION_RETURN,
+    LeaseAction,
+)
 from magnetar.wire.filters import Filter
 
 T = TypeVar("T")
 
 LEVEL_CHECK_S = 5.0
 """How often a gateway asks whether the feature level allows leases, as long as it does not."""
+
+COPY_S = 60.0
+"""How long a message stays hidden while it is copied to the dead letter topic."""
+
+REQUESTED = "the worker gave up on it"
 
 
 class Watcher(Protocol):
@@ -52,7 +72,7 @@ class Call(Watcher, Protocol):
 class Queues:
     """The queues of one gateway.
 
-    `ack`, `nack` and `extend` return the receipts for which they had no effect, once the other changes are durable.
+    The requests with receipts return the receipts for which they had no effect, once the other changes are durable.
     Their argument `via` is the gRPC call of the request. Without it, they use a consumer from the pool.
     """
 
@@ -65,6 +85,7 @@ class Queues:
         self._metrics = metrics
         self._watchers: dict[tuple[str, str], list[Watcher]] = {}
         self._has_leases = False
+        self._has_returns = False
         self._checked_s: float | None = None
         self._checks = TaskSet()
 
@@ -156,6 +177,52 @@ class Queues:
         receipts, short = parse_receipts(texts, subscription)
         short = await self.held.extend(subscription, short, visibility_s)
         return short + await self._settle(subscription, LEASE_ACTION_EXTEND, receipts, visibility_s, via)
+
+    async def release(
+        self, subscription: Subscription, texts: Sequence[str], delay_s: float, via: Call | None = None
+    ) -> list[str]:
+        """Like `nack`, but the deliveries are not failed attempts."""
+        receipts, short = parse_receipts(texts, subscription)
+        if not self._has_returns:
+            async with self._callers.client(subscription.token) as client:
+                await check_feature(client._entered().brokers, LEASE_RETURNS, "messages cannot be released")
+            self._has_returns = True
+        return short + await self._settle(subscription, LEASE_ACTION_RETURN, receipts, delay_s, via)
+
+    async def dead_letter(
+        self, subscription: Subscription, texts: Sequence[str], reason: str, via: Call | None = None
+    ) -> list[str]:
+        """Moves messages to the dead letter topic.
+
+        1. Their leases are extended. This proves that the caller still has the messages, and keeps them hidden.
+        2. They are copied. If that fails, they are redelivered when the leases end.
+        3. They are acknowledged.
+        """
+        if len(texts) > DEAD_LETTERS_MAX:
+            raise InvalidArgument(f"a request may make at most {DEAD_LETTERS_MAX} dead letters: split it")
+        receipts, short = parse_receipts(texts, subscription)
+        if not await self.has_leases(subscription.token):
+            raise OperationRefused(
+                "dead letters cannot be requested at the cluster's current feature level: raise the level with "
+                "`magnetar cluster level --raise`, after which the cluster cannot be downgraded"
+            )
+        expired = set(await self._settle(subscription, LEASE_ACTION_EXTEND, receipts, COPY_S, via))
+        held = [receipt for receipt, text in receipts.items() if text not in expired]
+
+        async def copy(pulls: Pulls) -> list[bool]:
+            return await bounded_map(
+                lambda receipt: pulls.queue.copy_to_dead_letters(subscription, receipt, reason or REQUESTED), held
+            )
+
+        if held:
+            # Only a consumer with a limit has a dead letter topic. It applies the limit only if somebody pulls.
+            limited = held[0]._replace(deliveries_max=held[0].deliveries_max or DELIVERIES_MAX)
+            options = self._options_for(subscription, limited, needs_dead_letters=True)
+            results = await self._pooled(subscription, options, None, copy)
+            expired.update(receipts[one] for one, is_copied in zip(held, results, strict=True) if not is_copied)
+            copied = {one: text for one, text in receipts.items() if text not in expired}
+            expired.update(await self._settle(subscription, LEASE_ACTION_ACK, copied, 0.0, via))
+        return short + [text for text in receipts.values() if text in expired]
 
     async def _settle(
         self,

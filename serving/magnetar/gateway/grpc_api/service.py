@@ -1,4 +1,4 @@
-"""The gRPC server of the gateway: its three methods, their errors, and reflection."""
+"""The gRPC server of the gateway: its methods, their errors, and reflection."""
 
 from __future__ import annotations
 
@@ -13,17 +13,20 @@ import grpc.aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from magnetar.api.v1 import gateway_pb2 as pb
-from magnetar.client._core.names import full_topic
+from magnetar.client._core.names import checked_name, full_topic
 from magnetar.gateway.core.errors import INTERNAL, for_caller
 from magnetar.gateway.core.gateway import Gateway, offsets_of
 from magnetar.gateway.core.positions import position_before, position_text, start_of
 from magnetar.gateway.core.publishing import outcomes_of
+from magnetar.gateway.core.receipts import Subscription
 from magnetar.gateway.core.sizes import parts_of
 from magnetar.gateway.grpc_api.messages import Responses, converted, new_messages, parse
 from magnetar.gateway.grpc_api.subscriptions import SubscribeCall
 from magnetar.gateway.settings import RECEIVED_MAX, REQUEST_BYTES_MAX
 
 SERVICE = pb.DESCRIPTOR.services_by_name["GatewayService"].full_name
+MANAGEMENT = pb.DESCRIPTOR.services_by_name["ManagementService"].full_name
+REFLECTED = (SERVICE, MANAGEMENT, reflection.SERVICE_NAME)
 UNARY_CALLS_MAX = 2000
 
 OPTIONS = (
@@ -53,11 +56,18 @@ def grpc_server(gateway: Gateway) -> grpc.aio.Server:
         "Subscribe": grpc.stream_stream_rpc_method_handler(service.subscribe),
         "Read": grpc.unary_stream_rpc_method_handler(service.read),
     }
+    management = {
+        "CreateTopic": grpc.unary_unary_rpc_method_handler(service.create_topic),
+        "CreateSubscription": grpc.unary_unary_rpc_method_handler(service.create_subscription),
+        "GetBacklog": grpc.unary_unary_rpc_method_handler(service.backlog),
+        "Purge": grpc.unary_unary_rpc_method_handler(service.purge),
+    }
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(SERVICE, methods)])
-    reflection.enable_server_reflection([SERVICE, reflection.SERVICE_NAME], server)
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(MANAGEMENT, management)])
+    reflection.enable_server_reflection(REFLECTED, server)
     # Newer tools ask for version 1 of reflection, whose messages are the same.
     describe = grpc.stream_stream_rpc_method_handler(
-        reflection.aio.ReflectionServicer([SERVICE, reflection.SERVICE_NAME]).ServerReflectionInfo,
+        reflection.aio.ReflectionServicer(REFLECTED).ServerReflectionInfo,
         reflection_pb2.ServerReflectionRequest.FromString,
         reflection_pb2.ServerReflectionResponse.SerializeToString,
     )
@@ -101,6 +111,31 @@ class _Service:
                     position = position_before([message.id for message in received[part.stop :]], end)
                     await responses.send(pb.ReadResponse(messages=map(converted, received[part]), position=position))
 
+    async def create_topic(self, data: bytes, context: Any) -> bytes:
+        async with self._call("create_topic", context) as (token, _):
+            request = parse(pb.CreateTopicRequest, data)
+            ttl_s = request.ttl_seconds if request.HasField("ttl_seconds") else None
+            retention_s = request.retention_seconds if request.HasField("retention_seconds") else None
+            await self._gateway.management.create_topic(token, full_topic(request.topic), ttl_s, retention_s)
+        return pb.CreateTopicResponse().SerializeToString()
+
+    async def create_subscription(self, data: bytes, context: Any) -> bytes:
+        async with self._call("create_subscription", context) as (token, _):
+            request = parse(pb.CreateSubscriptionRequest, data)
+            await self._gateway.management.create_subscription(_named(token, request), request.start or "earliest")
+        return pb.CreateSubscriptionResponse().SerializeToString()
+
+    async def backlog(self, data: bytes, context: Any) -> bytes:
+        async with self._call("backlog", context) as (token, _):
+            counts = await self._gateway.management.counts(_named(token, parse(pb.GetBacklogRequest, data)))
+        return pb.GetBacklogResponse(backlog=counts.backlog, scheduled=counts.scheduled).SerializeToString()
+
+    async def purge(self, data: bytes, context: Any) -> bytes:
+        async with self._call("purge", context) as (token, _):
+            request = parse(pb.PurgeRequest, data)
+            counts = await self._gateway.management.purge(_named(token, request), with_scheduled=request.scheduled)
+        return pb.PurgeResponse(backlog=counts.backlog, scheduled=counts.scheduled).SerializeToString()
+
     @asynccontextmanager
     async def _call(self, operation: str, context: Any) -> AsyncIterator[tuple[str, Mapping[str, str]]]:
         """Provides the caller's token and the call's metadata. Ends the call with the status of any error."""
@@ -119,6 +154,10 @@ class _Service:
             await context.abort(grpc.StatusCode[status.grpc], message, _trailers(error))
         finally:
             self._gateway.metrics.requests.labels("grpc", operation, code).inc()
+
+
+def _named(token: str, request: pb.CreateSubscriptionRequest | pb.GetBacklogRequest | pb.PurgeRequest) -> Subscription:
+    return Subscription(token, full_topic(request.topic), checked_name("subscription", request.subscription))
 
 
 def _trailers(error: Exception) -> tuple[tuple[str, bytes], ...]:

@@ -173,8 +173,17 @@ class SubscribeCall:
                 visibility_s = _visibility(request.extend.visibility_timeout_seconds)
                 self._responses.heard(visibility_s)
                 expired = await queues.extend(subscription, request.extend.receipts, visibility_s, via)
+            case "release":
+                delay_s = _in_range("delay_seconds", request.release.delay_seconds, 0, DURATION_S_MAX)
+                expired = await queues.release(subscription, request.release.receipts, delay_s, via)
+            case "dead_letter":
+                receipts = request.dead_letter.receipts
+                expired = await queues.dead_letter(subscription, receipts, request.dead_letter.reason, via)
+                acknowledged = set(receipts).difference(expired)
             case _:
-                raise InvalidArgument("after `open`, a request must be `ack`, `nack` or `extend`")
+                raise InvalidArgument(
+                    "after `open`, a request must be `ack`, `nack`, `extend`, `release` or `dead_letter`"
+                )
         if acknowledged or expired:
             await self._responses.confirm(pb.SubscribeResponse(acknowledged=sorted(acknowledged), expired=expired))
 

@@ -41,7 +41,7 @@ ENVELOPE_FIELDS = (
     "idempotency_key",
 )
 _KNOWN_FIELDS = frozenset(
-    (*ENVELOPE_FIELDS, "id", "original_id", "publish_time", "redelivery_count", "receipt", "value")
+    (*ENVELOPE_FIELDS, "id", "original_id", "publish_time", "redelivery_count", "failed_attempts", "receipt", "value")
 )
 """The additional fields are ignored, so that a message that was read can be published again."""
 
@@ -105,15 +105,15 @@ def with_idempotency_header(new: NewMessages, values: Sequence[str]) -> NewMessa
     return replace(new, idempotency_keys=[key_at(text, index) for index in range(len(new.payloads))])
 
 
-def receipts_in(body: bytes) -> list[str]:
+def receipts_in(body: bytes, field: str = "receipts") -> list[str]:
     """Returns the receipts in a body such as `{"receipts": ["..."]}`. Raises InvalidArgument."""
     try:
         value = json.loads(body)
     except (ValueError, RecursionError):
         value = None
-    receipts = value.get("receipts") if isinstance(value, dict) and len(value) == 1 else None
+    receipts = value.get(field) if isinstance(value, dict) and len(value) == 1 else None
     if not isinstance(receipts, list) or not all(isinstance(receipt, str) for receipt in receipts):
-        raise InvalidArgument('the body must be {"receipts": ["RECEIPT", ...]}, and options belong in the query')
+        raise InvalidArgument(f'the body must be {{"{field}": ["RECEIPT", ...]}}, and options belong in the query')
     return receipts
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 from collections.abc import Mapping
 from contextlib import suppress
@@ -122,17 +123,42 @@ async def _follow(exchange: Exchange, topic: str, start: Start, position_event: 
 
 
 async def pull(exchange: Exchange, values: Values) -> None:
-    if (await exchange.body()).strip() not in (b"", b"{}"):
-        await exchange.refuse(400, "invalid_argument", "a pull has no body: its options belong in the query")
-        return
-    options = QueueOptions(values["max_deliveries"] or 0, values["key_ordered"], _filter(values["where"]))
-    amounts = values["max_messages"], values["wait"], values["visibility_timeout"]
-    deliveries = await exchange.while_connected(
-        exchange.gateway.queues.pull(_subscription(exchange, values), options, start_of(values["start"]), *amounts)
-    )
+    body = (await exchange.body()).strip()
+    acknowledged = None if body in (b"", b"{}") else receipts_in(body, "ack")
+    expired, deliveries = await exchange.while_connected(_ack_and_pull(exchange, values, acknowledged or []))
     exchange.gateway.metrics.delivered.inc(len(deliveries))
     decoded = await exchange.gateway.values.of(exchange.token, [message for _, message in deliveries])
-    await exchange.respond_messages([{**_described(one), "receipt": receipt} for receipt, one in deliveries], decoded)
+    others = {} if acknowledged is None else {"expired": expired}
+    await exchange.respond_messages([_delivered(*one) for one in deliveries], decoded, **others)
+
+
+async def _ack_and_pull(
+    exchange: Exchange, values: Values, receipts: list[str]
+) -> tuple[list[str], list[tuple[str, Message]]]:
+    """Acknowledges and pulls concurrently, so that the acknowledgements and the leases can share a durable write."""
+    queues, subscription = exchange.gateway.queues, _subscription(exchange, values)
+    options = QueueOptions(values["max_deliveries"] or 0, values["key_ordered"], _filter(values["where"]))
+    amounts = values["max_messages"], values["wait"], values["visibility_timeout"]
+    work = queues.pull(subscription, options, start_of(values["start"]), *amounts)
+    if not receipts:
+        return [], await work
+    pulling = asyncio.create_task(work)
+    try:
+        return await queues.ack(subscription, receipts), await pulling
+    except BaseException:
+        pulling.cancel()
+        [pulled] = await asyncio.gather(pulling, return_exceptions=True)
+        if isinstance(pulled, list):  # The caller never gets these messages.
+            with suppress(MagnetarError):
+                await queues.release(subscription, [receipt for receipt, _ in pulled], 0.0)
+        raise
+
+
+def _delivered(receipt: str, message: Message) -> dict[str, Any]:
+    fields = {**_described(message), "receipt": receipt}
+    if failed_attempts := message.batch.failed_attempts(message.index):
+        fields["failed_attempts"] = failed_attempts
+    return fields
 
 
 def _filter(assignments: list[str]) -> Filter:
@@ -158,6 +184,47 @@ async def extend(exchange: Exchange, values: Values) -> None:
     receipts, timeout_s = receipts_in(await exchange.body()), values["visibility_timeout"]
     expired = await exchange.gateway.queues.extend(_subscription(exchange, values), receipts, timeout_s)
     await _finish(exchange, expired, _NOT_HELD)
+
+
+async def release(exchange: Exchange, values: Values) -> None:
+    receipts = receipts_in(await exchange.body())
+    expired = await exchange.gateway.queues.release(_subscription(exchange, values), receipts, values["delay"])
+    await _finish(exchange, expired, _NOT_HELD)
+
+
+async def dead_letter(exchange: Exchange, values: Values) -> None:
+    receipts, reason = receipts_in(await exchange.body()), values["reason"] or ""
+    expired = await exchange.gateway.queues.dead_letter(_subscription(exchange, values), receipts, reason)
+    await _finish(exchange, expired, _NOT_HELD)
+
+
+async def create_topic(exchange: Exchange, values: Values) -> None:
+    await _no_body(exchange)
+    await exchange.gateway.management.create_topic(exchange.token, _topic(values), values["ttl"], values["retention"])
+    await exchange.respond(204)
+
+
+async def create_subscription(exchange: Exchange, values: Values) -> None:
+    await _no_body(exchange)
+    await exchange.gateway.management.create_subscription(_subscription(exchange, values), values["start"])
+    await exchange.respond(204)
+
+
+async def backlog(exchange: Exchange, values: Values) -> None:
+    await exchange.respond_json((await exchange.gateway.management.counts(_subscription(exchange, values)))._asdict())
+
+
+async def purge(exchange: Exchange, values: Values) -> None:
+    await _no_body(exchange)
+    purged = await exchange.gateway.management.purge(
+        _subscription(exchange, values), with_scheduled=values["scheduled"]
+    )
+    await exchange.respond_json(purged._asdict())
+
+
+async def _no_body(exchange: Exchange) -> None:
+    if (await exchange.body()).strip() not in (b"", b"{}"):
+        raise InvalidArgument("this operation has no body: its options belong in the query")
 
 
 _EXPIRED = (

@@ -78,9 +78,24 @@ SCHEMAS = {
         redelivery_count={"type": "integer", "description": "How often the message was delivered before."},
         deleted={"type": "boolean", "description": "True for a tombstone."},
         receipt=_RECEIPT,
+        failed_attempts={"type": "integer", "description": "In a pull: how many deliveries have failed, if any have."},
     ),
     "Published": _object("ids", ids=_array(_text("A message id. A duplicate may have `-` as its offset."))),
-    "Pulled": _object("messages", messages=_array(_ref("Message"))),
+    "Pulled": _object(
+        "messages",
+        messages=_array(_ref("Message")),
+        expired=_array(_RECEIPT, description="With `ack` in the request: the receipts that had no effect."),
+    ),
+    "Acks": {
+        "type": "object",
+        "properties": {"ack": _array(_RECEIPT, maxItems=RECEIPTS_MAX)},
+        "additionalProperties": False,
+    },
+    "Counts": _object(
+        "backlog scheduled",
+        backlog={"type": "integer", "description": "Unacknowledged messages, including those in flight."},
+        scheduled={"type": "integer", "description": "Messages of the topic that are not due yet."},
+    ),
     "Page": _object(
         "messages position at_end",
         messages=_array(_ref("Message")),
@@ -115,10 +130,15 @@ RESPONSES: dict[str, Json] = {
     "read": {"200": {"description": "A page of messages.", "content": _json("Page")}},
     "events": {"200": {"description": "An endless stream of events.", "content": {"text/event-stream": _BYTES}}},
     "pull": {"200": {"description": "The messages, or none if the wait is over.", "content": _json("Pulled")}},
+    "create_topic": {"204": {"description": "The topic exists."}},
+    "create_subscription": {"204": {"description": "The subscription exists."}},
+    "backlog": {"200": {"description": "The numbers of messages.", "content": _json("Counts")}},
+    "purge": {"200": {"description": "The numbers of removed messages.", "content": _json("Counts")}},
 }
 BODIES: dict[str, Json] = {
     "publish": {"content": {"application/octet-stream": _BYTES, "application/jsonl": _BYTES}},
-    **dict.fromkeys(("ack", "nack", "extend"), _RECEIPTS),
+    "pull": {"content": _json("Acks")},
+    **dict.fromkeys(("ack", "nack", "extend", "release", "dead_letter"), _RECEIPTS),
 }
 HEADERS = {
     "publish": {

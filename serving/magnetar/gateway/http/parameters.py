@@ -14,7 +14,14 @@ from magnetar.client import InvalidArgument
 from magnetar.client._producer.scheduled import AHEAD_MAX
 from magnetar.client.producer import SEQUENCE_MAX
 from magnetar.gateway.core.errors import shown
-from magnetar.gateway.settings import DELIVERIES_MAX, DURATION_S_MAX, RECEIVED_MAX, VISIBILITY_S, VISIBILITY_S_MIN
+from magnetar.gateway.settings import (
+    DELIVERIES_MAX,
+    DURATION_S_MAX,
+    KEPT_S_MAX,
+    RECEIVED_MAX,
+    VISIBILITY_S,
+    VISIBILITY_S_MIN,
+)
 
 WAIT_S_MAX = 50
 """The longest wait of a pull. Many proxies give up after 60 seconds."""
@@ -86,6 +93,14 @@ NACK = (
     ),
 )  # fmt: skip
 EXTEND = (_VISIBILITY,)
+RELEASE = (Parameter("delay", "number", "Seconds until redelivery.", 0, 0, DURATION_S_MAX),)
+DEAD_LETTER = (Parameter("reason", "string", "The property `dead-letter.reason`. It is cut to 500 characters."),)
+CREATE_TOPIC = (
+    Parameter("ttl", "number", "Seconds after which messages are dropped, even unacknowledged.", None, 1, KEPT_S_MAX),
+    Parameter("retention", "number", "Seconds for which messages are kept, even acknowledged.", None, 1, KEPT_S_MAX),
+)
+CREATE_SUBSCRIPTION = (Parameter("start", "string", "Where the queue starts: `earliest` or `latest`.", "earliest"),)
+PURGE = (Parameter("scheduled", "boolean", "Whether to cancel all scheduled messages of the topic too.", False),)
 
 
 def parse_query(query: bytes, parameters: Sequence[Parameter]) -> Mapping[str, Any]:

@@ -52,4 +52,28 @@ ROUTES = (
         "POST", f"{SUBSCRIPTION}/extend", handlers.extend, parameters.EXTEND,
         "Sets a new visibility timeout. Any gateway accepts a receipt until its current timeout expires.",
     ),
+    Route(
+        "POST", f"{SUBSCRIPTION}/release", handlers.release, parameters.RELEASE,
+        "Returns messages to the queue without using up an attempt.",
+    ),
+    Route(
+        "POST", f"{SUBSCRIPTION}/dead-letter", handlers.dead_letter, parameters.DEAD_LETTER,
+        "Moves up to 100 messages to `TOPIC.SUBSCRIPTION.dead`, and responds when that is durable.",
+    ),
+    Route(
+        "POST", f"{TOPIC}/create", handlers.create_topic, parameters.CREATE_TOPIC,
+        "Creates a topic unless it exists. A TTL or retention is set unless the topic already has its own.",
+    ),
+    Route(
+        "POST", f"{SUBSCRIPTION}/create", handlers.create_subscription, parameters.CREATE_SUBSCRIPTION,
+        "Creates a queue and its topic unless they exist, without receiving messages.",
+    ),
+    Route(
+        "GET", f"{SUBSCRIPTION}/backlog", handlers.backlog, (),
+        "Counts the subscription's unacknowledged messages, and the topic's scheduled messages.",
+    ),
+    Route(
+        "POST", f"{SUBSCRIPTION}/purge", handlers.purge, parameters.PURGE,
+        "Acknowledges all messages of the subscription, including those in flight.",
+    ),
 )  # fmt: skip

@@ -45,10 +45,11 @@ class LeaseAction(Enum):
     RELEASE = 6
     ACK = 7
     CHECK = 8
+    RETURN = 9
 
 
-_COUNTING = (LeaseAction.COUNT, LeaseAction.EXTEND, LeaseAction.NACK)
-_ENDING = (LeaseAction.NACK, LeaseAction.RELEASE)
+_COUNTING = (LeaseAction.COUNT, LeaseAction.EXTEND, LeaseAction.NACK, LeaseAction.RETURN)
+_ENDING = (LeaseAction.NACK, LeaseAction.RELEASE, LeaseAction.RETURN)
 _ONLY_UNCOUNTED = (LeaseAction.RENEW, LeaseAction.COUNT, LeaseAction.RELEASE)
 
 
@@ -105,5 +106,5 @@ def changing(
                 request.due_us(now_us),
                 time_us=now_us,
                 leases=pack_leases(ids, is_counted=counts),
-                excused=count if request.is_excused else 0,
+                excused=1 if request.action is LeaseAction.RETURN else count if request.is_excused else 0,
             )
