@@ -362,6 +362,17 @@ def test_a_subscription_of_the_other_type_is_refused(cluster: Any) -> None:
 # --- subscriptions ---
 
 
+def test_a_filter_is_replaced_and_removed(cluster: Any) -> None:
+    publish(cluster, "filtered", "a")
+    asked(cluster, "subscriptions", "create", "filtered", "s", "--where", "t=a")
+    command = "subscriptions", "set-filter", "filtered", "s"
+    assert "--allow-drop" in cluster.call(*command, "--where", "t=b").err
+    assert "either --where or --remove" in cluster.call(*command).err
+    changed = asked(cluster, *command, "--where", "t=b", "--allow-drop")
+    assert (changed["before"], changed["after"]) == ({"t": ["a"]}, {"t": ["b"]})
+    assert 'from {"t": ["b"]} to none' in cluster.call(*command, "--remove").err
+
+
 def test_subscriptions_are_listed_described_moved_and_deleted(cluster: Any) -> None:
     publish(cluster, "subs", *"abcdef")
     assert consumed(cluster, "subs", "--count", 2) == ["a", "b"]

@@ -13,7 +13,7 @@ from google.protobuf import descriptor_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from magnetar.api.v1 import gateway_pb2 as pb
-from magnetar.client import EARLIEST
+from magnetar.client import EARLIEST, connect
 from magnetar.gateway.core.errors import Stalled
 from magnetar.gateway.core.gateway import Gateway
 from magnetar.gateway.grpc_api.messages import Responses
@@ -113,6 +113,22 @@ async def test_a_filter_applies_to_pulls_queues_and_streams(gateway):
         call = await gateway.subscribe(subscription=f"s{kind}", type=kind, where={"type": {"values": ["paid"]}})
         assert numbers_in(await received(call, 1)) == [1]
         await finish(call)
+
+
+@pytest.mark.parametrize("key_ordered", ["false", "true"])
+async def test_pulls_with_a_former_filter_leave_the_new_messages_to_others(gateway, server, key_ordered):
+    former, present = ({"where": where, "key_ordered": key_ordered} for where in (["t=a"], ["t=a", "t=b"]))
+    await gateway.publish('{"n": 0}', property="t=a", key="0")
+    pulled = await gateway.pull(**former)
+    async with connect(server) as client:
+        [found] = await client.admin.subscriptions.list(gateway.topic)
+        await client.admin.subscriptions.set_filter(gateway.topic, found.subscription, {"t": ["a", "b"]})
+    for number, kind in ((1, "b"), (2, "a")):
+        await gateway.publish(f'{{"n": {number}}}', property=f"t={kind}", key=str(number))
+    pulled += await gateway.pull(max_messages=5, **former) + await gateway.pull(max_messages=5, **present)
+    assert numbers_in(pulled) == [0, 2, 1]
+    for message in pulled:
+        assert (await gateway.on_queue("ack", message)).is_success
 
 
 async def test_a_stream_is_acknowledged_cumulatively(gateway):

@@ -11,6 +11,7 @@ import pytest
 from magnetar.client import EARLIEST, LATEST, NotPrimary, OrderRefused, SubscriptionNotFound
 from magnetar.managed_log.appender import PendingBatch, TaggedBatch
 from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
+from magnetar.metadata.model.levels import FEATURE_LEVELS, NEWEST_LEVEL
 from magnetar.metadata.model.records import Anchor, Policy, RetentionPolicy, SubscriptionType
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.rpc.channel import open_channel
@@ -99,6 +100,48 @@ async def test_a_copy_has_the_filter_and_the_standby_learns_of_skipped_messages(
     for shard in open_shards(regions.east):
         await shard.apply_policy()
     await has_backlog(regions.west, [])
+
+
+async def test_no_message_is_sent_before_the_standby_has_the_replaced_filter(regions: Regions) -> None:
+    await link_topic(regions)
+    await subscribe(regions.east, where={"type": "paid"})
+    held = Held(regions.east, "SyncSubscriptions")
+    await (await regions.east.client()).admin.subscriptions.set_filter(TOPIC, BILLING, None)
+    await publish(regions.east, range(5))
+    [shard] = open_shards(regions.east)
+    await eventually(lambda: regions.east.broker.geo.senders.status(shard).problem == "the call was lost")
+    assert regions.east.link.calls["Replicate"] == 0
+    assert await unprotected(regions.east) == [BILLING]
+    await held.end()
+    await copied(regions.west, 5)
+    await acknowledge(regions.east, [0])
+    await has_backlog(regions.west, range(1, 5))
+    assert await unprotected(regions.east) == []
+    west = await regions.west.client()
+    with pytest.raises(NotPrimary):
+        await west.admin.subscriptions.set_filter(TOPIC, BILLING, {"type": "paid"}, allow_drop=True)
+    regions.cut()
+    await fail_over(regions.west)
+    async with (
+        west.queue_consumer(TOPIC, subscription=BILLING, where={"type": "paid"}),
+        west.queue_consumer(TOPIC, subscription=BILLING) as consumer,
+    ):
+        assert sorted([number_of(await consumer.receive()) for _ in range(4)]) == [*range(1, 5)]
+
+
+async def test_a_subscription_is_unprotected_while_the_standby_cannot_replace_its_filter(
+    regions: Regions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await link_topic(regions)
+    await subscribe(regions.east, where={"type": "paid"})
+    with monkeypatch.context() as patch:
+        patch.setitem(FEATURE_LEVELS, "later", NEWEST_LEVEL + 1)
+        patch.setattr("magnetar.broker.geo.subscription_exchange.FILTER_CHANGES", "later")
+        await (await regions.east.client()).admin.subscriptions.set_filter(TOPIC, BILLING, None)
+        await regions.east.broker.geo.subscriptions.sync(TOPIC)
+        assert await unprotected(regions.east) == [BILLING]
+    await regions.east.broker.geo.subscriptions.sync(TOPIC)
+    assert ((await record_of(regions.west)).where, await unprotected(regions.east)) == ((), [])
 
 
 async def test_a_copy_starts_at_the_first_message_although_nothing_was_acknowledged(regions: Regions) -> None:

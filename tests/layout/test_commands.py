@@ -19,7 +19,7 @@ PAGE = (Path(__file__).resolve().parents[2] / "docs/reference/cli.md").read_text
 OF_CLIENTS = {"--server", "--context", "--ca", "--token-file", "--certificate", "--timeout"}
 BENCH = {"publish", "latency", "consume", "catch-up", "end-to-end", "queue", "failover"}
 MUTATING = {
-    "create", "delete", "seek", "skip", "produce", "consume", *BENCH,
+    "create", "delete", "seek", "set-filter", "skip", "produce", "consume", *BENCH,
     "drain", "undrain", "decommission", "repair", "level", "recover", "namespace", "principal",
     "apply", "throttle", "pause", "resume", "cancel", "rollback", "split", "merge", "policy", "redrive",
     "grant", "revoke", "mode", "run", "reset", "backup", "restore", "forget", "forget-disk", "maintenance",

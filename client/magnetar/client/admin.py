@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Unpack
 
@@ -84,7 +84,7 @@ from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client._schema.registry import Schemas
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
-from magnetar.client._transport.features import check_filters
+from magnetar.client._transport.features import FILTER_CHANGES, check_feature, check_filters
 from magnetar.client.errors import InvalidArgument, MagnetarError, OrderRefused
 from magnetar.client.message import from_microseconds, readable_key, to_microseconds
 from magnetar.client.message_id import MessageId
@@ -453,7 +453,7 @@ class Subscriptions(AdminCalls):
             subscription: The subscription name.
             type: "stream" or "queue". If None, the first consumer determines the type.
             start: Where the subscription starts: EARLIEST, LATEST or a time.
-            where: The subscription's filter, which cannot change later. See `Client.stream_consumer`.
+            where: The subscription's filter, which `set_filter` can replace. See `Client.stream_consumer`.
 
         Raises:
             AlreadyExists: The subscription exists.
@@ -664,6 +664,38 @@ class Subscriptions(AdminCalls):
         )
         response = await self._call("SeekSubscription", request, admin_pb2.SeekSubscriptionResponse)
         return tuple(cursor_description(cursor) for cursor in response.shards)
+
+    async def set_filter(
+        self, topic: str, subscription: str, where: Where | None, *, allow_drop: bool = False, dry_run: bool = False
+    ) -> Mapping[str, tuple[str, ...]] | None:
+        """Replaces the subscription's filter, and keeps its position.
+
+        The new filter applies to the backlog and to all later messages. Messages that were skipped stay skipped.
+        Consumers that name a former filter keep running, and receive only the messages that match both filters.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            where: The new filter, or None to remove the filter. See `Client.stream_consumer`.
+            allow_drop: Confirms a filter that rejects some messages which the present one accepts.
+            dry_run: If true, the request is only checked.
+
+        Returns:
+            The filter that the subscription had, or None if it had none.
+
+        Raises:
+            OrderRefused: The filter needs `allow_drop`, or the cluster's feature level is too low.
+            NotPrimary: The subscription is replicated, and this cluster is the standby.
+        """
+        request = admin_pb2.SetFilterRequest(
+            topic=full_topic(topic),
+            subscription=checked_name("subscription", subscription),
+            where=filter_to_messages(checked_filter(where)),
+            allow_drop=allow_drop,
+            dry_run=dry_run,
+        )
+        await check_feature(self._brokers(), FILTER_CHANGES, "filters cannot be replaced")
+        return where_of((await self._call("SetFilter", request, admin_pb2.SetFilterResponse)).before)
 
     async def delete(self, topic: str, subscription: str, *, dry_run: bool = False) -> SubscriptionDeletion:
         """Deletes the subscription. Messages that were retained only for this subscription are deleted later."""

@@ -245,8 +245,9 @@ class Client(OnlyAsync):
                 automatically.
             subscription: The subscription name.
             where: A filter such as `{"type": ["paid", "shipped"]}`. The broker delivers only the messages that have
-                each of these properties with one of its values, and acknowledges the others. A subscription keeps the
-                filter with which it was created. None uses that filter, and any other filter raises ConsumerBusy.
+                each of these properties with one of its values, and acknowledges the others. None uses the
+                subscription's filter. Only `admin.subscriptions.set_filter` replaces that filter, so a filter that the
+                subscription neither has nor had raises ConsumerBusy.
             by_priority: If true, messages from earlier topics in the list are delivered first. Otherwise the topics
                 take turns.
             start: Where a new subscription starts: EARLIEST, LATEST, a timezone-aware time, a message id, `After(id)`,

@@ -301,6 +301,7 @@ class Subscriptions(_Facade[aio_admin.Subscriptions]):
     locate = _blocking(aio_admin.Subscriptions.locate)
     skip = _blocking(aio_admin.Subscriptions.skip)
     seek = _blocking(aio_admin.Subscriptions.seek)
+    set_filter = _blocking(aio_admin.Subscriptions.set_filter)
     delete = _blocking(aio_admin.Subscriptions.delete)
 
 

@@ -296,6 +296,26 @@ class CreateSubscriptionResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class SetFilterRequest(_message.Message):
+    __slots__ = ("topic", "subscription", "where", "allow_drop", "dry_run")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    WHERE_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_DROP_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    subscription: str
+    where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
+    allow_drop: bool
+    dry_run: bool
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., allow_drop: bool = ..., dry_run: bool = ...) -> None: ...
+
+class SetFilterResponse(_message.Message):
+    __slots__ = ("before",)
+    BEFORE_FIELD_NUMBER: _ClassVar[int]
+    before: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
+    def __init__(self, before: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ...) -> None: ...
+
 class ListSubscriptionsRequest(_message.Message):
     __slots__ = ("topic", "open_only")
     TOPIC_FIELD_NUMBER: _ClassVar[int]

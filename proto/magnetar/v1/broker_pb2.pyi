@@ -581,7 +581,7 @@ class ConsumeResponse(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., opened: _Optional[_Iterable[_Union[SubscriptionOpened, _Mapping]]] = ..., deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[AckResult, _Mapping]]] = ..., errors: _Optional[_Iterable[_Union[ConsumerError, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[ConsumerNotice, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class SubscriptionOpened(_message.Message):
-    __slots__ = ("handle", "next_offset", "end_offset", "active", "cursor_epoch", "layout_epoch", "seeks", "subscription_id", "positions", "is_new", "start_offset", "compacted_to", "merged_at", "superseded", "uncertain_below", "uncompared_us", "key_ordered")
+    __slots__ = ("handle", "next_offset", "end_offset", "active", "cursor_epoch", "layout_epoch", "seeks", "subscription_id", "positions", "is_new", "start_offset", "compacted_to", "merged_at", "superseded", "uncertain_below", "uncompared_us", "key_ordered", "other_filter")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -599,6 +599,7 @@ class SubscriptionOpened(_message.Message):
     UNCERTAIN_BELOW_FIELD_NUMBER: _ClassVar[int]
     UNCOMPARED_US_FIELD_NUMBER: _ClassVar[int]
     KEY_ORDERED_FIELD_NUMBER: _ClassVar[int]
+    OTHER_FILTER_FIELD_NUMBER: _ClassVar[int]
     handle: int
     next_offset: int
     end_offset: int
@@ -616,7 +617,14 @@ class SubscriptionOpened(_message.Message):
     uncertain_below: int
     uncompared_us: int
     key_ordered: bool
-    def __init__(self, handle: _Optional[int] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., active: bool = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., is_new: bool = ..., start_offset: _Optional[int] = ..., compacted_to: _Optional[int] = ..., merged_at: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ..., uncertain_below: _Optional[int] = ..., uncompared_us: _Optional[int] = ..., key_ordered: bool = ...) -> None: ...
+    other_filter: OtherFilter
+    def __init__(self, handle: _Optional[int] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., active: bool = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., is_new: bool = ..., start_offset: _Optional[int] = ..., compacted_to: _Optional[int] = ..., merged_at: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ..., uncertain_below: _Optional[int] = ..., uncompared_us: _Optional[int] = ..., key_ordered: bool = ..., other_filter: _Optional[_Union[OtherFilter, _Mapping]] = ...) -> None: ...
+
+class OtherFilter(_message.Message):
+    __slots__ = ("where",)
+    WHERE_FIELD_NUMBER: _ClassVar[int]
+    where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
+    def __init__(self, where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ...) -> None: ...
 
 class Delivery(_message.Message):
     __slots__ = ("handle", "cursor_epoch", "first_offset", "publish_time_us", "batch", "selection", "redeliveries", "excused", "expired")

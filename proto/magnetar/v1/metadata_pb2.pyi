@@ -803,7 +803,7 @@ class TopicRecord(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., lost_tails: _Optional[_Iterable[_Union[LostTail, _Mapping]]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: _Optional[str] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ..., link: _Optional[_Union[TopicLink, _Mapping]] = ..., created_by: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ..., used_by_pulsar: bool = ..., is_partitioned: bool = ...) -> None: ...
 
 class SubscriptionRecord(_message.Message):
-    __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us", "geo", "is_local", "exchange_term", "exchange_revision", "key_order_changes", "is_key_order_protected", "where", "excluded_shards", "may_change_type")
+    __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us", "geo", "is_local", "exchange_term", "exchange_revision", "key_order_changes", "is_key_order_protected", "where", "excluded_shards", "may_change_type", "filter_changes", "former_filters")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_ID_FIELD_NUMBER: _ClassVar[int]
@@ -824,6 +824,8 @@ class SubscriptionRecord(_message.Message):
     WHERE_FIELD_NUMBER: _ClassVar[int]
     EXCLUDED_SHARDS_FIELD_NUMBER: _ClassVar[int]
     MAY_CHANGE_TYPE_FIELD_NUMBER: _ClassVar[int]
+    FILTER_CHANGES_FIELD_NUMBER: _ClassVar[int]
+    FORMER_FILTERS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     name: str
     subscription_id: int
@@ -844,7 +846,15 @@ class SubscriptionRecord(_message.Message):
     where: _containers.RepeatedCompositeFieldContainer[FilterCondition]
     excluded_shards: _containers.RepeatedScalarFieldContainer[int]
     may_change_type: bool
-    def __init__(self, topic: _Optional[str] = ..., name: _Optional[str] = ..., subscription_id: _Optional[int] = ..., type: _Optional[_Union[SubscriptionType, str]] = ..., start: _Optional[_Union[StartPosition, _Mapping]] = ..., created_us: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., begun_us: _Optional[int] = ..., seeks: _Optional[int] = ..., seek_marks: _Optional[_Iterable[bytes]] = ..., used_us: _Optional[int] = ..., geo: _Optional[_Union[GeoSubscription, _Mapping]] = ..., is_local: bool = ..., exchange_term: _Optional[int] = ..., exchange_revision: _Optional[int] = ..., key_order_changes: _Optional[int] = ..., is_key_order_protected: bool = ..., where: _Optional[_Iterable[_Union[FilterCondition, _Mapping]]] = ..., excluded_shards: _Optional[_Iterable[int]] = ..., may_change_type: bool = ...) -> None: ...
+    filter_changes: int
+    former_filters: _containers.RepeatedCompositeFieldContainer[FormerFilter]
+    def __init__(self, topic: _Optional[str] = ..., name: _Optional[str] = ..., subscription_id: _Optional[int] = ..., type: _Optional[_Union[SubscriptionType, str]] = ..., start: _Optional[_Union[StartPosition, _Mapping]] = ..., created_us: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., begun_us: _Optional[int] = ..., seeks: _Optional[int] = ..., seek_marks: _Optional[_Iterable[bytes]] = ..., used_us: _Optional[int] = ..., geo: _Optional[_Union[GeoSubscription, _Mapping]] = ..., is_local: bool = ..., exchange_term: _Optional[int] = ..., exchange_revision: _Optional[int] = ..., key_order_changes: _Optional[int] = ..., is_key_order_protected: bool = ..., where: _Optional[_Iterable[_Union[FilterCondition, _Mapping]]] = ..., excluded_shards: _Optional[_Iterable[int]] = ..., may_change_type: bool = ..., filter_changes: _Optional[int] = ..., former_filters: _Optional[_Iterable[_Union[FormerFilter, _Mapping]]] = ...) -> None: ...
+
+class FormerFilter(_message.Message):
+    __slots__ = ("where",)
+    WHERE_FIELD_NUMBER: _ClassVar[int]
+    where: _containers.RepeatedCompositeFieldContainer[FilterCondition]
+    def __init__(self, where: _Optional[_Iterable[_Union[FilterCondition, _Mapping]]] = ...) -> None: ...
 
 class FilterCondition(_message.Message):
     __slots__ = ("property", "values")

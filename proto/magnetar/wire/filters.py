@@ -74,6 +74,12 @@ def matches(conditions: Filter, properties: Mapping[str, str] | None) -> bool:
     return all(properties and properties.get(name) in values for name, values in conditions)
 
 
+def covers(wider: Filter, other: Filter) -> bool:
+    """Returns whether every message that matches `other` also matches `wider`."""
+    theirs = dict(other)
+    return all(name in theirs and set(theirs[name]) <= set(values) for name, values in wider)
+
+
 def filter_text(conditions: Filter) -> str:
     """Returns the filter as JSON, or "none" for the empty filter."""
     return json.dumps(dict(conditions), ensure_ascii=False) if conditions else "none"

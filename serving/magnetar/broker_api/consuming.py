@@ -27,6 +27,7 @@ from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Range, Subscription
 from magnetar.v1 import broker_pb2, common_pb2
+from magnetar.wire.filters import Filter
 from magnetar.wire.names import is_name
 
 NAME_CHARACTERS_MAX = 250
@@ -45,9 +46,10 @@ class ShardConsumer:
 
     Attributes:
         attached: The position at which it was opened.
+        other_filter: The subscription's filter, if the consumer has named none or a former one.
     """
 
-    __slots__ = ("_accounts", "_port", "attached", "pacer", "reader", "shard", "subscription")
+    __slots__ = ("_accounts", "_port", "attached", "other_filter", "pacer", "reader", "shard", "subscription")
     attached: Attached
 
     def __init__(
@@ -56,6 +58,7 @@ class ShardConsumer:
         self.shard, self._port, self._accounts = shard, port, accounts
         self.subscription: Subscription | None = None
         self.reader: ShardReader | None = None
+        self.other_filter: Filter | None = None
         throttle = accounts.connect(client.caller, shard.topic, knows_limits=knows_limits)
         self.pacer = ConsumerPacer(throttle, lambda: self.has_capacity(not port.full), splits_batches=knows_limits)
 
@@ -186,6 +189,8 @@ class Consuming:
                 was_active=request.subscription_id != 0 and not request.stands_by,
             )
             consumer.subscription = subscription
+            subscription.name_filter(port, where)
+            consumer.other_filter = None if where == subscription.where else subscription.where
             subscription.pace(port, consumer.pacer)
 
     async def _key_order(

@@ -178,6 +178,23 @@ class ShadowRecords:
         orphan = replace(decode_subscription(shadow.value), geo=geo)
         return compares, [*operations, Put(shadow_key, encode_subscription(orphan))]
 
+    async def filter_change(self, record: SubscriptionRecord) -> tuple[SubscriptionRecord, list[Compare]]:
+        """Returns the record to store for a replaced filter, and what its transaction must compare.
+
+        A replicated subscription counts as not received until the standby has the new filter. After a failover, the
+        former filter would skip the messages that only the new one matches. Raises NOT_PRIMARY at the standby.
+        """
+        if record.geo is None:
+            return record, []
+        namespace = await self._geo.read(namespace_of(record.topic))
+        compares = [self._geo.is_unchanged(namespace_of(record.topic), namespace)]
+        if namespace is None or not namespace.record.is_enabled:
+            return record, compares
+        self._check_primary(namespace.record, record, "change the filters of replicated subscriptions")
+        if record.geo.state is not ReplicationState.REMOVING:
+            record = replace(record, geo=replace(record.geo, state=ReplicationState.ADDING))
+        return record, compares
+
     def _check_primary(self, role: GeoNamespace, record: SubscriptionRecord, action: str) -> None:
         if role.is_primary and is_hidden(record.name):
             return  # During a switch, Kafka groups still copy their last commits into their subscriptions.

@@ -24,7 +24,7 @@ from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable,
 from magnetar.metadata.txns.subscriptions import seek_txn, sought
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.v1 import common_pb2, metadata_pb2
-from magnetar.wire.filters import Filter, InvalidFilter, filter_from_messages, filter_text
+from magnetar.wire.filters import Filter, InvalidFilter, covers, filter_from_messages, filter_text
 from magnetar.wire.names import is_hidden
 
 FIRST_EPOCH = 1
@@ -220,7 +220,9 @@ class SubscriptionRecords:
                         raise
                     continue
             record = decode_subscription(found.value)
-            check_filter(name, record.where, where)
+            if not record.admits(where) and not await self._holds(unchanged(key, found.mod_revision)):
+                continue  # The read was stale, and the filter may have been replaced since.
+            check_filter(record, where)
             has_type = kind in (record.type, SubscriptionType.UNDECIDED)
             if not has_type and record.type is not SubscriptionType.UNDECIDED:
                 raise _other_type(record)
@@ -250,6 +252,33 @@ class SubscriptionRecords:
             return record.with_key_order(key_ordered, protects=can_inherit)
 
         return await self._update(topic, name, subscription_id, change)
+
+    async def set_filter(self, topic: str, name: str, where: Filter, *, allow_drop: bool, dry_run: bool) -> Filter:
+        """Replaces the filter, and returns the one before it. The record is durable on return.
+
+        Raises RpcError(SUBSCRIPTION_NOT_FOUND, REFUSED or NOT_PRIMARY), MetadataUnavailable, and the errors of
+        `check_free`.
+        """
+        await self.check_free(topic)
+        key = self._keyspace.subscription(topic, name)
+        for _ in range(CAS_ATTEMPTS):
+            found = await read_present(self._store, self._keyspace, key)
+            if found is None:
+                raise subscription_not_found(topic, name)
+            record = decode_subscription(found.value)
+            if record.where == where:
+                return where
+            if not allow_drop and not covers(where, record.where):
+                raise operation_refused(
+                    "the new filter would drop waiting messages that only the present one matches: confirm that with "
+                    "allow_drop=True or --allow-drop "
+                    f"(subscription=`{name}` filter=`{filter_text(record.where)[:500]}`)"
+                )
+            changed, compares = await self.shadows.filter_change(record.with_filter(where))
+            compares.append(unchanged(key, found.mod_revision))
+            if dry_run or (await self._store.txn(compares, [Put(key, encode_subscription(changed))])).succeeded:
+                return record.where
+        raise too_many_changes("subscription", name)
 
     async def set_type(self, record: SubscriptionRecord, kind: SubscriptionType) -> SubscriptionRecord:
         """Sets the type if it is undecided or may change. Raises RpcError(SUBSCRIPTION_NOT_FOUND) or MetadataError."""
@@ -375,13 +404,14 @@ def requested_filter(conditions: Collection[metadata_pb2.FilterCondition], featu
         raise invalid_argument(str(error)) from None
 
 
-def check_filter(name: str, stored: Filter, wanted: Filter) -> None:
-    """Raises RpcError(CONSUMER_BUSY) if a consumer asks for a filter that the subscription does not have."""
-    if wanted and wanted != stored:
+def check_filter(record: SubscriptionRecord, wanted: Filter) -> None:
+    """Raises RpcError(CONSUMER_BUSY) if a consumer names a filter that the subscription neither has nor had."""
+    if not record.admits(wanted):
         raise RpcError(
             common_pb2.ERROR_REASON_CONSUMER_BUSY,
-            "the subscription was created with another filter, which cannot change: omit the filter to use that one, "
-            f"or use another subscription (subscription=`{name}` filter=`{filter_text(stored)[:500]}`)",
+            "the subscription was created with another filter, or was given one later: replace it with `magnetar "
+            "subscriptions set-filter`, or omit the filter to use that one "
+            f"(subscription=`{record.name}` filter=`{filter_text(record.where)[:500]}`)",
         )
 
 

@@ -49,6 +49,7 @@ from magnetar.shard.subscriptions.subscription import Subscription
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import kafka_records_of
 from magnetar.wire.cursor_version import cursor_version
+from magnetar.wire.filters import filter_to_messages
 
 HANDLES_MAX = 10_000
 """Maximum number of handles per stream, including closed handles for which the client may still send requests."""
@@ -235,6 +236,9 @@ class OpenConsumer:
                 uncertain_below=attached.table_state.uncertain_below,
                 uncompared_us=attached.table_state.uncompared_us,
                 key_ordered=attached.key_ordered,
+                other_filter=None
+                if source.other_filter is None
+                else {"where": filter_to_messages(source.other_filter)},
             )
         )
         for request in self.take_requests():

@@ -42,7 +42,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({PRODUCE, ADMIN, OPERATOR, BROKER}): "RegisterProducer ClaimTopic Produce RegisterSchema CheckSchema",
     frozenset({CONSUME, ADMIN, OPERATOR}): """
         Consume CreateSubscription DescribeSubscription ExplainSubscription SeekSubscription DeleteSubscription
-        PeekSubscription SkipMessages LocateMessage
+        PeekSubscription SkipMessages LocateMessage SetFilter
         """,
     frozenset({ADMIN, OPERATOR}): """
         CreateTopic DeleteTopic SplitShard MergeShards ConfigurePolicy AdminService.ListLedgers DeleteSubject

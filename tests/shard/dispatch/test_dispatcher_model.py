@@ -42,6 +42,11 @@ def a_batch(first_offset: int, slots: list[int]) -> LoadedBatch:
     return LoadedBatch(first_offset, len(slots), data)
 
 
+def every_fourth(batch: LoadedBatch) -> int:
+    """The restriction of a consumer with a former filter."""
+    return sum(1 << index for index in range(batch.count) if (batch.first_offset + index) % 4 == 0)
+
+
 class ShortLookAhead(KeyOrderedDispatch):
     look_ahead_step = 3
     slot_waiting_max = 4
@@ -79,6 +84,7 @@ class QueueMachine(RuleBasedStateMachine):
         self.barred: set[int] = set()
         self.limits: dict[int, int] = {}
         self.keyless: set[int] = set()
+        self.restricted: set[int] = set()
         self.read: Read | None = None
         self.store([0, 1, 63, 20_000, 0, 65_535])
         self.store([1, 1, 0, 40_000])
@@ -128,6 +134,12 @@ class QueueMachine(RuleBasedStateMachine):
         self.paused.discard(consumer)
         self.away.discard(consumer)
         self.stopped.discard(consumer)
+
+    @rule(consumer=consumers, is_restricted=st.booleans())
+    def replace_filter(self, consumer: int, is_restricted: bool) -> None:
+        self.core.filter_replaced()
+        self.core.restrict(consumer, every_fourth if is_restricted else None)
+        (self.restricted.add if is_restricted else self.restricted.discard)(consumer)
 
     @rule(consumer=consumers)
     def stop(self, consumer: int) -> None:
@@ -299,7 +311,7 @@ class QueueMachine(RuleBasedStateMachine):
                 self.read = effect
             elif isinstance(effect, CaughtUp):
                 assert effect.offset == self.end
-                assert not self.deliverable()
+                assert not self.deliverable_to([one for one in self.credits if one not in self.stopped])
         return any(isinstance(effect, Deliver | Read) for effect in effects)
 
     def check_delivery(self, delivery: Deliver) -> None:
@@ -322,6 +334,7 @@ class QueueMachine(RuleBasedStateMachine):
             assert not self.cursor.is_acked(offset)
             assert offset not in self.holder, "two consumers have it"
             assert offset not in self.delayed, "too early"
+            assert offset % 4 or delivery.consumer not in self.restricted, "only the new filter matches it"
             if self.keyed:
                 self.check_order(offset, delivery.consumer)
             self.holder[offset] = delivery.consumer
@@ -351,15 +364,26 @@ class QueueMachine(RuleBasedStateMachine):
         left = [o for o in range(BEGIN, self.end) if not self.cursor.is_acked(o) and o not in self.holder]
         return [o for o in left if o not in self.delayed and o < first_delayed.get(self.slots[o], self.end)]
 
+    def deliverable_to(self, consumers: list[int]) -> list[int]:
+        """Leaves out what must wait for a consumer that is not restricted."""
+        found = self.deliverable()
+        if not self.restricted or not self.restricted.issuperset(consumers):
+            return found
+        first = {self.slots[o]: o for o in reversed(found) if o % 4 == 0} if self.keyed else {}
+        return [o for o in found if o % 4 and o < first.get(self.slots[o], self.end)]
+
     def check_idle(self) -> None:
         waiting = [o for o in range(BEGIN, self.end) if not self.cursor.is_acked(o) and o not in self.holder]
-        undelivered = self.deliverable()
         able = [consumer for consumer in self.credits if self.can_take(consumer)]
+        undelivered = self.deliverable_to(able)
         if self.keyed:
             self.check_idle_slots(undelivered, able)
         elif undelivered and able:
-            assert self.is_suspect(min(undelivered)), "something could be delivered"
-            assert all(self.has_suspect(consumer) for consumer in able), "a suspect could be delivered"
+            for consumer in able:
+                if own := self.deliverable_to([consumer]):
+                    first = own if self.core.reserved else own[:1]
+                    assert any(map(self.is_suspect, first)), "something could be delivered"
+                    assert self.has_suspect(consumer), "a suspect could be delivered"
         if waiting:
             assert self.core.explain(self.end), "idle for no reason"
 

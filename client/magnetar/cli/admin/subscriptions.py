@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -29,6 +29,7 @@ from magnetar.cli.framework.drop_warnings import warn_of_first_subscription
 from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
 from magnetar.cli.framework.position import parse_position, parse_where
 from magnetar.text.format import at_least
+from magnetar.wire.filters import filter_of, filter_text
 
 if TYPE_CHECKING:
     from magnetar.client import (
@@ -185,6 +186,44 @@ def seek(
         for cursor in cursors:
             verb = "would move to" if dry_run else "is at"
             note(f"shard {cursor.shard} {verb} offset {cursor.floor:,} of {cursor.end_offset:,}")
+
+
+@app.command("set-filter")
+def set_filter(
+    topic: TopicArgument,
+    subscription: SubscriptionArgument,
+    where: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=VALUE", help="A condition of the new filter. Repeat a name to accept more values."),
+    ] = None,
+    remove: Annotated[bool, typer.Option("--remove", help="Remove the filter, so that all messages match.")] = False,
+    allow_drop: Annotated[
+        bool, typer.Option("--allow-drop", help="Confirm a filter that drops messages which the present one matches.")
+    ] = False,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Replaces the filter of a subscription, and keeps its position."""
+    if bool(where) == remove:
+        raise typer.BadParameter("give either --where or --remove")
+    after = dict(parse_where(where)) or None
+
+    async def body(client: Client) -> Mapping[str, tuple[str, ...]] | None:
+        subscriptions = client.admin.subscriptions
+        return await subscriptions.set_filter(topic, subscription, after, allow_drop=allow_drop, dry_run=dry_run)
+
+    before = run_with_client(server, timeout, body)
+    if output is Output.json:
+        found = {"before": before and dict(before), "after": after}
+        emit_json({"topic": topic, "subscription": subscription, **found, "dry_run": dry_run})
+    elif filter_of(before) == filter_of(after):
+        note(f"subscription {subscription} of {topic} already has this filter")
+    else:
+        old, new = (filter_text(filter_of(one)) for one in (before, after))
+        verb = "would change" if dry_run else "has changed"
+        note(f"the filter of subscription {subscription} of {topic} {verb} from {old} to {new}")
 
 
 @app.command()

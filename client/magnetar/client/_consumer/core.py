@@ -29,7 +29,7 @@ from magnetar.client._producer.receipts import EndOf
 from magnetar.client._transport.lookup import Layout
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError, RetriableError
 from magnetar.client.message import Message, MessageBatch
-from magnetar.wire.filters import Filter
+from magnetar.wire.filters import Filter, filter_text
 
 T = TypeVar("T")
 
@@ -71,6 +71,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         """Whether the subscription of any topic is key-ordered."""
         self.inherits_key_order = key_ordered is None
         self.where: Filter = ()
+        self._logged_filters: set[Filter] = set()
         self.check_support: Callable[[], Awaitable[None]] | None = None
         """Is awaited before the consumer is opened, and raises MagnetarError if the cluster lacks a needed feature."""
         self._is_paused = False
@@ -116,6 +117,18 @@ class ConsumerCore(ConsumerStatus, ABC):
 
     @abstractmethod
     async def _stop_topics(self) -> None: ...
+
+    def note_other_filter(self, topic: str, where: Filter) -> None:
+        if where in self._logged_filters:
+            return
+        self._logged_filters.add(where)
+        details = f"(topic=`{topic}` subscription=`{self.subscription}` filter=`{filter_text(where)[:500]}`)"
+        if self.where:
+            log.warning(
+                "the subscription's filter was replaced, so this consumer gets only what matches both %s", details
+            )
+        else:
+            log.info("the consumer has no `where`, so it uses the filter that the subscription has %s", details)
 
     def _report_passed(self) -> None:
         """Warns if a new subscription skipped messages by starting at the end, which may surprise the user."""

@@ -54,6 +54,9 @@ class FetcherCore(Protocol):
     """Present if the application wants to know which shards of a stream are assigned to it."""
     run_in_loop: Callable[[Callable[[], object]], object] | None
 
+    def note_other_filter(self, topic: str, where: Filter) -> None:
+        """Is called when the broker reports that the subscription's filter is not the consumer's."""
+
     @property
     def wants_nothing(self) -> bool:
         """Whether the consumer is stopped, or requests nothing until the application waits for a message."""

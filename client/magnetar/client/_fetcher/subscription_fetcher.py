@@ -24,7 +24,7 @@ from magnetar.client.errors import ClusterUnavailable, MagnetarError, Transactio
 from magnetar.client.message import MessageBatch
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire.cursor_version import cursor_version
-from magnetar.wire.filters import filter_to_messages
+from magnetar.wire.filters import filter_from_messages, filter_to_messages
 
 HELD_MESSAGES_MAX = 50_000
 """Maximum number of held messages that are listed when a queue is reopened.
@@ -165,6 +165,8 @@ class SubscriptionFetcher(ShardFetcher):
                 self._progress.was_sought()
             self._subscription_id = opened.subscription_id
         self._set_positions(opened.positions if opened.subscription_id else self._positions)
+        if opened.HasField("other_filter"):
+            self._core.note_other_filter(self.topic, filter_from_messages(opened.other_filter.where))
         super().opened(opened)
 
     def _set_positions(self, positions: int) -> None:

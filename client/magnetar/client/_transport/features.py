@@ -22,6 +22,8 @@ COMPACTION = "compaction"
 """The feature that lets batches hold tombstones."""
 FILTERS = "filters"
 """The feature that lets subscriptions have filters."""
+FILTER_CHANGES = "filter-changes"
+"""The feature that lets the filter of a subscription be replaced."""
 
 
 async def check_delivery(brokers: Brokers, otherwise: str) -> None:

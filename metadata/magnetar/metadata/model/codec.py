@@ -7,7 +7,7 @@ valid record raises DamagedRecord. Unknown fields from a newer version are accep
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, fields
 from enum import Enum
 from itertools import pairwise
@@ -89,7 +89,7 @@ from magnetar.metadata.model.records import (
     TopicRecord,
 )
 from magnetar.v1 import metadata_pb2 as pb
-from magnetar.wire.filters import filter_to_messages
+from magnetar.wire.filters import Filter, filter_to_messages
 from magnetar.wire.slots import SLOTS
 
 PRODUCER_ID_BYTES = 16
@@ -879,6 +879,8 @@ def encode_subscription(record: SubscriptionRecord) -> bytes:
         where=filter_to_messages(record.where),
         excluded_shards=record.excluded_shards,
         may_change_type=record.may_change_type,
+        filter_changes=record.filter_changes,
+        former_filters=[{"where": filter_to_messages(one)} for one in record.former_filters],
     ).SerializeToString(deterministic=True)
 
 
@@ -902,10 +904,16 @@ def decode_subscription(data: bytes) -> SubscriptionRecord:
         exchange=Exchange(message.exchange_term, message.exchange_revision),
         key_order_changes=message.key_order_changes,
         is_key_order_protected=message.is_key_order_protected,
-        where=tuple((condition.property, tuple(condition.values)) for condition in message.where),
+        where=_stored_filter(message.where),
         excluded_shards=tuple(message.excluded_shards),
         may_change_type=message.may_change_type,
+        filter_changes=message.filter_changes,
+        former_filters=tuple(_stored_filter(one.where) for one in message.former_filters),
     )
+
+
+def _stored_filter(conditions: Iterable[pb.FilterCondition]) -> Filter:
+    return tuple((condition.property, tuple(condition.values)) for condition in conditions)
 
 
 def _geo_subscription_to_message(geo: GeoSubscription) -> pb.GeoSubscription:

@@ -118,6 +118,9 @@ KAFKA_KEY_SLOTS = "kafka-key-slots"
 PULSAR = "pulsar"
 """Pulsar's clients publish and read: batches, topics and subscriptions store what only those clients need."""
 
+FILTER_CHANGES = "filter-changes"
+"""The filter of a subscription can be replaced, and its record stores the former filters."""
+
 GENERATIONS = "generations"
 """Bookies store the entries of new ledgers in the order of their arrival."""
 
@@ -161,6 +164,7 @@ FEATURE_LEVELS = {
     PULSAR: 9,
     GENERATIONS: 10,
     LEASE_RETURNS: 10,
+    FILTER_CHANGES: 10,
 }
 """The minimum feature level of each feature."""
 

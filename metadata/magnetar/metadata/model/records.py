@@ -835,6 +835,9 @@ class Exchange:
     revision: int = 0
 
 
+FORMER_FILTERS_MAX = 4
+
+
 @dataclass(frozen=True, slots=True)
 class SubscriptionRecord:
     """The record of a subscription.
@@ -857,6 +860,8 @@ class SubscriptionRecord:
         is_key_order_protected: Whether a client that can inherit key order has asked for it. Older clients then cannot
             turn it off, because they send the same request if the application says nothing about the order.
         where: The filter. Only messages that match it are delivered.
+        filter_changes: How often the filter was replaced. The number shows which of two records is newer.
+        former_filters: The most recent filters before `where`, newest last. Consumers that name one can still attach.
         may_change_type: Whether a Pulsar consumer has chosen the type. Only then may another one change it.
         excluded_shards: The shards in which the subscription has no cursor, and so retains no messages. Pulsar's
             clients subscribe to and unsubscribe from one partition at a time.
@@ -881,6 +886,18 @@ class SubscriptionRecord:
     where: Filter = ()
     excluded_shards: tuple[int, ...] = ()
     may_change_type: bool = False
+    filter_changes: int = 0
+    former_filters: tuple[Filter, ...] = ()
+
+    def with_filter(self, where: Filter) -> SubscriptionRecord:
+        if where == self.where:
+            return self
+        former = tuple(one for one in (*self.former_filters, self.where) if one and one != where)[-FORMER_FILTERS_MAX:]
+        return replace(self, where=where, filter_changes=self.filter_changes + 1, former_filters=former)
+
+    def admits(self, where: Filter) -> bool:
+        """Returns whether a consumer that names this filter may attach. The empty filter accepts any."""
+        return not where or where == self.where or where in self.former_filters
 
     @property
     def is_key_ordered(self) -> bool:

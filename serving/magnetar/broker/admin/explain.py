@@ -23,6 +23,7 @@ from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.dispatch.dispatcher import WaitReason
 from magnetar.shard.subscriptions.explain import Blocker, Explanation, explain, on_standby
 from magnetar.v1 import admin_pb2 as pb
+from magnetar.wire.filters import filter_text
 from magnetar.wire.names import REDRIVE, schedule_of
 
 Responses = Mapping[int, pb.DescribeShardResponse | None]
@@ -157,6 +158,10 @@ def _of_subscription(
     cursors = [cursor for described in known.values() for cursor in described.shards]
     is_idle = not any(cursor.backlog_messages for cursor in cursors)
     blockers += _compacted(responses, None if is_idle else {cursor.shard_id: cursor.floor for cursor in cursors})
+    if is_idle and record.where:
+        blockers.append(Blocker(WaitReason.FILTERED.value, 0, detail=filter_text(record.where)[:500]))
+    else:
+        blockers = [one for one in blockers if one.reason != WaitReason.FILTERED.value]
     if record.type is SubscriptionType.STREAM:
         blockers += on_standby((one.consumer, one.active) for shard in known.values() for one in shard.consumers)
     if keeps_letters:

@@ -1,4 +1,4 @@
-"""Administration of subscriptions: create, list, describe, seek and delete."""
+"""Administration of subscriptions: create, list, describe, seek, replace the filter and delete."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from functools import partial
 from magnetar.broker.stats.describe import cursor_at
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
-from magnetar.catalog.errors import checked_name, topic_name
+from magnetar.catalog.errors import checked_name, operation_refused, topic_name
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.subscription_records import requested_filter
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
-from magnetar.metadata.model.levels import ELASTIC, GEO
+from magnetar.metadata.model.levels import ELASTIC, FILTER_CHANGES, GEO
 from magnetar.metadata.model.records import AtOffset, ShardState, StartPosition, SubscriptionRecord, SubscriptionType
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -70,6 +70,25 @@ class SubscriptionAdmin:
         # would also learn of the subscription from their watches, but possibly only after this response.
         await self._update_cursors(topic, name)
         return pb.CreateSubscriptionResponse()
+
+    @rpc("SetFilter", needs=Rule.CONSUME, changes=Changes.AUDITED)
+    async def set_filter(self, request: pb.SetFilterRequest, _context: Context) -> pb.SetFilterResponse:
+        topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
+        if FILTER_CHANGES not in self._features:
+            raise operation_refused(
+                "filters cannot be replaced at the cluster's current feature level: raise the level with `magnetar "
+                "cluster level --raise`, after which the cluster cannot be downgraded"
+            )
+        where = requested_filter(request.where, self._features)
+        await self._topics.get(topic)
+        before = await self._topics.subscriptions.set_filter(
+            topic, name, where, allow_drop=request.allow_drop, dry_run=request.dry_run
+        )
+        if not request.dry_run:
+            # No shard may skip a message by the former filter if it was published after this response. An unchanged
+            # filter needs this too, because the request may be a retry.
+            await self._update_cursors(topic, name)
+        return pb.SetFilterResponse(before=filter_to_messages(before))
 
     async def _update_cursors(self, topic: str, name: str) -> None:
         """Waits until all open shards have applied the subscription's record. A sealed shard may do so later."""

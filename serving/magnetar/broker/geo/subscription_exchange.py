@@ -22,8 +22,8 @@ from magnetar.catalog.shadow_records import TopicState, new_replication_id
 from magnetar.catalog.subscription_records import requested_filter
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.geo_records import GeoNamespace
-from magnetar.metadata.model.levels import FILTERS, LEASES
-from magnetar.metadata.model.records import Exchange, SubscriptionType, TopicRecord
+from magnetar.metadata.model.levels import FILTER_CHANGES, FILTERS, LEASES
+from magnetar.metadata.model.records import FORMER_FILTERS_MAX, Exchange, SubscriptionType, TopicRecord
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.geo.outbound import Outbound
 from magnetar.shard.geo.peer import PeerConnections
@@ -164,7 +164,9 @@ class SubscriptionExchange:
     async def receive(self, topic: str, request: pb.SyncSubscriptionsRequest) -> pb.SyncSubscriptionsResponse:
         """Applies the primary's subscriptions. When the response is complete, every shard has the new cursors."""
         sent = Definitions(
-            _from_messages(self._understood(request), with_key_order=LEASES in self._features), set(request.removed)
+            _from_messages(self._understood(request), with_key_order=LEASES in self._features),
+            set(request.removed),
+            changes_filters=FILTER_CHANGES in self._features,
         )
         exchange, is_examined = Exchange(request.sender.term, request.listed_before), False
         for _ in range(STEPS_MAX):
@@ -232,6 +234,7 @@ def _to_message(one: Definition) -> pb.ReplicatedSubscription:
         is_new=one.is_new,
         is_protected=one.is_protected,
         where=filter_to_messages(one.where),
+        former_filters=[{"where": filter_to_messages(former)} for former in one.former_filters],
     )
     if one.key_ordered is not None:
         message.key_ordered = one.key_ordered
@@ -248,7 +251,8 @@ def _from_messages(messages: Iterable[pb.ReplicatedSubscription], *, with_key_or
         kind = SubscriptionType(message.type)
         key_ordered = message.key_ordered if with_key_order and message.HasField("key_ordered") else None
         where = requested_filter(message.where, [FILTERS])
+        former = tuple(requested_filter(one.where, [FILTERS]) for one in message.former_filters[-FORMER_FILTERS_MAX:])
         found[message.name] = Definition(
-            message.name, message.replication_id, kind, message.is_new, message.is_protected, key_ordered, where
+            message.name, message.replication_id, kind, message.is_new, message.is_protected, key_ordered, where, former
         )
     return list(found.values())

@@ -14,6 +14,8 @@ In an *exchange*, the primary sends all replicated subscriptions of a topic, and
    the standby had deleted messages before it created its copy, the primary marks the end of each shard. The
    subscription is protected once the standby has its acknowledgements up to these marks.
 6. A cluster without filters ignores the subscriptions that have one. They stay in conflict until it supports filters.
+7. A subscription whose filter was replaced is added again under the same id, and the copy takes the primary's filter.
+   It stays in conflict while the standby's feature level does not allow that.
 
 A topic sends nothing further until the standby has created a new subscription, whose messages it could otherwise
 delete.
@@ -54,8 +56,8 @@ REMOVING, CONFLICT = ReplicationState.REMOVING, ReplicationState.CONFLICT
 NOT_RECEIVED = "the standby has not received the subscription yet"
 NAME_TAKEN = "the standby has a local subscription with this name: delete that one, or leave the name out of the policy"
 LACKS_FILTERS = (
-    "the standby does not support filters, or has a local subscription with this name: upgrade the standby and raise "
-    "its feature level, or delete that subscription"
+    "the standby does not support filters or their replacement, or has a local subscription with this name: upgrade "
+    "the standby and raise its feature level, or delete that subscription"
 )
 LACKS_MESSAGES = (
     "the standby has deleted messages that the subscription may still need: wait until its consumers have acknowledged "
@@ -78,6 +80,7 @@ class Definition(NamedTuple):
     is_protected: bool
     key_ordered: bool | None = None
     where: Filter = ()
+    former_filters: tuple[Filter, ...] = ()
 
 
 class Definitions(NamedTuple):
@@ -85,6 +88,8 @@ class Definitions(NamedTuple):
 
     subscriptions: Sequence[Definition]
     removed: Collection[str]
+    changes_filters: bool = False
+    """Whether the standby's feature level allows it to replace the filters of its copies."""
 
 
 def definitions(listing: Listing) -> Definitions:
@@ -98,11 +103,19 @@ def _definition(one: Replicated) -> Definition:
     is_protected = one.geo.is_protected or one.geo.marks == ()
     record, is_new = one.record, one.geo.state is not COPIED
     key_ordered = record.is_key_ordered if record.key_order_changes else None
-    return Definition(record.name, one.geo.replication_id, record.type, is_new, is_protected, key_ordered, record.where)
+    filters = record.where, record.former_filters
+    return Definition(record.name, one.geo.replication_id, record.type, is_new, is_protected, key_ordered, *filters)
 
 
 def _copy_of(topic: TopicRecord, theirs: Definition) -> SubscriptionRecord:
     return new_record(topic.topic, theirs.name, theirs.type, theirs.where)
+
+
+def _with_filters_of(record: SubscriptionRecord, theirs: Definition) -> SubscriptionRecord:
+    if (record.where, record.former_filters) == (theirs.where, theirs.former_filters):
+        return record
+    changes = record.filter_changes + 1
+    return replace(record, where=theirs.where, former_filters=theirs.former_filters, filter_changes=changes)
 
 
 def releases(listing: Listing) -> list[RecordChanges]:
@@ -121,7 +134,10 @@ def protection(listing: Listing, selection: Selection, *, is_primary: bool) -> d
             name: LACKS_MESSAGES if geo.is_copy and not geo.is_protected else "" for name, geo in geos.items()
         }
     wanted = [one for one in listing.records.values() if selection.wants(one)]
-    return {one.name: _why_unprotected(geos.get(one.name), has_filter=bool(one.where)) for one in wanted}
+    return {
+        one.name: _why_unprotected(geos.get(one.name), has_filter=bool(one.where or one.filter_changes))
+        for one in wanted
+    }
 
 
 def _why_unprotected(geo: GeoSubscription | None, *, has_filter: bool) -> str:
@@ -212,6 +228,9 @@ class Primary(NamedTuple):
             geo, copy = one.geo, theirs.get(name)
             if geo.state is REMOVING:
                 yield one.made_local()
+            elif copy is not None and copy.replication_id == geo.replication_id and copy.where != one.record.where:
+                if geo.state is not CONFLICT:
+                    yield one.changed(replace(geo, state=CONFLICT))
             elif copy is not None and copy.replication_id == geo.replication_id:
                 after = replace(geo, state=COPIED, is_protected=geo.is_protected or copy.is_protected)
                 after = replace(after, exchanged_key_order=one.record.is_key_ordered)
@@ -275,6 +294,8 @@ def standby_changes(listing: Listing, topic: TopicRecord, sent: Definitions) -> 
             is_protected = _definition(own).is_protected or theirs[name].is_protected
             after = replace(own.geo, state=COPIED, is_protected=is_protected)
             record = replace(own.record, geo=after)
+            if sent.changes_filters:
+                record = _with_filters_of(record, theirs[name])
             if (order := theirs[name].key_ordered) is not None:
                 record = replace(record.with_key_order(order), geo=replace(after, exchanged_key_order=order))
             if record != own.record:

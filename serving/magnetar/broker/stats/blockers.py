@@ -21,6 +21,8 @@ async def causes_in_shard(subscription: str, shard: ServedShard, blockers: Seque
     cursor = shard.log.cursors.get(subscription)
     if cursor is not None and not cursor.backlog(shard.log.end_offset):
         blockers = [await _idle(shard)]
+        if skipped := shard.filtering.skipped.get(subscription):
+            blockers = [*blockers, Blocker(WaitReason.FILTERED.value, shard.shard_id, messages=skipped)]
     if lost := shard.expiry.lost.get(subscription):
         blockers = [*blockers, Blocker(WaitReason.EXPIRED.value, shard.shard_id, messages=lost)]
     return [encode_blocker(blocker) for blocker in blockers]

@@ -79,7 +79,7 @@ class Queues:
     def __init__(self, callers: Callers, limits: Limits, metrics: GatewayMetrics) -> None:
         self.held = HeldQueues(callers, limits, metrics)
         self.pool: Pool[Pulls] = Pool("queues", limits.queues, limits.idle_s, is_busy=lambda one: one.has_last_attempts)
-        self._filters: dict[Subscription, Filter] = {}
+        self._filters: dict[Subscription, list[Filter]] = {}
         """The filters that the pulls of open queues have named."""
         self._callers = callers
         self._metrics = metrics
@@ -262,7 +262,7 @@ class Queues:
 
     def _options_for(self, subscription: Subscription, receipt: Receipt, *, needs_dead_letters: bool) -> QueueOptions:
         """Chooses the consumer for a request. It prefers the one that is open for the caller's pulls."""
-        for key_ordered, where in product((None, True, False), ((), self._filters.get(subscription, ()))):
+        for key_ordered, where in product((None, True, False), ((), *self._filters.get(subscription, ()))):
             if (subscription, options := QueueOptions(receipt.deliveries_max, key_ordered, where)) in self.pool:
                 return options
         return QueueOptions(receipt.deliveries_max if needs_dead_letters else 0)
@@ -295,11 +295,13 @@ class Queues:
         ):
             pulls = Pulls(queue, self._metrics.expired.inc)
             if options.where:
-                self._filters[subscription] = options.where
+                self._filters.setdefault(subscription, []).append(options.where)
             try:
                 with self.watching(subscription, pulls):
                     yield pulls
             finally:
                 if options.where:
-                    self._filters.pop(subscription, None)
+                    self._filters[subscription].remove(options.where)
+                    if not self._filters[subscription]:
+                        del self._filters[subscription]
                 pulls.close()

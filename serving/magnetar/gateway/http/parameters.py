@@ -83,7 +83,7 @@ PULL = (
     Parameter(
         "where", "array",
         "A condition of the subscription's filter, as `NAME=VALUE`. Repeat a name to accept more values. By default "
-        "the filter with which the subscription was created applies.",
+        "the subscription's filter applies.",
     ),
 )  # fmt: skip
 NACK = (

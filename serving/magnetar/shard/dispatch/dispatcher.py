@@ -22,6 +22,10 @@ needed. Every offset is therefore in exactly one of these states:
 - Delayed: nacked by a consumer. It waits for its due time, and also until the nack is stored, because a crash would
   otherwise lose the delivery count. A leased message is delayed too, until its lease ends. See `leases.py`.
 - Withheld: in a key-ordered queue, set aside behind an earlier message with the same key. See `key_ordered.py`.
+- Reserved: in a plain queue, set aside for the consumers that are not restricted. See `queue.py`.
+
+A consumer is *restricted* if it names a former filter of the subscription that rejects some messages of the present
+one. It never receives such a message. The message stays unacknowledged until a consumer without a restriction gets it.
 
 A transaction that acknowledges messages *holds* them until it ends. Held messages are not delivered again. If their
 consumer leaves, a plain queue passes over them, and a stream or a key-ordered queue waits for the outcome.
@@ -74,9 +78,12 @@ class LoadedBatch:
         slots: The slot (key hash) of each message. Only a key-ordered dispatcher sets this and the next two attributes.
         owners: For each message, the index of the consumer that its slot is assigned to.
         owners_of: The version of the slot assignment from which `owners` was computed.
+        refused: The last restriction that was applied to the batch, and its result.
     """
 
-    __slots__ = ("count", "data", "end_offset", "first_offset", "owners", "owners_of", "publish_time_us", "slots")
+    __slots__ = (
+        "count", "data", "end_offset", "first_offset", "owners", "owners_of", "publish_time_us", "refused", "slots"
+    )  # fmt: skip
 
     def __init__(self, first_offset: int, count: int, data: bytes | memoryview, publish_time_us: int = 0) -> None:
         self.first_offset = first_offset
@@ -87,6 +94,7 @@ class LoadedBatch:
         self.slots: array[int] | None = None
         self.owners = b""
         self.owners_of = -1
+        self.refused: tuple[Restriction, int] | None = None
 
     @property
     def message_bytes(self) -> float:
@@ -95,6 +103,10 @@ class LoadedBatch:
 
     def __repr__(self) -> str:
         return f"LoadedBatch({self.first_offset}..{self.end_offset})"
+
+
+Restriction = Callable[[LoadedBatch], int]
+"""Returns a bit set of the batch's messages that a consumer must not receive."""
 
 
 class Deliver(NamedTuple):
@@ -186,6 +198,7 @@ class WaitReason(Enum):
     BROKER_DELAYED_MAX = "broker-delayed-limit"
     LOST = "connection-lost"
     SUSPECT = "suspect"
+    FORMER_FILTER = "former-filter"
 
     # Dispatchers never report the following reasons:
     NO_OWNER = "no-owner"
@@ -195,6 +208,7 @@ class WaitReason(Enum):
     QUOTA = "quota"
     EXPIRED = "expired"
     COMPACTED = "compacted"
+    FILTERED = "filtered"
     SEEK = "seek"
     OPEN_TRANSACTION = "open-transaction"
     HELD = "held-by-transaction"
@@ -283,6 +297,7 @@ class DispatchConsumer:
             fault.
         last_delivery: For a queue, the sequence number of the last delivery to this consumer.
         is_unit: See `Dispatch.keep_whole`.
+        restriction: Set if the consumer is restricted.
     """
 
     __slots__ = (
@@ -296,6 +311,7 @@ class DispatchConsumer:
         "pacer",
         "paused",
         "pending",
+        "restriction",
         "suspects",
         "suspects_max",
     )  # fmt: skip
@@ -313,6 +329,15 @@ class DispatchConsumer:
         self.suspects_max = 1
         self.last_delivery = 0
         self.is_unit: Callable[[LoadedBatch], bool] | None = None
+        self.restriction: Restriction | None = None
+
+    def refused(self, batch: LoadedBatch) -> int:
+        """Returns a bit set of the batch's messages that the consumer must not receive."""
+        if self.restriction is None:
+            return 0
+        if batch.refused is None or batch.refused[0] != self.restriction:
+            batch.refused = self.restriction, self.restriction(batch)
+        return batch.refused[1]
 
     def portion(self, batch: LoadedBatch, bits: int, messages_max: int) -> int:
         """Returns how many of these messages to deliver: `messages_max`, or all if they are an intact unit."""
@@ -373,6 +398,14 @@ class Dispatch:
     def keep_whole(self, consumer: int, is_unit: Callable[[LoadedBatch], bool]) -> None:
         """Lets the batches that are units for this consumer overdraw its message credit, and no other batches."""
         self.consumers[consumer].is_unit = is_unit
+
+    def restrict(self, consumer: int, restriction: Restriction | None) -> None:
+        """Sets or removes a consumer's restriction."""
+        self.consumers[consumer].restriction = restriction
+
+    def filter_replaced(self) -> None:
+        """Forgets what depends on the subscription's filter. Batches are read again, so that the new one is applied."""
+        self.batches.clear()
 
     def pause(self, consumer: int, paused: bool) -> None:
         """Records whether the consumer's outgoing buffer is full."""

@@ -30,6 +30,8 @@ its slot. Rules:
 9. The header of a batch from a Kafka client has only one slot, so the slots of its records are derived from their keys.
    Older brokers use the header's slot, and store it with delays and leases. Deriving therefore begins only when all
    brokers support it, and only while no message is tracked under the header's slot.
+10. A message that its restricted consumer must not receive is withheld, and so are the later messages of its slot. From
+    then on, restricted consumers have slots only while there is no other consumer.
 
 Whole batches are processed with bytes.translate and integer bit sets. Messages are handled individually only when they
 are waiting or their slot is draining.
@@ -45,7 +47,15 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.redeliveries import pack_slots
-from magnetar.shard.dispatch.dispatcher import DispatchConsumer, Effect, LoadedBatch, Read, Waiting, WaitReason
+from magnetar.shard.dispatch.dispatcher import (
+    DispatchConsumer,
+    Effect,
+    LoadedBatch,
+    Read,
+    Restriction,
+    Waiting,
+    WaitReason,
+)
 from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet, first_bit, indices, lowest, pieces_of
 from magnetar.shard.dispatch.queue import QueueCursor, QueueDispatch
 from magnetar.shard.dispatch.slot_assignment import (
@@ -112,6 +122,7 @@ class KeyOrderedDispatch(QueueDispatch):
         withheld: By slot, the messages that are blocked by ancestors, or that follow a delayed or withheld message.
             They do not count as waiting, and some may already be acknowledged.
         withheld_from: A lower bound on the offsets of all withheld messages.
+        refused: By slot, the first message that is withheld because its consumer is restricted.
         freed: The slots whose withheld messages may become waiting messages in the next pass.
         drained: The slots that finished draining since the last pass. Their messages are still parked.
         waiting_slots: The number of waiting messages per slot.
@@ -152,6 +163,9 @@ class KeyOrderedDispatch(QueueDispatch):
         self.withheld: dict[int, BitMap64] = {}
         self.withheld_from = 0
         self.freed: set[int] = set()
+        self.refused: dict[int, int] = {}
+        self._refused_offsets = BitMap64()
+        self._avoids_restricted = False
         self._blocked_slots = b""
         without_slot = cursor.returned.delayed - BitMap64(cursor.returned.slots) - cursor.returned.leases.offsets
         if len(without_slot) > DELAYED_READ_MAX:
@@ -169,14 +183,13 @@ class KeyOrderedDispatch(QueueDispatch):
     def attach(self, consumer: int, held: Sequence[tuple[int, int]] = ()) -> None:
         self._release_held(held)
         super().attach(consumer, held)
-        self.assignment.join(consumer)
+        self._reassign()
         self._rebuild_indices()
 
     def rejoin(self, consumer: int, held: Sequence[tuple[int, int]]) -> None:
         self._release_held(held)
         super().rejoin(consumer, held)
-        if consumer not in self.assignment.index:
-            self.assignment.join(consumer)
+        self._reassign()
         # Remove the per-slot limit. The consumer sends it again with its next credit grant.
         self.limit_slots(consumer, 0)
         self._rebuild_indices()
@@ -198,29 +211,63 @@ class KeyOrderedDispatch(QueueDispatch):
 
     def credit(self, consumer: int, messages: int, size_bytes: int) -> None:
         super().credit(consumer, messages, size_bytes)
-        if consumer not in self.assignment.index:  # The consumer was stopped and is rejoining.
-            self.assignment.join(consumer)
+        if consumer not in self.assignment.index and self._reassign():  # The consumer may have been stopped.
+            self._rebuild_indices()
+
+    def restrict(self, consumer: int, restriction: Restriction | None) -> None:
+        super().restrict(consumer, restriction)
+        if self._reassign():
+            self._rebuild_indices()
+
+    def filter_replaced(self) -> None:
+        super().filter_replaced()
+        self._avoids_restricted = False
+        self._free_refused()
+        if self._reassign():
             self._rebuild_indices()
 
     def stop(self, consumer: int) -> None:
         """Stops delivering to the consumer and reassigns its slots."""
         super().stop(consumer)
-        self._leave(consumer)
+        self._reassign()
+        self._rebuild_indices()
 
     def detach(self, consumer: int) -> None:
         super().detach(consumer)
         self.limits.pop(consumer, None)
-        self._leave(consumer)
-
-    def _leave(self, consumer: int) -> None:
-        if consumer in self.assignment.index:
-            self.assignment.leave(consumer)
+        self._reassign()
         self._rebuild_indices()
+
+    def _reassign(self) -> bool:
+        """Lets the consumers that should have slots join the assignment, and the others leave it.
+
+        Returns whether anything changed. The caller must then rebuild the indices.
+        """
+        wanted = [one.id for one in self.consumers.values() if not one.credits.is_stopped]
+        if self._avoids_restricted:
+            wanted = [one for one in wanted if self.consumers[one].restriction is None] or wanted
+        leaving = sorted(self.assignment.index.keys() - wanted)
+        joining = [one for one in wanted if one not in self.assignment.index]
+        for consumer in leaving:
+            self.assignment.leave(consumer)
+        for consumer in joining:
+            self.assignment.join(consumer)
+        if leaving or joining:
+            self._free_refused()
+        return bool(leaving or joining)
+
+    def _free_refused(self) -> None:
+        """Has the refused messages offered again. Those whose consumer is still restricted are withheld again."""
+        self.freed.update(self.refused)
+        self.refused.clear()
+        self._refused_offsets.clear()
 
     def acked(self, consumer: int | None, ranges: Sequence[tuple[int, int]]) -> None:
         super().acked(consumer, ranges)
         if self.delayed_count != len(self.cursor.returned.slots):
             self._forget_delayed()
+        if self.refused and any(self._refused_offsets.range_cardinality(start, end) for start, end in ranges):
+            self._free_refused()
 
     def set_held(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Sets the held messages. They are never passed over, because later messages of their keys must wait."""
@@ -280,6 +327,9 @@ class KeyOrderedDispatch(QueueDispatch):
         barred = sum(self._is_blocked(slot) for slot in self.withheld) if self.barred else 0
         if barred:
             causes.append(Waiting(WaitReason.ANCESTORS, None, barred))
+        if self.refused:
+            messages = sum(len(self.withheld.get(slot, ())) for slot in self.refused)
+            causes.append(Waiting(WaitReason.FORMER_FILTER, None, messages))
         slots: Counter[int] = Counter()
         for slot, holders in self.draining.items():
             if slot in self.waiting_slots:
@@ -294,6 +344,13 @@ class KeyOrderedDispatch(QueueDispatch):
         return causes
 
     def _plan_deliveries(self, end_offset: int, bytes_max: int, effects: list[Effect]) -> None:
+        self._plan_for_assignment(end_offset, bytes_max, effects)
+        if self.refused and self._reassign():
+            self._rebuild_indices()
+            if not effects:  # Otherwise another pass follows.
+                self._plan_for_assignment(end_offset, bytes_max, effects)
+
+    def _plan_for_assignment(self, end_offset: int, bytes_max: int, effects: list[Effect]) -> None:
         if self._are_all_blocked or not self.has_capacity:
             return
         if not self.spreads_keys and self._may_spread_keys() and self._tracks_nothing:
@@ -367,16 +424,35 @@ class KeyOrderedDispatch(QueueDispatch):
         return bytes_max
 
     def _admit(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> tuple[int, int]:
-        """Returns the messages to deliver to the consumer now, and the messages that its per-slot limit withholds."""
+        """Returns the messages to deliver to the consumer now, and the messages that are withheld instead."""
         start, limit = batch.first_offset, self.limits.get(consumer.id)
+        refused = 0 if consumer.restriction is None else self._withhold_refused(start, bits, consumer.refused(batch))
+        bits ^= refused
         most = consumer.portion(batch, bits, max(min(self._allowance(consumer), bits.bit_count()), 0))
         allowed = consumer.pacer.allow(most, batch.message_bytes)
         if limit is None:
-            return lowest(bits, allowed), 0
+            return lowest(bits, allowed), refused
         chosen, excess = limit.admit(start, bits, allowed)
         self._withhold(start, excess)
         self.busy.update(self.slots[start + index] for index in indices(excess))
-        return chosen, excess
+        return chosen, excess | refused
+
+    def _withhold_refused(self, start: int, bits: int, refused: int) -> int:
+        """Withholds those of the messages that are refused or follow a refused one in their slot, and returns them."""
+        if not bits & refused:
+            return 0
+        for index in indices(bits & refused):
+            slot, offset = self.slots[start + index], start + index
+            if offset < self.refused.get(slot, offset + 1):
+                self.refused[slot] = offset
+                self._refused_offsets.add(offset)
+        found = 0
+        for index in indices(bits):
+            if self.refused.get(self.slots[start + index], start + index + 1) <= start + index:
+                found |= 1 << index
+        self._avoids_restricted = True
+        self._withhold(start, found)
+        return found
 
     def _may_look_ahead(self) -> bool:
         """Returns whether the scan should continue past blocked messages.
@@ -668,6 +744,8 @@ class KeyOrderedDispatch(QueueDispatch):
             released, delayed = offsets[:capacity], self.delayed.get(slot)
             if delayed is not None:
                 released.remove_range(delayed.min(), released.max() + 1)
+            if slot in self.refused and released:
+                released.remove_range(self.refused[slot], released.max() + 1)
             found = self._release(slot, released)
             if released and not found:
                 self._unblock(slot)
@@ -826,6 +904,7 @@ class KeyOrderedDispatch(QueueDispatch):
         self.waiting_slots.clear()
         self.unknown.clear()
         self.withheld.clear()
+        self._free_refused()
         self.freed.clear()
         self.busy.clear()
         self.limits = {one: SlotLimit(limit.messages_max, self.slots) for one, limit in self.limits.items()}
@@ -844,6 +923,7 @@ class KeyOrderedDispatch(QueueDispatch):
         if self.assignment.index:
             assert sorted([*ready, *self.parked]) == waiting
         stopped = {consumer.id for consumer in self.consumers.values() if consumer.credits.is_stopped}
+        stopped |= {one.id for one in self.consumers.values() if one.restriction and self._avoids_restricted}
         assert set(self.ready) == set(self.consumers) == set(self.assignment.index) | stopped
         for consumer, offsets in self.ready.items():
             assert all(self.assignment.owner(self.slots[offset]) == consumer for offset in offsets)
@@ -859,7 +939,7 @@ class KeyOrderedDispatch(QueueDispatch):
         assert all(self.withheld.values())
         assert not any(map(self._is_blocked, self.waiting_slots)), "blocked by ancestors, but waiting"
         barred = {slot for slot in self.withheld if self._is_blocked(slot)}
-        resumable = {*self.delayed, *self.waiting_slots, *self.freed, *self.busy, *barred}
+        resumable = {*self.delayed, *self.waiting_slots, *self.freed, *self.busy, *self.refused, *barred}
         assert self.withheld.keys() <= resumable, "withheld forever"
         assert not self.withheld or self.withheld_from <= min(self._withheld_offsets())
         assert {self.slots[o] for o in self.parked} <= {*self.draining, *self.drained}

@@ -36,6 +36,9 @@ DUE_AT_ONCE_MAX = 10_000
 This saves memory: scattered offsets take far more space in the set of waiting messages than in the cursor.
 """
 
+RESERVED_MAX = 1_000_000
+"""Restricted consumers receive no new messages while this many are reserved, which bounds the memory for those."""
+
 
 class QueueCursor(CursorView, Protocol):
     """The part of a cursor that a queue dispatcher uses.
@@ -63,6 +66,8 @@ class QueueDispatch(Dispatch):
 
     Attributes:
         waiting: The offsets in the waiting state. See `dispatcher.py`.
+        reserved: The offsets that were about to go to a restricted consumer, which must not receive them. The other
+            consumers receive them before any waiting message.
         held_ahead: Pending offsets at or above the position, which their consumers held before attaching.
         on_acked_elsewhere: Called with a consumer and those of its pending messages that another client acknowledged.
         _changed: The consumers whose place in the rotation must be recomputed.
@@ -74,6 +79,7 @@ class QueueDispatch(Dispatch):
     def __init__(self, cursor: QueueCursor) -> None:
         super().__init__(cursor)
         self.waiting = OffsetSet()
+        self.reserved = OffsetSet()
         self.unacked = 0
         self.held_ahead = OffsetSet()
         self._passed_over = OffsetSet()
@@ -115,6 +121,12 @@ class QueueDispatch(Dispatch):
     def pause(self, consumer: int, paused: bool) -> None:
         super().pause(consumer, paused)
         self._changed.add(consumer)
+
+    def filter_replaced(self) -> None:
+        super().filter_replaced()
+        for start, bits in self.reserved.pieces():
+            self._add_waiting(start, bits)
+        self.reserved.clear()
 
     def lose(self, consumer: int) -> None:
         """Marks a consumer as disconnected. It receives nothing but keeps its messages until `rejoin` or `detach`."""
@@ -191,6 +203,7 @@ class QueueDispatch(Dispatch):
     def hold_aborted(self, ranges: Sequence[tuple[int, int]]) -> None:
         for start, bits in self._without_consumer(ranges):
             bits &= ~self.waiting.window(start, CHUNK) & ~self.cursor.returned.delayed_bits(start, CHUNK)
+            bits &= ~self.reserved.window(start, CHUNK)
             self._add_waiting(start, lowest_below(bits, self.position - start))
 
     def _without_consumer(self, ranges: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int]]:
@@ -267,8 +280,7 @@ class QueueDispatch(Dispatch):
         super().trimmed(start_offset)
 
     def next_offset(self) -> int:
-        first = self.waiting.first()
-        return self.position if first < 0 else min(first, self.position)
+        return min(first for first in (self.waiting.first(), self.reserved.first(), self.position) if first >= 0)
 
     # Decisions
 
@@ -279,6 +291,8 @@ class QueueDispatch(Dispatch):
         causes = [Waiting(WaitReason.DELAYED, None, delayed - leased)] if delayed > leased else []
         if leased:
             causes.append(Waiting(WaitReason.LEASED, None, leased))
+        if self.reserved and not self._has_unrestricted:
+            causes.append(Waiting(WaitReason.FORMER_FILTER, None, len(self.reserved)))
         if self._gets_nothing_new:
             of_broker = self.cursor.returned.broker_is_full
             limit = WaitReason.BROKER_DELAYED_MAX if of_broker else WaitReason.DELAYED_MAX
@@ -316,10 +330,12 @@ class QueueDispatch(Dispatch):
             assert consumer.caught_up or consumer.id in self._behind_end, (
                 "the consumer would not be told that it has caught up"
             )
-        held = set(self.waiting)
+        held = {*self.waiting, *self.reserved}
         assert all(offset < self.position for offset in held)
         held |= set(self.cursor.returned.delayed)
-        assert len(held) == len(self.waiting) + len(self.cursor.returned.delayed), "delayed, but waiting"
+        assert len(held) == len(self.waiting) + len(self.reserved) + len(self.cursor.returned.delayed), (
+            "delayed, but waiting"
+        )
         withheld = {
             offset for offset in self._withheld_offsets() if self.cursor.unacked_selection(offset, 1) is not None
         }
@@ -356,6 +372,7 @@ class QueueDispatch(Dispatch):
     def _restart(self, offset: int) -> None:
         super()._restart(offset)
         self.waiting.clear()
+        self.reserved.clear()
         self.held_ahead.clear()
         self.unacked = 0
         for consumer in self.consumers.values():
@@ -364,10 +381,19 @@ class QueueDispatch(Dispatch):
         self._behind_end.update(dict.fromkeys(self.consumers))
 
     def _needed(self, batch: LoadedBatch) -> bool:
-        return super()._needed(batch) or bool(self.waiting.window(batch.first_offset, batch.count))
+        return super()._needed(batch) or self._is_set_aside(batch)
+
+    def _is_set_aside(self, batch: LoadedBatch) -> bool:
+        """Returns whether any message of the batch is waiting or reserved."""
+        first, count = batch.first_offset, batch.count
+        return bool(self.waiting.window(first, count) or (self.reserved and self.reserved.window(first, count)))
+
+    @property
+    def _has_unrestricted(self) -> bool:
+        return any(one.restriction is None and not one.credits.is_stopped for one in self.consumers.values())
 
     def _at_end(self, end_offset: int) -> bool:
-        return self.position >= end_offset and not self.waiting
+        return self.position >= end_offset and not self.waiting and not (self.reserved and self._has_unrestricted)
 
     def _hold(self, state: DispatchConsumer, start: int, end: int) -> None:
         """Makes the messages in the range pending at this consumer, unless they are already pending or delayed.
@@ -380,7 +406,7 @@ class QueueDispatch(Dispatch):
         bits = int.from_bytes(selection, "little") if selection else ones(end - start)
         seen = lowest_below(bits, self.position - start)
         ahead = bits ^ seen
-        seen &= self.waiting.window(start, end - start)
+        seen &= self.waiting.window(start, end - start) | self.reserved.window(start, end - start)
         ahead &= ~self.held_ahead.window(start, end - start)
         if ahead and self.cursor.returned.delays:
             ahead &= ~self.cursor.returned.delayed_bits(start, end - start)
@@ -434,7 +460,7 @@ class QueueDispatch(Dispatch):
         self._behind_end.clear()
 
     def _plan_deliveries(self, end_offset: int, bytes_max: int, effects: list[Effect]) -> None:
-        undelivered = len(self.waiting) + end_offset - self.position
+        undelivered = len(self.waiting) + len(self.reserved) + end_offset - self.position
         if undelivered <= 0:
             return
         self._update_rotation()
@@ -454,6 +480,8 @@ class QueueDispatch(Dispatch):
                 if delivery is None:
                     if consumer.pacer.is_waiting:
                         break  # Another consumer may belong to a principal that has not reached its rate limit.
+                    if consumer.restriction is not None and self.reserved:
+                        break  # Another consumer may be able to take the reserved messages.
                     if not self.cursor.returned.lost or self._next_read is not None or self._at_end(end_offset):
                         return
                     break  # Another consumer may be able to take the suspect that this one cannot.
@@ -472,12 +500,18 @@ class QueueDispatch(Dispatch):
         `time_slice` deliverable messages, the consumer receives all of them, so that the batch is not sent twice.
         Returns None if nothing is left or the batch must be read first.
         """
-        while (offset := self.waiting.first()) >= 0:
+        waiting = self.waiting
+        if consumer.restriction is not None:
+            if not self._reserve_refused(consumer, end_offset):
+                return None
+        elif self.reserved:
+            waiting = self.reserved
+        while (offset := waiting.first()) >= 0:
             batch = self.batches.find(offset)
             if batch is None:
                 self._next_read = Read(offset, self.cursor_epoch, True)
                 return None
-            bits = self.waiting.window(batch.first_offset, batch.count) & self._unacked(batch)
+            bits = waiting.window(batch.first_offset, batch.count) & self._unacked(batch)
             if self.cursor.returned.lost and bits:
                 bits = self._within_suspects(consumer, batch, bits)
                 if not bits:
@@ -487,10 +521,11 @@ class QueueDispatch(Dispatch):
             if bits:
                 if not (bits := self._paced(consumer, batch, bits)):
                     return None
-                self.waiting.remove(batch.first_offset, bits)
+                waiting.remove(batch.first_offset, bits)
                 self._drop_finished(batch)
                 return self._deliver_pending(consumer, batch, bits)
-            self.waiting.remove_range(batch.first_offset, batch.end_offset)
+            waiting.remove_range(batch.first_offset, batch.end_offset)
+            waiting = waiting or self.waiting
         while not self._gets_nothing_new and (batch := self._batch_at_position(end_offset)) is not None:
             bits = self._unseen(batch)
             free = self._within_suspects(consumer, batch, bits) if self.cursor.returned.lost else bits
@@ -506,6 +541,35 @@ class QueueDispatch(Dispatch):
             if chosen:
                 return self._deliver_pending(consumer, batch, chosen)
         return None
+
+    def _reserve_refused(self, consumer: DispatchConsumer, end_offset: int) -> bool:
+        """Prepares a delivery to a restricted consumer, which receives only waiting messages.
+
+        Scans until a batch has waiting messages for the consumer, and reserves those that it must not receive. Returns
+        False if there is no such batch, or if one must be read first.
+        """
+        while True:
+            if (offset := self.waiting.first()) >= 0:
+                if (batch := self.batches.find(offset)) is None:
+                    self._next_read = Read(offset, self.cursor_epoch, True)
+                    return False
+                bits = self.waiting.window(batch.first_offset, batch.count) & self._unacked(batch)
+                self.waiting.remove_range(batch.first_offset, batch.end_offset)
+            elif (
+                self._gets_nothing_new
+                or len(self.reserved) >= RESERVED_MAX
+                or (batch := self._batch_at_position(end_offset)) is None
+            ):
+                return False
+            else:
+                bits = self._unseen(batch)
+                self._advance(batch.end_offset)
+            refused = bits & consumer.refused(batch)
+            self.reserved.add(batch.first_offset, refused)
+            self.waiting.add(batch.first_offset, bits ^ refused)
+            if bits != refused:
+                return True
+            self._drop_finished(batch)
 
     def _deliver_pending(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> Deliver:
         consumer.pending.add(batch.first_offset, bits)
@@ -558,7 +622,7 @@ class QueueDispatch(Dispatch):
 
     def _drop_finished(self, batch: LoadedBatch) -> None:
         """Discards the batch if all its messages have been examined and none is waiting."""
-        if batch.end_offset <= self.position and not self.waiting.window(batch.first_offset, batch.count):
+        if batch.end_offset <= self.position and not self._is_set_aside(batch):
             self.batches.discard(batch)
 
     # State transitions of offsets. KeyOrderedDispatch overrides them to maintain its own indices.
@@ -600,9 +664,12 @@ class QueueDispatch(Dispatch):
 
     def _remove_waiting(self, start: int, bits: int) -> None:
         self.waiting.remove(start, bits)
+        if self.reserved:
+            self.reserved.remove(start, bits)
 
     def _remove_waiting_range(self, start: int, end: int) -> None:
         self.waiting.remove_range(start, end)
+        self.reserved.remove_range(start, end)
 
     def _add_held_ahead(self, start: int, bits: int) -> None:
         self.held_ahead.add(start, bits)

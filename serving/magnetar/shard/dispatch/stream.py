@@ -14,11 +14,12 @@ from magnetar.shard.dispatch.dispatcher import (
     Dispatch,
     DispatchConsumer,
     Effect,
+    LoadedBatch,
     Waiting,
     WaitReason,
 )
 from magnetar.shard.dispatch.flow import TIME_SLICE_MESSAGES_MAX
-from magnetar.shard.dispatch.offset_set import OffsetSet, first_bit, lowest
+from magnetar.shard.dispatch.offset_set import OffsetSet, first_bit, lowest, ones
 
 
 class StreamDispatch(Dispatch):
@@ -33,7 +34,13 @@ class StreamDispatch(Dispatch):
     their ends. Such a consumer already has all older messages, so it preserves their order. A seek invalidates this, so
     the consumer's seek count must equal the seek count of this shard's cursor.
 
+    A restricted consumer stops before the first message that it must not receive. It cannot pass over that message,
+    because its next cumulative acknowledgement would include it.
+
     Attributes:
+        is_stalled: Whether the active consumer has stopped before such a message.
+        on_stalled: Called when that happens.
+        avoids_restricted: Whether that has happened since the filter was replaced.
         is_released: Whether the active consumer was asked to release the shard. It receives nothing more, and detaches
             when it has finished the messages that it holds.
     """
@@ -42,6 +49,8 @@ class StreamDispatch(Dispatch):
         super().__init__(cursor)
         self.active: int | None = None
         self.is_released = False
+        self.is_stalled = self.avoids_restricted = False
+        self.on_stalled: Callable[[], None] = lambda: None
         self._choose = choose
         self._followed: dict[int, int] = {}
         self._changes: list[tuple[int, bool]] = []
@@ -75,6 +84,14 @@ class StreamDispatch(Dispatch):
         """Makes the consumer the active one, if it is eligible."""
         if consumer != self.active and self._may_serve(consumer):
             self._replace_active(consumer)
+
+    def filter_replaced(self) -> None:
+        super().filter_replaced()
+        self.is_stalled = self.avoids_restricted = False
+
+    def unrestricted(self, consumers: Iterable[int]) -> list[int]:
+        """Returns those of the consumers that are eligible and may receive every message."""
+        return [one for one in consumers if self.consumers[one].restriction is None and self._may_serve(one)]
 
     def release(self) -> None:
         """Records that the active consumer was asked to release the shard."""
@@ -125,6 +142,8 @@ class StreamDispatch(Dispatch):
             causes.append(Waiting(WaitReason.RELEASED, active.id))
         elif self._at_end(end_offset):
             causes.append(Waiting(WaitReason.NOTHING_TO_READ))
+        elif self.is_stalled:
+            causes.append(Waiting(WaitReason.FORMER_FILTER, active.id))
         elif active.paused:
             causes.append(Waiting(WaitReason.BUFFER_FULL, active.id))
         elif active.pacer.is_waiting:
@@ -158,6 +177,10 @@ class StreamDispatch(Dispatch):
         self.cursor_epoch += 1
         self._restart(self.cursor.floor)
 
+    def _restart(self, offset: int) -> None:
+        super()._restart(offset)
+        self.is_stalled = False
+
     def _receivers(self) -> Iterable[DispatchConsumer]:
         return [] if self.active is None or self.is_released else [self.consumers[self.active]]
 
@@ -178,9 +201,13 @@ class StreamDispatch(Dispatch):
             if active.pending:
                 bits &= ~active.pending.window(batch.first_offset, batch.count)
             chosen = bits
+            if active.restriction is not None:
+                chosen = self._before_refused(active, batch, bits)
+                if self.is_stalled:
+                    return
             if active.is_unit is not None:
                 most = min(active.credits.messages, TIME_SLICE_MESSAGES_MAX)
-                chosen = lowest(bits, active.portion(batch, bits, most))
+                chosen = lowest(chosen, active.portion(batch, chosen, most))
             chosen = self._paced(active, batch, chosen)
             if chosen == bits:
                 self.position = batch.end_offset
@@ -190,6 +217,16 @@ class StreamDispatch(Dispatch):
             if chosen:
                 effects.append(self._deliver(active, batch, chosen, ()))
                 bytes_max -= len(batch.data)
+
+    def _before_refused(self, active: DispatchConsumer, batch: LoadedBatch, bits: int) -> int:
+        """Returns the messages before the first one that the consumer must not receive, and updates `is_stalled`."""
+        refused = bits & active.refused(batch)
+        allowed = bits & ones(first_bit(refused)) if refused else bits
+        was_stalled, self.is_stalled = self.is_stalled, bool(refused) and not allowed
+        if self.is_stalled and not was_stalled:
+            self.avoids_restricted = True
+            self.on_stalled()
+        return allowed
 
     def _notify_changes(self, effects: list[Effect]) -> None:
         changes, self._changes = self._changes, []

@@ -10,6 +10,9 @@
 Sealed shards and shards that are waiting for their ancestors (see `lineage.py`) are not moved, because preserving key
 order across a split or merge takes precedence over balance. A shard also stays with a consumer that does not support
 releasing it, or that has stopped delivery because it is about to close.
+
+A restricted consumer (see `dispatcher.py`) that has stopped before a message releases any shard to a consumer that may
+receive that message. From then on, the shard prefers such consumers.
 """
 
 from __future__ import annotations
@@ -83,6 +86,7 @@ class AssignmentTask:
         self, shard_log: ManagedLog, cursor: CursorView, ports: Mapping[int, SharingPort], wake: Callable[[], None]
     ) -> None:
         self.core = StreamDispatch(cursor, self._choose)
+        self.core.on_stalled = self._stalled
         self._log = shard_log
         self._ports = ports
         self._wake = wake
@@ -123,6 +127,9 @@ class AssignmentTask:
         else:
             self._set_timer(self._settling.settled_at if len(self._ports) > 1 else None)
 
+    def _stalled(self) -> None:
+        self._set_timer(self._loop.time())
+
     def _set_timer(self, at_s: float | None) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -155,15 +162,23 @@ class AssignmentTask:
     def _move(self, layout: TopicRecord) -> None:
         """Asks the active consumer to release the shard if it is assigned to a different consumer."""
         active = self.core.active
-        if active is None or not self._is_balanced_shard or self.core.consumers[active].credits.is_stopped:
+        if active is None or self.core.consumers[active].credits.is_stopped:
             return
-        if len(open_shards(layout)) == 1:
+        ready = self._ready(list(self._ports))
+        if self.core.is_stalled:
+            if able := self.core.unrestricted(ready):
+                self._release(active, self._assigned(layout, able) or self._ports[able[0]].name)
+            return
+        if not self._is_balanced_shard or len(open_shards(layout)) == 1:
             # With only one shard, a move would not improve the balance, even if another consumer reports an earlier
             # start time.
             return
+        if (successor := self._assigned(layout, ready)) not in ("", self._ports[active].name):
+            self._release(active, successor)
+
+    def _release(self, active: int, successor: str) -> None:
         port = self._ports[active]
-        successor = self._assigned(layout, self._ready(list(self._ports)))
-        if successor in ("", port.name) or not port.can_release:
+        if not port.can_release:
             return
         now_s = self._loop.time()
         self._settling.moved(now_s)
@@ -180,7 +195,8 @@ class AssignmentTask:
         return not self.core.is_blocked and self._log.record.state is not ShardState.SEALED
 
     def _ready(self, consumers: Sequence[int]) -> Sequence[int]:
-        return [one for one in consumers if not self.core.consumers[one].credits.is_stopped]
+        ready = [one for one in consumers if not self.core.consumers[one].credits.is_stopped]
+        return (self.core.avoids_restricted and self.core.unrestricted(ready)) or ready
 
     def _assigned(self, layout: TopicRecord, consumers: Sequence[int]) -> str:
         """Returns the name of the consumer that should have the shard, or "" if that is not known."""

@@ -70,7 +70,12 @@ _OF_SINGLE_CONSUMERS = {
     WaitReason.LOST,
 }
 
-_BESIDES_IDLE = {WaitReason.STANDBY.value, WaitReason.EXPIRED.value, WaitReason.COMPACTED.value}
+_BESIDES_IDLE = {
+    WaitReason.STANDBY.value,
+    WaitReason.EXPIRED.value,
+    WaitReason.COMPACTED.value,
+    WaitReason.FILTERED.value,
+}
 """The reasons that can apply although all messages are acknowledged."""
 
 _PEEK = "`magnetar subscriptions peek {topic} {name}"
@@ -97,6 +102,10 @@ _WORDS = {
     WaitReason.ANCESTORS: (
         "parent shards must be consumed first to preserve key order: {detail}",
         _PEEK + "` shows the messages that are left in them",
+    ),
+    WaitReason.FORMER_FILTER: (
+        "the consumers name a former filter of the subscription, which holds back {messages}",
+        "start a consumer with the filter that `magnetar subscriptions describe {topic} {name}` shows",
     ),
     WaitReason.OPEN_TRANSACTION: (
         "an open transaction holds back {messages} in {shards}: {detail}",
@@ -191,6 +200,11 @@ _WORDS = {
         "`magnetar subscriptions seek {topic} {name} --to earliest` delivers what was published before: {messages}",
     ),
     WaitReason.ALL_ACKNOWLEDGED: ("all messages are acknowledged{last}", ""),
+    WaitReason.FILTERED: (
+        "the subscription receives only messages that match its filter {detail}{skipped}",
+        "a filter compares properties, not fields of the payload, with exact strings; `magnetar subscriptions "
+        "set-filter {topic} {name}` replaces it",
+    ),
     WaitReason.COMPACTED: (
         "the topic is compacted, so a consumer that starts at older messages of {shards} receives only the last "
         "message of each key",
@@ -301,6 +315,7 @@ def _cause(topic: str, subscription: str, same: Sequence[Blocker]) -> Explanatio
         "consumers": _listed("consumer", [f"`{name}`" for name in consumers if name]) or "an unnamed consumer",
         "messages": f"{messages:,} message{'' if messages == 1 else 's'}",
         "until": _time(until_us),
+        "skipped": f", which has skipped at least {messages:,}" if messages else "",
         "last": f"; the last one was published at {_time(last_us)}" if last_us else "",
         "detail": "; ".join(details[:CONSUMERS_NAMED_MAX]),
     }

@@ -7,6 +7,8 @@ filter:
 - The messages of a batch that cannot be decoded, so that the consumer reports the damage.
 - Dead letters that were republished for one subscription only, which has accepted them before.
 
+A `FormerFilter` acknowledges nothing. It keeps messages from a consumer that names it, including republished ones.
+
 Pure: this module does no I/O.
 """
 
@@ -15,19 +17,21 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Callable, Iterable
-from functools import cache
+from dataclasses import dataclass
+from functools import cache, cached_property
 from itertools import compress
 
 from magnetar.shard.dispatch.dispatcher import LoadedBatch
 from magnetar.wire.batch import BatchBody, MalformedBatch, only_subscription, parse_header
 from magnetar.wire.columns import decode_properties
-from magnetar.wire.filters import Filter
+from magnetar.wire.filters import Filter, covers
 
 REMEMBERED_BYTES_MAX = 256 << 10
 """The limit on the results that a shard keeps for subscriptions that have not read these batches yet."""
 
 _RESULT_BYTES = 200
 _REJECTED = re.compile(b"\x00+")
+_REJECTED_DIGITS = bytes.maketrans(b"\x00\x01", b"10")
 
 
 class Matcher:
@@ -50,6 +54,26 @@ class Matcher:
         for name, values in self._conditions:
             found = {data for data in found if decode(data).get(name) in values}
         return found
+
+
+@dataclass(frozen=True)
+class FormerFilter:
+    """The `Restriction` of a consumer that names a filter which its subscription no longer has."""
+
+    conditions: Filter
+
+    @classmethod
+    def of(cls, named: Filter, present: Filter) -> FormerFilter | None:
+        """Returns None if the consumer accepts every message that the present filter does."""
+        return None if covers(named, present) else cls(named)
+
+    @cached_property
+    def _matchers(self) -> dict[Filter, Matcher]:
+        return {self.conditions: Matcher(self.conditions)}
+
+    def __call__(self, batch: LoadedBatch) -> int:
+        mask = _masks(batch, self._matchers).get(self.conditions)
+        return int(mask[::-1].translate(_REJECTED_DIGITS), 2) if mask else 0
 
 
 class ShardFilters:
@@ -83,7 +107,7 @@ class ShardFilters:
         first = batch.first_offset
         masks = self._remembered.get((first, batch.count))
         if masks is None:
-            masks = self._masks(batch)
+            masks = _masks(batch, self._matchers, passes_republished=True)
             if len(self.by_subscription) > 1:
                 self._remember(batch, masks)
         return [(first + run.start(), first + run.end()) for run in _REJECTED.finditer(masks.get(conditions, b""))]
@@ -95,19 +119,22 @@ class ShardFilters:
         self._remembered[batch.first_offset, batch.count] = masks
         self._remembered_bytes += size
 
-    def _masks(self, batch: LoadedBatch) -> dict[Filter, bytes]:
-        """Returns for each filter one byte per message, which is 0 if it is rejected. Returns {} if all pass."""
-        try:
-            body = BatchBody(batch.data, parse_header(batch.data, check=False))
-            if len(body) != batch.count or only_subscription(batch.data, batch.count):
-                return {}
-            encoded = body.encoded_properties or [b""] * batch.count
-            distinct, decode = set(encoded), cache(decode_properties)
-            accepted = {one: matcher.accepted(distinct, decode) for one, matcher in self._matchers.items()}
-        except MalformedBatch:
+
+def _masks(
+    batch: LoadedBatch, matchers: dict[Filter, Matcher], *, passes_republished: bool = False
+) -> dict[Filter, bytes]:
+    """Returns for each filter one byte per message, which is 0 if it is rejected. Returns {} if all pass."""
+    try:
+        body = BatchBody(batch.data, parse_header(batch.data, check=False))
+        if len(body) != batch.count or (passes_republished and only_subscription(batch.data, batch.count)):
             return {}
-        masks = {one: bytearray(map(found.__contains__, encoded)) for one, found in accepted.items()}
-        for index in compress(range(batch.count), body.deleted or ()):
-            for mask in masks.values():
-                mask[index] = 1
-        return {one: bytes(mask) for one, mask in masks.items()}
+        encoded = body.encoded_properties or [b""] * batch.count
+        distinct, decode = set(encoded), cache(decode_properties)
+        accepted = {one: matcher.accepted(distinct, decode) for one, matcher in matchers.items()}
+    except MalformedBatch:
+        return {}
+    masks = {one: bytearray(map(found.__contains__, encoded)) for one, found in accepted.items()}
+    for index in compress(range(batch.count), body.deleted or ()):
+        for mask in masks.values():
+            mask[index] = 1
+    return {one: bytes(mask) for one, mask in masks.items()}

@@ -18,6 +18,7 @@ from magnetar.managed_log.segments.gaps import gaps_in
 from magnetar.shard.dispatch.dispatcher import LoadedBatch
 from magnetar.shard.dispatch.dispatcher_task import READ_BYTES_MAX, loaded_batches
 from magnetar.shard.subscriptions.filtering import ShardFilters
+from magnetar.wire.filters import Filter
 
 Range = tuple[int, int]
 
@@ -33,7 +34,10 @@ class FilteringTask:
     Args:
         acknowledge: Acknowledges ranges of offsets that the consumers of a subscription may hold.
         is_served: Returns whether this cluster serves the consumers of a subscription now.
-        on_rejected: Called with a subscription and the number of messages that its filter has just acknowledged.
+        on_rejected: Called with a subscription, and the ranges and number of messages that its filter has acknowledged.
+
+    Attributes:
+        skipped: How many messages the filter of each subscription has acknowledged since the shard was opened.
     """
 
     def __init__(
@@ -41,9 +45,10 @@ class FilteringTask:
         shard_log: ManagedLog,
         acknowledge: Callable[[str, Sequence[Range]], object],
         is_served: Callable[[str], bool],
-        on_rejected: Callable[[str, int], None],
+        on_rejected: Callable[[str, Sequence[Range], int], None],
     ) -> None:
         self.filters = ShardFilters()
+        self.skipped: dict[str, int] = {}
         self._log = shard_log
         self._acknowledge = acknowledge
         self._is_served = is_served
@@ -51,6 +56,13 @@ class FilteringTask:
         self._stopped_at: dict[str, int] = {}
         """For each subscription, the offset at which the sweep last found a message that passes."""
         self._task: asyncio.Task[None] | None = None
+
+    def set(self, name: str, conditions: Filter) -> None:
+        """Sets a subscription's filter. The empty filter removes it."""
+        if conditions != self.filters.by_subscription.get(name, ()):
+            self.filters.set(name, conditions)
+            self.skipped.pop(name, None)
+            self._stopped_at.pop(name, None)
 
     async def apply(self, name: str, batches: Sequence[LoadedBatch]) -> None:
         """Acknowledges the messages of these batches that the subscription's filter rejects. Raises LogReleased."""
@@ -63,14 +75,14 @@ class FilteringTask:
             if examined >= STEP_MESSAGES:
                 examined = 0
                 await asyncio.sleep(0)
-        # The subscription may have been deleted meanwhile, and created again with another filter.
+        # The filter may have been replaced meanwhile, or the subscription deleted and created again.
         is_same = self._log.cursors.get(name) is cursor and self.filters.by_subscription.get(name) == conditions
         if ranges and cursor is not None and is_same:
             before = cursor.backlog(self._log.end_offset)
-            # No dispatcher keeps track of these messages, because they are rejected before it sees their batch.
             self._log.ack(name, ranges=joined(ranges), deferrable=True)
             if messages := before - cursor.backlog(self._log.end_offset):
-                self._on_rejected(name, messages)
+                self.skipped[name] = self.skipped.get(name, 0) + messages
+                self._on_rejected(name, ranges, messages)
 
     def sweep(self) -> None:
         """Starts the sweep unless it is running. Call this every few seconds."""
@@ -98,6 +110,7 @@ class FilteringTask:
     async def _advance(self, cursor: Cursor) -> bool:
         """Examines the messages at the cursor's floor. Returns whether the floor has passed all of them."""
         floor, name = cursor.floor, cursor.name
+        conditions = self.filters.by_subscription.get(name)
         with suppress(ReadFailed, OffsetTrimmed, CursorNotFound):  # The next sweep tries again.
             entries = await self._log.read(floor, max_bytes=READ_BYTES_MAX, tail=True)
             await asyncio.sleep(0)
@@ -107,6 +120,7 @@ class FilteringTask:
                 await self.apply(name, loaded_batches(entries))
                 if cursor.floor >= entries[-1].end_offset:
                     return True
-                if cursor.floor >= floor:  # Otherwise a seek has moved the cursor to messages that were not examined.
+                # After a seek, or with a replaced filter, the message at the floor was not examined.
+                if cursor.floor >= floor and self.filters.by_subscription.get(name) == conditions:
                     self._stopped_at[name] = cursor.floor
         return False

@@ -91,7 +91,8 @@ class SubscribedShard:
 
     Attributes:
         grace_ends_at: The event loop time until which queues wait for the former owner's consumers to reconnect.
-        on_cursor: Callbacks that are called with a subscription's name after its cursor was created or dropped.
+        on_cursor: Callbacks that are called with a subscription's name after its cursor was created or dropped, or
+            its filter was replaced.
         outputs: The dead letter topics that the consumers of each subscription have named.
     """
 
@@ -113,6 +114,8 @@ class SubscribedShard:
         self.on_cursor: list[Callable[[str], None]] = []
         self._hidden_records: dict[str, SubscriptionRecord] = {}
         self._applied_records: dict[str, SubscriptionRecord] = {}
+        self._filter_records: dict[str, SubscriptionRecord] = {}
+        """The record with the newest filter of each subscription that has or had one."""
         self._open_hidden: list[HiddenCursor] = []
         self.outputs: dict[str, tuple[str, ...]] = {}
         self._replicated: set[str] = set()
@@ -172,7 +175,7 @@ class SubscribedShard:
             former: The ID of the subscription that the consumer used here before. If that subscription was deleted, it
                 is not recreated, because that would undo the deletion and redeliver everything.
             is_local: Whether to mark the subscription as one that is never replicated to another cluster.
-            where: The filter that the subscription must have. The empty filter accepts any.
+            where: A filter that the subscription must have, or have had. The empty filter accepts any.
 
         Raises:
             RpcError: SUBSCRIPTION_NOT_FOUND, CONSUMER_BUSY if the subscription has a different type or filter, or
@@ -277,7 +280,8 @@ class SubscribedShard:
         known = self.subscriptions.get(name)
         if known is None or known.type is not kind or (is_local and name not in self._local):
             return None
-        return known if not where or where == self.filtering.filters.by_subscription.get(name) else None
+        record = self._filter_records.get(name)
+        return known if not where or (record is not None and record.admits(where)) else None
 
     async def store_key_order(self, queue: QueueSubscription, key_ordered: bool, *, can_inherit: bool) -> None:
         """Stores the order that an attaching consumer asks for, so that later consumers inherit it.
@@ -339,7 +343,7 @@ class SubscribedShard:
             """Returns the record that the cursor follows, unless this consumer would have to change it."""
             record = self._applied_records.get(name)
             if record is not None:
-                check_filter(name, record.where, where)
+                check_filter(self._filter_records.get(name, record), where)
             return record if record and record.type is kind and (record.is_local or not is_local) else None
 
         read = partial(
@@ -421,12 +425,27 @@ class SubscribedShard:
         layout = self._topics.known_layout(self.topic)
         return layout is None or layout.used_by_pulsar
 
-    def _rejected(self, name: str, messages: int) -> None:
+    def _rejected(self, name: str, ranges: Sequence[tuple[int, int]], messages: int) -> None:
         """Called after a subscription's filter has acknowledged messages."""
         self._metrics.filtered_messages.inc(messages)
         self.note_consumed([name])
         if (subscription := self.subscriptions.get(name)) is not None:
-            subscription.wake()
+            subscription.rejected(ranges)
+
+    def _follow_filter(self, record: SubscriptionRecord) -> None:
+        """Applies the record's filter, unless the record is stale. An older filter would skip wanted messages."""
+        name, known = record.name, self._filter_records.get(record.name)
+        if known is not None and known.subscription_id == record.subscription_id:
+            if known.filter_changes >= record.filter_changes:
+                return
+        elif known is None and not (record.where or record.filter_changes):
+            return
+        self._filter_records[name] = record
+        self.filtering.set(name, record.where)
+        if (subscription := self.subscriptions.get(name)) is not None:
+            subscription.filter_with(record, partial(self.filtering.apply, name))
+        if record.filter_changes and name in self._applied_records:
+            self._cursor_changed(name)  # Geo-replication must copy the filter before any later message.
 
     def _drop_expired(self, name: str) -> None:
         self.note_consumed(self.expiry.drop_noted(name))
@@ -695,7 +714,7 @@ class SubscribedShard:
             return None
         self._unused.record_changed(record)
         self._note_replication(record)
-        self.filtering.filters.set(record.name, record.where)
+        self._follow_filter(record)
         subscription = self.subscriptions.get(record.name)
         if subscription is not None:
             subscription.record_changed(record)
@@ -785,8 +804,7 @@ class SubscribedShard:
         if known is None:
             known = self._new_subscription(record)
             known.record_changed(record)
-            if record.where:
-                known.filter_with(partial(self.filtering.apply, record.name))
+            known.filter_with(self._filter_records.get(record.name, record), partial(self.filtering.apply, record.name))
             self.subscriptions[record.name] = known
             if self.log.record.parents:
                 known.follow_ancestors(self._topics, record)
@@ -825,7 +843,8 @@ class SubscribedShard:
 
     async def _forget_subscription(self, name: str) -> None:
         self._unused.forget(name)
-        self.filtering.filters.set(name, ())
+        self.filtering.set(name, ())
+        self._filter_records.pop(name, None)
         self._applied_records.pop(name, None)
         self.expiry.lost.pop(name, None)
         self.outputs.pop(name, None)

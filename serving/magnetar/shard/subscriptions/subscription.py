@@ -51,12 +51,14 @@ from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.subscriptions.assignment_task import SharingPort
+from magnetar.shard.subscriptions.filtering import FormerFilter
 from magnetar.shard.subscriptions.grace_period import GracePeriod
 from magnetar.shard.subscriptions.holds import check_ranges, held_ranges, why_too_many
 from magnetar.shard.subscriptions.lineage import ALL_SLOTS
 from magnetar.shard.subscriptions.lineage_task import LineageTask
 from magnetar.shard.subscriptions.stats import SubscriptionFacts
 from magnetar.v1 import common_pb2
+from magnetar.wire.filters import Filter
 
 CONSUMERS_PER_SUBSCRIPTION_MAX = 10_000
 """Maximum number of consumers per subscription on one shard, including standby consumers."""
@@ -130,6 +132,7 @@ class Subscription(ABC):
 
     Attributes:
         layout_epoch: The layout epoch in the subscription's record.
+        where: The subscription's filter.
     """
 
     type: ClassVar[SubscriptionType]
@@ -144,6 +147,9 @@ class Subscription(ABC):
         self._named: dict[str, ConsumerPort] = {}
         self._next_id = itertools.count()
         self.layout_epoch = 0
+        self.where: Filter = ()
+        self._filter_changes = 0
+        self._named_filters: dict[ConsumerPort, Filter] = {}
         self.is_new = False
         """Whether the most recent open request created the subscription."""
         self._seeks = 0
@@ -280,6 +286,7 @@ class Subscription(ABC):
             return
         del self._ports[consumer]
         self._named.pop(port.name, None)
+        self._named_filters.pop(port, None)
         self._detached(port, consumer, taken)
         if self._ports:
             self._task.wake()
@@ -541,9 +548,32 @@ class Subscription(ABC):
             self._core.acked(None, ranges)
             self._notice_consumed()
 
-    def filter_with(self, reject: Callable[[Sequence[LoadedBatch]], Awaitable[None]]) -> None:
-        """Sets the function that acknowledges unwanted messages before their batches are dispatched."""
-        self._task.reject = reject
+    def filter_with(
+        self, record: SubscriptionRecord, reject: Callable[[Sequence[LoadedBatch]], Awaitable[None]]
+    ) -> None:
+        """Follows the record's filter. `reject` acknowledges unwanted messages before their batches are dispatched."""
+        self._filter_changes = record.filter_changes
+        if record.where == self.where:
+            return
+        self.where, self._task.reject = record.where, reject if record.where else None
+        self._task.stop()  # A read in progress may have passed the former filter already.
+        self._core.filter_replaced()
+        for port, named in self._named_filters.items():
+            self.name_filter(port, named)
+        if self._ports:
+            self._task.start()
+
+    def name_filter(self, port: ConsumerPort, named: Filter) -> None:
+        """Keeps the messages that this filter rejects from a consumer. Call this directly after `attach`."""
+        if named:
+            self._named_filters[port] = named
+        self._core.restrict(self._ids[port], FormerFilter.of(named, self.where))
+
+    def rejected(self, ranges: Sequence[Range]) -> None:
+        """Follows the cursor, in which the filter has acknowledged these messages."""
+        if self._filter_changes:  # Otherwise they were rejected before the dispatcher saw their batches.
+            self._core.acked(None, ranges)
+        self._task.wake()
 
     def pass_below(self, offset: int, *, spares_pending: bool, first: int = 0) -> None:
         """Skips the messages from `first` up to the offset.
@@ -659,7 +689,7 @@ class Subscription(ABC):
             self._lineage.end()
         self.after_grace = lambda: None
         self._grace.end()
-        self._ids, self._named = {}, {}
+        self._ids, self._named, self._named_filters = {}, {}, {}
         while self._ports:
             consumer, port = self._ports.popitem()
             self._core.detach(consumer)

@@ -263,7 +263,7 @@ async def test_shards_are_kept_and_partitions_are_added(client):
     assert [one.get("shards") or one["partitions"] for one in found] == [1, 3, 2, 2]
 
 
-async def test_a_filter_is_exported_and_cannot_change(client):
+async def test_a_filter_is_exported_and_replaced(client):
     def file(where):
         return {"topics": {"orders": {"subscriptions": {"mail": {"where": where}}}}}
 
@@ -271,8 +271,14 @@ async def test_a_filter_is_exported_and_cannot_change(client):
     text = (await client.admin.definitions.export()).to_toml()
     assert 'where = { "a b" = ["c"], type = ["paid", "shipped"] }' in text
     await client.admin.definitions.apply(ClusterDefinitions.parse(text))
-    with pytest.raises(OrderRefused, match=r"mail\.where: the subscription's filter is"):
+    [wider] = (await client.admin.definitions.apply(file({"type": ["shipped", "paid"]}))).changes
+    assert (wider.action, wider.key, wider.after) == ("update", "where", {"type": ["paid", "shipped"]})
+    with pytest.raises(OrderRefused, match="the change of where can drop messages"):
         await client.admin.definitions.apply(file({"type": "paid"}))
+    for where, stored in (({"type": "paid"}, {"type": ("paid",)}), ({}, None)):
+        await client.admin.definitions.apply(file(where), allow_drop=bool(where))
+        assert (await client.admin.subscriptions.describe("orders", "mail")).where == stored
+        assert not (await client.admin.definitions.plan(file(where))).changes
     with pytest.raises(InvalidArgument, match=r"mail\.where: properties are strings"):
         await client.admin.definitions.apply(file({"type": 1}))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
@@ -112,6 +113,8 @@ def _line(change: DefinitionChange) -> str:
 def _value(value: object) -> str:
     if value is None:
         return "(inherited)"
+    if isinstance(value, Mapping):
+        return json.dumps(value, ensure_ascii=False) if value else "none"
     return ",".join(value) if isinstance(value, list) else str(value) or '""'
 
 

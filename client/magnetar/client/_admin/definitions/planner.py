@@ -43,7 +43,7 @@ from magnetar.client._admin.definitions.steps import (
 from magnetar.client._admin.results import TopicDescription
 from magnetar.client.errors import AlreadyExists, InvalidArgument, NotAuthorized, OrderRefused, TopicNotFound
 from magnetar.runtime.policies import Values
-from magnetar.wire.filters import filter_of, filter_text
+from magnetar.wire.filters import Filter, covers, filter_of
 from magnetar.wire.names import REDRIVE
 
 DEAD_LETTER_POLICY = {"ttl": timedelta(0), "quota_bytes": 0, "expire_subscriptions": timedelta(0)}
@@ -278,10 +278,18 @@ class Planner:
                     "cannot change: correct the file, or delete the subscription"
                 )
             if filters.get(one.subscription, stored := filter_of(one.where)) != stored:
-                raise OrderRefused(
-                    f"{entry}.subscriptions.{one.subscription}.where: the subscription's filter is "
-                    f"{filter_text(stored)}, and it cannot change: correct the file, or delete the subscription"
-                )
+                await self._replace_filter(found.topic, one.subscription, stored, filters[one.subscription])
+
+    async def _replace_filter(self, topic: str, name: str, before: Filter, after: Filter) -> None:
+        place, drops = f"{entry_name('topics', topic)}.subscriptions.{name}.where", not covers(after, before)
+        keywords = {"where": dict(after), "allow_drop": drops}
+        step = Step(Stage.SUBSCRIPTIONS, place, "subscriptions.set_filter", (topic, name), keywords)
+        await call(self._admin, step, dry_run=True)
+        self._steps.append(step)
+        old, new = ({key: list(values) for key, values in one} for one in (before, after))
+        self._changes.append(DefinitionChange("update", "subscription", f"{topic}/{name}", "where", old, new))
+        if drops:
+            self._drops[f"{topic}/{name}", "where"].add(topic)
 
     # --- grants ---
 
