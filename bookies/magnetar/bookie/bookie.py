@@ -33,7 +33,6 @@ from magnetar.bookie.storage.cookies import (
     check_metadata_age,
     establish_identity,
     is_declared_lost,
-    keep_directory,
     replace_directory,
 )
 from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock
@@ -48,8 +47,8 @@ from magnetar.bookie.storage.entry_store import (
 )
 from magnetar.bookie.storage.rack import check_rack
 from magnetar.bookie.storage.rocksdb import MEMTABLE_SHARE, RocksEntryStore
-from magnetar.bookie.storage.wal_directory import LOST_FILE, WalLost, WalUnusable, declare_lost
-from magnetar.bookie.storage.watermark import OldMetadata, Watermark
+from magnetar.bookie.storage.wal_directory import WalLost, WalUnusable, declare_lost
+from magnetar.bookie.storage.watermark import OldMetadata, Watermark, is_disk_behind
 from magnetar.ledger.priority import Priority
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import DamagedRecord, encode_bookie, encode_counter
@@ -209,11 +208,10 @@ class Bookie:
         open_store = open_store or partial(RocksEntryStore.open, wal_dir=wal_dir)
         try:
             store = await _open(settings, stack, open_store, lock, partial(is_declared_lost, metadata, keyspace))
-            if store.incomplete and (settings.data_dir / "store" / LOST_FILE).exists():
-                await keep_directory(store, metadata, keyspace, settings.id)
             if replaces_lost:
                 await replace_directory(store, metadata, keyspace, settings.id, settings.lease_s)
-            identity = await establish_identity(store, metadata, keyspace, settings.id)
+            is_reverted = refuses_old_metadata and await is_disk_behind(store, metadata, keyspace, settings.id)
+            identity = await establish_identity(store, metadata, keyspace, settings.id, is_reverted=is_reverted)
             if refuses_old_metadata:
                 await check_metadata_age(store, metadata, keyspace)
             await check_rack(store, metadata, keyspace, settings.id, settings.rack)

@@ -73,7 +73,7 @@ from magnetar.client._admin.results import LostBookie as LostBookie
 from magnetar.client._admin.results import PastCut as PastCut
 from magnetar.client._admin.results import SegmentDescription as SegmentDescription
 from magnetar.client._admin.results import ShardDescription as ShardDescription
-from magnetar.client._admin.rollout import broker_blockers, rollout_blockers
+from magnetar.client._admin.rollout import broker_blockers, metadata_blockers, rollout_blockers
 from magnetar.client._admin.tier import Tier
 from magnetar.client._admin.traffic import ClusterTraffic, cluster_overview, cluster_traffic
 from magnetar.client._admin.transactions import Transactions
@@ -919,6 +919,15 @@ class BookieServers(AdminCalls):
         request = repair_pb2.ForgetDiskRequest(bookie_id=bookie, dry_run=dry_run)
         return (await self._call("ForgetDisk", request, repair_pb2.ForgetDiskResponse)).ledgers
 
+    async def last_copies(self, bookie: str) -> int:
+        """Returns how many ledgers of a stopped bookie have entries that no running bookie stores.
+
+        Raises:
+            OrderRefused: The bookie is running.
+        """
+        request = repair_pb2.ForgetDiskRequest(bookie_id=bookie, dry_run=True)
+        return (await self._call("ForgetDisk", request, repair_pb2.ForgetDiskResponse)).last_copies
+
 
 class Cluster(PolicyCalls):
     """Inspects and configures the cluster as a whole."""
@@ -1004,6 +1013,7 @@ class Cluster(PolicyCalls):
         found = await self._ask("ListBookies", admin_pb2.ListBookiesRequest(), admin_pb2.ListBookiesResponse)
         brokers = await self._ask("ListBrokers", admin_pb2.ListBrokersRequest(), admin_pb2.ListBrokersResponse)
         return (
+            *metadata_blockers((await self.health()).notices),
             *broker_blockers([one.broker_id for one in brokers.brokers], [one.id for one in brokers.crashed]),
             *rollout_blockers([bookie_description(one) for one in found.bookies], await self.repair(), bookies),
         )

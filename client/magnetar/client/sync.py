@@ -367,6 +367,7 @@ class BookieServers(_Facade[aio_admin.BookieServers]):
     undrain = _blocking(aio_admin.BookieServers.undrain)
     decommission = _blocking(aio_admin.BookieServers.decommission)
     maintenance = _blocking(aio_admin.BookieServers.maintenance)
+    last_copies = _blocking(aio_admin.BookieServers.last_copies)
     forget_disk = _blocking(aio_admin.BookieServers.forget_disk)
 
 

@@ -62,10 +62,12 @@ class ForgetDiskRequest(_message.Message):
     def __init__(self, bookie_id: _Optional[str] = ..., dry_run: bool = ...) -> None: ...
 
 class ForgetDiskResponse(_message.Message):
-    __slots__ = ("ledgers",)
+    __slots__ = ("ledgers", "last_copies")
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
+    LAST_COPIES_FIELD_NUMBER: _ClassVar[int]
     ledgers: int
-    def __init__(self, ledgers: _Optional[int] = ...) -> None: ...
+    last_copies: int
+    def __init__(self, ledgers: _Optional[int] = ..., last_copies: _Optional[int] = ...) -> None: ...
 
 class SetMaintenanceRequest(_message.Message):
     __slots__ = ("bookie_id", "duration_s", "dry_run")

@@ -7,14 +7,17 @@ import os
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from magnetar.metadata.backends.etcd import EtcdMetadata
+from magnetar.metadata.backends.etcd_endpoints import is_encrypted, parse_endpoints
 from magnetar.metadata.backends.etcd_login import EtcdUser
+from magnetar.metadata.backends.etcd_survivor import Survivor
 from magnetar.metadata.cluster import backup_task
 from magnetar.metadata.cluster.backup import BackupUnusable
 from magnetar.metadata.cluster.backup_task import Backup, BackupError
-from magnetar.metadata.store import MetadataError
+from magnetar.metadata.store import MetadataError, MetadataUnavailable
 from magnetar.node.logs import configure_logging
 from magnetar.node.settings import NAME_PATTERN
 from magnetar.rpc.version import VERSION
@@ -30,13 +33,17 @@ class BackupFailed(Exception):
 
 
 def back_up(file: Path, url: str, tls_dir: str, cluster: str, user: EtcdUser | None = None) -> Backup:
-    """Backs up a cluster's records. An empty `cluster` selects the only one in the store. Raises BackupFailed."""
+    """Backs up a cluster's records. An empty `cluster` selects the only one in the store. Raises BackupFailed.
 
-    async def work(store: EtcdMetadata) -> Backup:
-        name = cluster or await backup_task.only_cluster(store)
-        return await backup_task.back_up(store, name, file, version=VERSION, now_us=wall_clock_us())
+    If etcd has lost its quorum, the records are read from the newest member that responds.
+    """
 
-    return _run(url, tls_dir, user, work)
+    async def work(store: EtcdMetadata | Survivor) -> Backup:
+        name, may_lag = cluster or await backup_task.only_cluster(store), isinstance(store, Survivor)
+        found = await backup_task.back_up(store, name, file, version=VERSION, now_us=wall_clock_us(), may_lag=may_lag)
+        return replace(found, survivor=store.endpoint) if isinstance(store, Survivor) else found
+
+    return _run(url, tls_dir, user, work, without_quorum=work)
 
 
 def check(file: Path) -> Backup:
@@ -83,7 +90,13 @@ def restore(
     return _run(url, tls_dir, user, work)
 
 
-def _run(url: str, tls_dir: str, user: EtcdUser | None, work: Callable[[EtcdMetadata], Awaitable[Backup]]) -> Backup:
+def _run(
+    url: str,
+    tls_dir: str,
+    user: EtcdUser | None,
+    work: Callable[[EtcdMetadata], Awaitable[Backup]],
+    without_quorum: Callable[[Survivor], Awaitable[Backup]] | None = None,
+) -> Backup:
     async def run() -> Backup:
         tls = None
         if tls_dir:
@@ -94,8 +107,19 @@ def _run(url: str, tls_dir: str, user: EtcdUser | None, work: Callable[[EtcdMeta
             except TlsError as refused:
                 raise BackupFailed(str(refused)) from None
             tls = lambda: found  # noqa: E731 - a function is what the store asks for
-        with reporting(lambda: Wait("a connection to the metadata store")):
-            store = await EtcdMetadata.open(url, tls=tls, user=user)
+        try:
+            with reporting(lambda: Wait("a connection to the metadata store")):
+                store = await EtcdMetadata.open(url, tls=tls, user=user)
+        except MetadataUnavailable:
+            if without_quorum is None:
+                raise
+            survivor = await Survivor.newest(parse_endpoints(url), tls() if tls and is_encrypted(url) else None)
+            if survivor is None:
+                raise
+            try:
+                return await without_quorum(survivor)
+            finally:
+                await survivor.close()
         async with store:
             return await work(store)
 

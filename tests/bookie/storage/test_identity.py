@@ -177,11 +177,18 @@ async def test_a_repaired_identity_starts_with_an_empty_directory_as_an_incomple
     assert await establish(store.crash(), metadata) == reborn
 
 
-async def test_the_directory_that_a_repair_abandoned_is_refused(metadata: MetadataStore, keyspace: Keyspace) -> None:
+async def test_a_directory_that_was_declared_lost_returns_as_incomplete_unless_it_was_replaced(
+    metadata: MetadataStore, keyspace: Keyspace
+) -> None:
     store = MemoryEntryStore()
-    await establish(store, metadata)
+    before = await establish(store, metadata)
+    await set_ledger_counter(metadata, keyspace, 301)
     await repair_identity(metadata, keyspace, "b0")
-    with pytest.raises(BookieStartError, match="obsolete; start the bookie with an empty directory"):
+    after = await establish(store := store.crash(), metadata)
+    assert (after.cookie, after.incomplete_below, after.gaps_known) == (before.cookie, 301, False)
+    await repair_identity(metadata, keyspace, "b0")
+    await establish(MemoryEntryStore(), metadata)
+    with pytest.raises(BookieStartError, match="has another data directory"):
         await establish(store.crash(), metadata)
 
 

@@ -15,7 +15,7 @@ from magnetar.metadata.cluster.backup_task import back_up, restore
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.store import DeletePrefix, MetadataStore, Put, RangeResult
 from testing.broker_world import eventually
-from testing.faulty_store import FaultyStore
+from testing.faulty_store import FaultyStore, deliver, lose_reply
 from testing.memory_store import MemoryStore
 
 REFUSAL = "metadata is older.*`magnetar cluster restore`"
@@ -132,3 +132,22 @@ async def test_nothing_is_stored_below_the_feature_level(bookies, metadata, keys
 def test_the_stored_bytes_do_not_change() -> None:
     seen = Seen(12, (b"ab", b"cd"))
     assert (encode_seen(seen), decode_seen(b"12 ab cd")) == (b"12 ab cd", seen)
+
+
+@pytest.mark.parametrize(("lag", "incomplete_below"), [(0, 0), (1, 0), (2, 101)])
+async def test_a_disk_that_has_returned_to_a_snapshot_is_incomplete(bookies, metadata, lag, incomplete_below):
+    await (await start(bookies, metadata)).stop()
+    number = decode_seen(bookies.store.meta[WATERMARK]).number
+    await metadata.txn([], [Put(bookies.keyspace.watermark("bookie0"), b"%d" % (number + lag))])
+    assert (await start(bookies, metadata)).identity.incomplete_below == incomplete_below
+
+
+async def test_increases_whose_responses_were_lost_do_not_look_like_a_snapshot(bookies, metadata, monkeypatch):
+    monkeypatch.setattr("magnetar.bookie.storage.watermark.RETRY_S", 0)
+    bookie = await start(bookies, store := FaultyStore(metadata))
+    store.fault_of = lambda operations: lose_reply if "watermarks" in str(operations) else deliver
+    applied = store.applied
+    await bookie.collector.check_watermark()
+    await eventually(lambda: store.applied > applied + 3)
+    await bookie.stop()
+    assert (await start(bookies, metadata)).identity.incomplete_below == 0

@@ -64,7 +64,8 @@ async def test_the_commands_show_a_bookie_that_is_down_for_maintenance(cluster):
         return text
 
     await run("produce orders -m one")
-    assert "bookie0 is in maintenance until" in await run("bookies maintenance bookie0 --for 2h")
+    assert "no such bookie" in await run("bookies maintenance bookie1 bookie9", 1)
+    assert (await run("bookies maintenance bookie0 bookie2 --for 2h")).count("is in maintenance until") == 2
     await cluster.bookies.pop("bookie0").stop()
     loss = Loss("bookie0", 1, address="host0:7660", rack="r1")
     await cluster.store.txn([], [Put(cluster.keyspace.loss("bookie0"), encode_loss(loss))])
@@ -74,6 +75,30 @@ async def test_the_commands_show_a_bookie_that_is_down_for_maintenance(cluster):
     health = " ".join((await run("cluster health --all", 10)).split())
     assert "maintenance until" in health
     assert "wait until repair" not in health
+    assert "down for maintenance" in health
+    assert "bookie1 is in maintenance" not in health
+    assert "warning" not in await run("bookies forget-disk bookie0 --dry-run")
     assert "warning: bookie0 is down" in await run("bookies maintenance bookie1 --dry-run")
     ended = json.loads(await run("bookies maintenance bookie0 --end --output json"))
     assert ended == {"id": "bookie0", "until": None, "warning": "", "dry_run": False}
+    for name in ("bookie1", "bookie2"):
+        await cluster.bookies.pop(name).stop()
+    assert "no running bookie has a full copy of" in await run("bookies forget-disk bookie0 --dry-run")
+
+
+async def test_an_unavailable_member_of_the_metadata_store_blocks_a_rollout(cluster):
+    failing = {}
+
+    async def failing_endpoints():
+        return failing
+
+    async def etcd_versions():
+        return {}
+
+    cluster.store.failing_endpoints, cluster.store.etcd_versions = failing_endpoints, etcd_versions
+    broker = await cluster.start_broker()
+    async with connect(broker.address) as client:
+        assert await client.admin.cluster.check_rollout() == ()
+        failing["etcd2:2379"] = "connection refused"
+        [blocker] = await client.admin.cluster.check_rollout()
+        assert "member at etcd2:2379 is unavailable" in blocker

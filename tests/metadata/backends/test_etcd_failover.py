@@ -19,6 +19,8 @@ from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_channel import WATCH, Connection, NoResponse, Times
 from magnetar.metadata.backends.etcd_endpoints import EndpointChoice
+from magnetar.metadata.cluster.instance import cluster_instance
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import (
     Changes,
     KeyValue,
@@ -29,6 +31,7 @@ from magnetar.metadata.store import (
     absent,
     exists,
 )
+from magnetar.roles.metadata_backup import BackupFailed, back_up
 
 WAIT_S = 30.0
 QUICK = Times(attempt_s=0.5, call_s=20.0, ping_s=0.2)
@@ -482,3 +485,22 @@ async def test_a_release_of_etcd_with_stale_reads_is_a_notice(fake_etcd: Any) ->
     async with await EtcdMetadata.open(fake_etcd.url) as store:
         [notice] = unsupported_members(await store.etcd_versions())
     assert notice.endswith(f"(etcd=`3.5.0 at 127.0.0.1:{fake_etcd.port}`)")
+
+
+async def test_a_backup_reads_the_only_member_that_is_left(etcd_cluster: Cluster, tmp_path, monkeypatch) -> None:
+    members, keys = etcd_cluster(3), Keyspace("c1")
+    async with await EtcdMetadata.open(url_of(members[0]), open_s=WAIT_S, times=QUICK) as store:
+        instance = await cluster_instance(store, keys)
+        await store.txn([], [Put(keys.schema(number), b"schema") for number in range(1, 50)])
+        records = len((await store.range(keys.root)).items)
+    for member in members[1:]:
+        member.kill()
+    monkeypatch.setattr(
+        "magnetar.metadata.backends.etcd_survivor.Survivor.range.__kwdefaults__", {"after": "", "limit": 7}
+    )
+    monkeypatch.setitem(EtcdMetadata.open.__kwdefaults__, "open_s", 0.2)
+    found = await asyncio.to_thread(back_up, tmp_path / "file", url_of(*members), "", "")
+    assert (found.header.instance, found.records) == (instance, records)
+    assert found.survivor == url_of(members[0]).removeprefix("etcd://")
+    with pytest.raises(BackupFailed, match="may be older than the existing file"):
+        await asyncio.to_thread(back_up, tmp_path / "file", url_of(*members), "", "")

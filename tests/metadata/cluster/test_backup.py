@@ -6,6 +6,7 @@ import asyncio
 import gzip
 import os
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -30,6 +31,7 @@ from magnetar.metadata.model.codec import (
     decode_restored,
     decode_shard,
     decode_subscription,
+    encode_bookie,
     encode_counter,
     encode_ledger,
     encode_shard,
@@ -41,11 +43,14 @@ from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.model.records import (
     EPOCHS_SKIPPED,
     IDS_SKIPPED,
+    BookieRegistration,
+    Cleanup,
     Fragment,
     LedgerPurpose,
     LedgerRecord,
     LedgerState,
     Owner,
+    RetentionPolicy,
     ShardRecord,
     ShardState,
     SubscriptionRecord,
@@ -339,9 +344,6 @@ async def test_a_bookie_whose_disk_was_being_replaced_during_the_backup_keeps_it
     after = await establish_identity(directory := directory.crash(), new, KEYS, "bookie7")
     assert after.cookie == before.cookie
     assert after.incomplete_below > before.incomplete_below
-    await repair_identity(new, KEYS, "bookie7")
-    with pytest.raises(BookieStartError, match="obsolete"):
-        await establish_identity(directory.crash(), new, KEYS, "bookie7")
 
 
 @pytest.mark.parametrize(
@@ -388,3 +390,23 @@ async def test_a_restore_names_the_schedules_that_can_lose_waiting_messages(stor
         notes = " ".join(capsys.readouterr().err.split())
         assert "can lose waiting messages" in notes
         assert "(topics=`a/b/c.later` count=`1`)" in notes
+
+
+@pytest.mark.parametrize(
+    ("age_s", "free_bytes", "level", "is_refused"),
+    [(1499, 50, NEWEST_LEVEL, False), (1500, 50, NEWEST_LEVEL, True), (1, 10, NEWEST_LEVEL, True), (1, 50, 9, True)],
+)
+async def test_compacted_topics_are_restored_without_a_question_while_bookies_keep_their_ledgers(
+    stores, tmp_path, age_s, free_bytes, level, is_refused
+):
+    old, new = stores
+    await fill(old)
+    topic, _ = new_topic("public/default/t", [7], 1)
+    topic = replace(topic, policy=replace(topic.policy, keeping=RetentionPolicy(cleanup=Cleanup.COMPACT)))
+    bookie = BookieRegistration("k0", "host:1", disk_free_bytes=free_bytes, disk_total_bytes=100, keep_deleted_s=1500)
+    await old.txn([], [Put(KEYS.topic(topic.topic), encode_topic(topic)), Put(KEYS.level(), encode_counter(level))])
+    await old.txn([], [Put(KEYS.bookie("k0"), encode_bookie(bookie), (await old.grant_lease(60)).lease_id)])
+    file = await copied(old, tmp_path / "backup")
+    assert level > 9 or b"keep_deleted_s" not in gzip.decompress(file.read_bytes())
+    with pytest.raises(BackupError, match="--accept-loss") if is_refused else nullcontext():
+        await restore(new, file, now_us=5 + age_s * 1_000_000)

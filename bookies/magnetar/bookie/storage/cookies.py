@@ -12,8 +12,7 @@ a recovery would drop those entries. A bookie therefore starts only if the two c
 | marked as repaired | empty | The bookie starts with an incomplete store. |
 | a cookie | the same cookie | The bookie starts. |
 | a cookie | a different cookie | Startup fails. |
-| marked as repaired | a cookie | Startup fails. The directory was abandoned. |
-| marked as repaired | a cookie, but the separate log is lost | The bookie starts with an incomplete store. |
+| marked as repaired | a cookie | The bookie starts with an incomplete store, which may have the last copies. |
 
 Metadata that was restored from a backup is an exception. It lacks the cookies of bookies that joined after the backup,
 and it has outdated cookies for bookies whose disks were replaced since. The directories of these bookies may hold the
@@ -38,7 +37,7 @@ import asyncio
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from magnetar.bookie.storage.entry_store import EntryStore, GroupWrites, LedgerMark, StoreDamaged
 from magnetar.metadata.cluster.instance import cluster_instance
@@ -87,23 +86,27 @@ class Identity:
 
 
 async def establish_identity(
-    entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str
+    entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str, *, is_reverted: bool = False
 ) -> Identity:
     """Compares the cookies, or writes them for a new bookie. Returns once the identity and ledger floor are durable.
+
+    `is_reverted` says that the directory has returned to an earlier state, which makes the store incomplete.
 
     Raises:
         BookieStartError: The bookie must not start.
         MetadataUnavailable: The metadata store is unavailable. The next start resumes where this one stopped.
     """
     try:
-        return await _establish(entries, metadata, keyspace, bookie_id)
+        return await _establish(entries, metadata, keyspace, bookie_id, is_reverted)
     except DamagedRecord as damage:
         raise BookieStartError(
             f"the bookie's cookie or the ledger counter is damaged: {damage}; restore the metadata store"
         ) from damage
 
 
-async def _establish(entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> Identity:
+async def _establish(
+    entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str, is_reverted: bool
+) -> Identity:
     instance_id = await cluster_instance(metadata, keyspace)
     known = await metadata.get(keyspace.cookie(bookie_id))
     registered = None if known is None else decode_cookie(known.value)
@@ -116,15 +119,11 @@ async def _establish(entries: EntryStore, metadata: MetadataStore, keyspace: Key
         local = Cookie(bookie_id, instance_id, keyspace.cluster, uuid.uuid4().hex)
         meta[_COOKIE] = encode_cookie(local)
     pending = _STAMPED not in entries.meta
-    is_outdated = registered is None or registered.directory_id not in (REPAIRED, local.directory_id)
-    if known is not None and registered is not None and registered.directory_id == REPAIRED and not pending:
-        # A restore writes the instance id last. An earlier mark is from the backup, and may predate this directory.
-        instance = await metadata.get(keyspace.instance())
-        is_outdated = instance is not None and known.mod_revision <= instance.mod_revision
-    is_expected = registered is not None and registered.directory_id == JOINED_LATER
+    is_outdated = registered is None or registered.directory_id != local.directory_id
+    is_expected = registered is not None and registered.directory_id in (JOINED_LATER, REPAIRED)
     may_rejoin = is_outdated and not pending
     rejoins = may_rejoin and (is_expected or await metadata.get(keyspace.restored()) is not None)
-    if repaired or rejoins or entries.incomplete:
+    if repaired or rejoins or entries.incomplete or (is_reverted and not pending):
         floor = max(_stored_floor(entries), await _ledger_counter(metadata, keyspace))
         meta[_INCOMPLETE_BELOW] = encode_counter(floor)
         meta[GAPS_KNOWN_BELOW] = b""
@@ -177,11 +176,6 @@ def _check_pair(local: Cookie, registered: Cookie | None, pending: bool, bookie_
             f"the data directory was used before, but the metadata store knows no bookie `{bookie_id}`: the store was "
             "replaced, or restored from an older backup, or the bookie was decommissioned; start the bookie with an "
             "empty directory"
-        )
-    if registered is not None and registered.directory_id == REPAIRED and not pending:
-        raise BookieStartError(
-            f"the disk of bookie `{bookie_id}` was declared lost, so this data directory is obsolete; start the "
-            "bookie with an empty directory"
         )
     if registered is not None and registered != local and not (pending and registered.directory_id == REPAIRED):
         raise BookieStartError(
@@ -242,7 +236,7 @@ async def replace_directory(
     """Declares the bookie's former directory lost, so that this one can replace it.
 
     Raises BookieStartError if this directory was used before, or if the bookie is running with another one. Either
-    directory may hold the only copies of messages, and the declaration cannot be undone.
+    directory may hold the only copies of messages.
     """
     if _STAMPED in entries.meta:
         raise BookieStartError(
@@ -269,23 +263,10 @@ async def is_declared_lost(metadata: MetadataStore, keyspace: Keyspace, bookie_i
     return False
 
 
-async def keep_directory(entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> None:
-    """Registers the data directory again if the disk that was declared lost is that of the write-ahead log.
-
-    Call this only while the log is declared lost in the directory, which makes the store incomplete.
-    """
-    known = await metadata.get(keyspace.cookie(bookie_id))
-    with suppress(DamagedRecord):  # `establish_identity` reports the damage.
-        if known is not None and _STAMPED in entries.meta:
-            local = decode_cookie(entries.meta[_COOKIE])
-            if decode_cookie(known.value) == replace(local, directory_id=REPAIRED):
-                await _stamp_metadata(metadata, keyspace, local, known)
-
-
 async def repair_identity(metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> bool:
     """Declares the bookie's data directory lost. Returns False if there is no such bookie.
 
-    The next bookie that starts with this id and an empty directory takes over, with an incomplete store.
+    The next directory that starts with this id takes over, with an incomplete store.
     """
     key = keyspace.cookie(bookie_id)
     while (found := await metadata.get(key)) is not None:

@@ -1,9 +1,12 @@
-"""Detects a metadata store that has returned to a snapshot.
+"""Detects a metadata store, or a bookie's disk, that has returned to a snapshot.
 
 Such a store lacks the newest ledgers, so the bookie would delete them. Each bookie therefore has a *watermark*: a
 number that it increases first in the metadata store and then on its own disk. It does so when it starts and stops, when
 a ledger is created, fenced or deleted here, and in each garbage collection. A store with a lower watermark than the
 disk has gone back. No other server writes the number, so such a store never catches up, whatever its revisions are.
+
+A disk is at most one increase behind the store. If it is further behind, the disk has gone back, and may lack entries
+and fences that the bookie has acknowledged. The bookie then starts with an incomplete store (see `cookies.py`).
 
 `magnetar cluster restore` makes old metadata safe, and stores a new random *restore id*. A bookie accepts any watermark
 under an id that it has never seen. It remembers the earlier ids, which identify snapshots from before a restore.
@@ -16,11 +19,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+import structlog
+
 from magnetar.bookie.storage.cookies import OLD_METADATA
 from magnetar.bookie.storage.entry_store import WATERMARK, EntryStore
 from magnetar.metadata.cluster.feature_level import read_level
 from magnetar.metadata.cluster.instance import ForeignStore
-from magnetar.metadata.cluster.linearizable import READS_MAX, compare_with_present
+from magnetar.metadata.cluster.linearizable import READS_MAX, compare_with_present, read_present
 from magnetar.metadata.model.codec import DamagedRecord, decode_counter, decode_text, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import FEATURE_LEVELS, STAMPS
@@ -33,6 +38,8 @@ RETRY_S = 1.0
 LAST_INCREASE_S = 1.0
 """How long a bookie that is stopping waits for the metadata store."""
 RESTORES_MAX = 1_000
+
+log = structlog.get_logger("magnetar.bookie")
 
 
 class OldMetadata(MetadataError):
@@ -50,6 +57,10 @@ class Seen(NamedTuple):
         *earlier, current = b"", *self.restores
         return number < self.number if restore == current else restore in earlier
 
+    def lag_behind(self, number: int, restore: bytes) -> int:
+        """Returns how many increases of a metadata store are missing. A restore makes that unknown, which gives 0."""
+        return number - self.number if restore == (b"", *self.restores)[-1] else 0
+
     def after(self, number: int, restore: bytes) -> Seen:
         is_new = restore and restore not in self.restores
         return Seen(number, (*self.restores, restore)[-RESTORES_MAX:] if is_new else self.restores)
@@ -62,6 +73,26 @@ def encode_seen(seen: Seen) -> bytes:
 def decode_seen(data: bytes) -> Seen:
     number, *restores = data.split(b" ")
     return Seen(decode_counter(number), tuple(restores))
+
+
+def _on_disk(entries: EntryStore) -> Seen:
+    return decode_seen(entries.meta[WATERMARK]) if WATERMARK in entries.meta else Seen()
+
+
+async def is_disk_behind(entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> bool:
+    """Returns whether the bookie's disk has returned to a snapshot. Raises MetadataUnavailable."""
+    if WATERMARK not in entries.meta:
+        return False
+    stored = await read_present(metadata, keyspace, keyspace.watermark(bookie_id))
+    restore = await metadata.get(keyspace.restore_id())
+    with suppress(DamagedRecord):  # `Watermark.check` reports the damage.
+        number = decode_counter(stored.value) if stored else 0
+        if (lag := _on_disk(entries).lag_behind(number, restore.value if restore else b"")) > 1:
+            log.warning(
+                "the data directory has returned to a snapshot, so it counts as incomplete", bookie=bookie_id, lag=lag
+            )
+            return True
+    return False
 
 
 class Watermark:
@@ -130,6 +161,10 @@ class Watermark:
         self._is_enabled = True
         if self._is_full():
             return False
+        # The last increase may have reached only the store. A second one like it would look like a snapshot.
+        is_one_behind = stored == (seen := _on_disk(self._entries))._replace(number=seen.number + 1)
+        if is_one_behind and not await self._save(WATERMARK, encode_seen(stored)):
+            return False
         higher = stored._replace(number=stored.number + 1)
         result = await self._metadata.txn(conditions, [Put(self._key, encode_counter(higher.number))])
         return result.succeeded and await self._save(WATERMARK, encode_seen(higher))
@@ -138,7 +173,7 @@ class Watermark:
         """Returns the watermark in the store, and conditions that hold while it is unchanged."""
         keys = self._keyspace.instance(), self._keyspace.restore_id(), self._key
         for _ in range(READS_MAX):
-            seen = decode_seen(self._entries.meta[WATERMARK]) if WATERMARK in self._entries.meta else Seen()
+            seen = _on_disk(self._entries)
             instance, restore, stored = found = [await self._metadata.get(key) for key in keys]
             if instance is None or decode_text(instance.value) != self._cookie.instance_id:
                 raise ForeignStore("the metadata of this bookie's cluster is gone: run `magnetar cluster restore`")

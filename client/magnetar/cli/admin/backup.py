@@ -68,6 +68,11 @@ def backup(
     except copies.BackupFailed as failed:
         fail(str(failed), EXIT_ERROR)
     _show(found, output)
+    if found.survivor:
+        note(
+            f"magnetar: warning: etcd has no leader, so the backup was read from the member at {found.survivor}, which "
+            "may lack the last changes: if the other members return, make a new backup"
+        )
     if found.keep_deleted_s is not None and found.keep_deleted_s < KEEP_DELETED_S_MIN:
         note(
             f"magnetar: warning: bookies delete data {found.keep_deleted_s} s after it was consumed, but restoring "
@@ -98,7 +103,7 @@ def restore(
         bool, typer.Option("--skip-archives", help="Restore without the object store, if it is permanently lost.")
     ] = False,
     accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Confirm that compacted topics can lose keys of any age.")
+        bool, typer.Option("--accept-loss", help="Confirm that an old backup can lose keys of compacted topics.")
     ] = False,
     generation: GenerationOption = 0,
     user: UserOption = "",

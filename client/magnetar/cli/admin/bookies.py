@@ -199,7 +199,7 @@ def decommission(
 
 @app.command()
 def maintenance(
-    bookie: BookieArgument,
+    bookies: Annotated[list[str], typer.Argument(metavar="BOOKIE...", help="Ids of the bookies.")],
     duration: Annotated[
         float | None,
         typer.Option("--for", parser=parse_period, metavar="PERIOD", help="How long repair waits. Default: 1h."),
@@ -210,24 +210,32 @@ def maintenance(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Makes repair wait for a bookie for a limited time, as long as its segments have enough other copies."""
+    """Makes repair wait for bookies for a limited time, as long as their segments have enough other copies."""
     if end and duration is not None:
         fail("--for and --end contradict each other: use only one of them", EXIT_USAGE)
     seconds = 0.0 if end else MAINTENANCE_S if duration is None else duration
 
-    async def body(client: Client) -> BookieMaintenance:
-        return await client.admin.bookies.maintenance(bookie, seconds, dry_run=dry_run)
+    names = list(dict.fromkeys(bookies))
 
-    result = run_with_client(server, timeout, body)
-    if result.warning:
-        note(f"warning: {result.warning}")
+    async def body(client: Client) -> list[BookieMaintenance]:
+        if len(names) > 1 and not dry_run:
+            for name in names:  # A misspelled id must not leave the others changed.
+                await client.admin.bookies.maintenance(name, seconds, dry_run=True)
+        return [await client.admin.bookies.maintenance(name, seconds, dry_run=dry_run) for name in names]
+
     verb = "would be" if dry_run else "is"
+    results = run_with_client(server, timeout, body)
+    for warning in filter(None, (result.warning for result in results)):
+        note(f"warning: {warning}")
     if output is Output.json:
-        emit_json({**plain(result), "dry_run": dry_run})
-    elif result.until is None:
-        note(f"{bookie} {verb} out of maintenance")
-    else:
-        note(f"{bookie} {verb} in maintenance until {result.until:%Y-%m-%d %H:%M:%S} UTC: repair waits for it")
+        documents = [{**plain(result), "dry_run": dry_run} for result in results]
+        emit_json(documents[0] if len(bookies) == 1 else documents)
+        return
+    for result in results:
+        if result.until is None:
+            note(f"{result.id} {verb} out of maintenance")
+        else:
+            note(f"{result.id} {verb} in maintenance until {result.until:%Y-%m-%d %H:%M:%S} UTC: repair waits for it")
 
 
 @app.command("forget-disk")
@@ -240,15 +248,21 @@ def forget_disk(
 ) -> None:
     """Allows a bookie that has lost its disk to start with an empty directory and copy its data back."""
 
-    async def body(client: Client) -> int:
-        return await client.admin.bookies.forget_disk(bookie, dry_run=dry_run)
+    async def body(client: Client) -> tuple[int, int]:
+        last_copies = await client.admin.bookies.last_copies(bookie)
+        return await client.admin.bookies.forget_disk(bookie, dry_run=dry_run), last_copies
 
-    ledgers = run_with_client(server, timeout, body)
+    ledgers, last_copies = run_with_client(server, timeout, body)
+    if last_copies:
+        note(
+            f"warning: no running bookie has a full copy of {number_of(last_copies, 'segment')}: if the old disk turns "
+            f"up, start {bookie} with it, because those messages are otherwise lost unless another bookie returns"
+        )
     if output is Output.json:
-        emit_json({"id": bookie, "ledgers": ledgers, "dry_run": dry_run})
+        emit_json({"id": bookie, "ledgers": ledgers, "last_copies": last_copies, "dry_run": dry_run})
     else:
         note(
             f"{bookie} {'could' if dry_run else 'can'} start with an empty directory and copy "
-            f"{number_of(ledgers, 'segment')} from other bookies: do not stop another bookie until `magnetar cluster "
-            "health` exits with 0"
+            f"{number_of(max(0, ledgers - last_copies), 'segment')} from other bookies: do not stop another bookie "
+            "until `magnetar cluster health` exits with 0"
         )

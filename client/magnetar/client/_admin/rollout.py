@@ -34,6 +34,14 @@ def broker_blockers(running: Sequence[str], crashed: Sequence[str]) -> tuple[str
     )
 
 
+def metadata_blockers(notices: Sequence[str]) -> tuple[str, ...]:
+    """Returns the health notices about unavailable members of the metadata store.
+
+    The check runs before an upgrade, so it relies on what the brokers of earlier releases report.
+    """
+    return tuple(notice for notice in notices if notice.startswith("the metadata store's member at "))
+
+
 def rollout_blockers(bookies: Sequence[BookieDescription], repair: RepairStatus, keep: int | None) -> tuple[str, ...]:
     """Returns each blocker of the rollout with its remedy. The result is empty if there are no blockers.
 

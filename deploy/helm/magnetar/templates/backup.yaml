@@ -58,7 +58,7 @@ spec:
                   if [ -z "$RESTORE" ]; then
                     exec magnetar cluster backup "$(date -u +%H%M).backup" --cluster {{ .Values.cluster }} "$@"
                   fi
-                  exec magnetar cluster restore "$RESTORE" "$@"
+                  exec magnetar cluster restore "$RESTORE" ${ACCEPT_LOSS:+--accept-loss} "$@"
                 - backup
               args:
                 - --metadata

@@ -100,6 +100,7 @@ class BackupHeader:
         copied_us: When the backup was made.
         version: The version of the command that made the backup.
         instance: The cluster's instance id, which distinguishes clusters with the same name.
+        keep_deleted_s: How long all bookies kept deleted ledgers when the backup was made, or 0 if that is not known.
     """
 
     cluster: str
@@ -107,10 +108,18 @@ class BackupHeader:
     copied_us: int
     version: str
     instance: str = ""
+    keep_deleted_s: int = 0
+
+    def is_covered(self, now_us: int) -> bool:
+        """Returns whether the bookies still have every ledger that the backup lists."""
+        return 0 <= now_us - self.copied_us < self.keep_deleted_s * 1_000_000
 
 
 def header_line(header: BackupHeader) -> bytes:
-    return _line({"magnetar_backup": FORMAT, **asdict(header)})
+    fields = asdict(header)
+    if not header.keep_deleted_s:
+        del fields["keep_deleted_s"]  # Earlier releases reject a header with this field.
+    return _line({"magnetar_backup": FORMAT, **fields})
 
 
 def record_line(record: Record) -> bytes:

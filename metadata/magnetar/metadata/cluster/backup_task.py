@@ -56,12 +56,21 @@ from magnetar.metadata.model.codec import (
     parse_record,
 )
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX, COUNTER_LEDGER, Keyspace, cluster_of
-from magnetar.metadata.model.records import IDS_SKIPPED, JOINED_LATER, Cookie, Restored, TopicPurpose
+from magnetar.metadata.model.levels import FEATURE_LEVELS, UNDO
+from magnetar.metadata.model.records import (
+    IDS_SKIPPED,
+    JOINED_LATER,
+    KEEPS_DELETED_BELOW,
+    Cookie,
+    Restored,
+    TopicPurpose,
+)
 from magnetar.metadata.store import (
     OPERATIONS_MAX,
     TXN_BYTES_MAX,
     Compare,
     Delete,
+    KeyValue,
     MetadataError,
     MetadataStore,
     MetadataUnavailable,
@@ -83,8 +92,12 @@ CLUSTERS_MAX = 100
 """The maximum number of clusters that `only_cluster` lists in one metadata store."""
 
 
-class Snapshots(MetadataStore, Protocol):
+class Snapshots(Protocol):
     """A store that can be read as of one revision."""
+
+    async def get(self, key: str) -> KeyValue | None: ...
+
+    async def range(self, prefix: str, *, after: str = "", limit: int = 0) -> RangeResult: ...
 
     def snapshot(self, prefix: str) -> AsyncIterator[RangeResult]: ...
 
@@ -105,6 +118,7 @@ class Backup:
         unknown_archives: The topics with archived shards that the backup does not know.
         unenforced_mode: The access mode, if the file was read and has access control that is set up but not enforced.
         schedules: The schedule topics, if the file was read. Any of them may have been rewritten since the backup.
+        survivor: The endpoint of the member that was read because etcd had no quorum, or "".
     """
 
     header: BackupHeader
@@ -116,9 +130,10 @@ class Backup:
     unknown_archives: tuple[str, ...] = ()
     unenforced_mode: AccessMode | None = None
     schedules: tuple[str, ...] = ()
+    survivor: str = ""
 
 
-async def only_cluster(store: MetadataStore) -> str:
+async def only_cluster(store: Snapshots) -> str:
     """Returns the name of the only cluster in the store. Raises BackupError or MetadataUnavailable."""
     found: list[str] = []
     after = ""
@@ -135,12 +150,14 @@ async def only_cluster(store: MetadataStore) -> str:
     return found[0]
 
 
-async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, now_us: int) -> Backup:
+async def back_up(
+    store: Snapshots, cluster: str, file: Path, *, version: str, now_us: int, may_lag: bool = False
+) -> Backup:
     """Writes all records of a cluster, as of one revision, to a backup file.
 
     The file appears only when it is complete. It replaces an older backup of the same cluster, but never a backup of
     another cluster: if the metadata was lost, a server may have created a new cluster, whose backup must not overwrite
-    the backup needed for recovery.
+    the backup needed for recovery. If the store `may_lag`, the file replaces no backup, which could be newer.
 
     Raises BackupError, MetadataUnavailable or OSError.
     """
@@ -153,6 +170,11 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
     instance = decode_text(found.value)
     file = _destination(file)
     _check_replaceable(file, instance)
+    if may_lag and file.exists():
+        raise BackupError(
+            f"etcd has no leader, so its data may be older than the existing file: choose another file (file=`{file}`)"
+        )
+    kept_s, recorded_s = await _kept_periods(store, keyspace)
     unfinished = file.with_name(f"{file.name}.{os.getpid()}.part")
     # Only the owner may read the file, because it contains the cluster's tokens and grants.
     descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -160,19 +182,12 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
         with os.fdopen(descriptor, "wb") as raw:
             with gzip.GzipFile(filename="", fileobj=raw, mode="wb", compresslevel=6, mtime=0) as packed:
                 header, count = None, 0
-                kept_s: list[int] = []
-                cluster_kept_s = 0
                 async for page in store.snapshot(keyspace.root):
                     if header is None:
-                        header = BackupHeader(cluster, page.revision, now_us, version, instance)
+                        header = BackupHeader(
+                            cluster, page.revision, now_us, version, instance, 0 if may_lag else recorded_s
+                        )
                         packed.write(header_line(header))
-                    for item in page.items:
-                        if item.key.startswith(keyspace.bookies_prefix()):
-                            with suppress(DamagedRecord):
-                                kept_s.append(decode_bookie(item.value).keep_deleted_s)
-                        elif item.key == keyspace.repair():
-                            with suppress(DamagedRecord):
-                                cluster_kept_s = decode_repair(item.value).keep_deleted_s
                     lines = [
                         record_line((item.key, item.value))
                         for item in page.items
@@ -190,7 +205,26 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
     finally:
         with suppress(FileNotFoundError):
             unfinished.unlink()
-    return Backup(header, count, _size_bytes(file), max(cluster_kept_s, min(kept_s, default=0)))
+    return Backup(header, count, _size_bytes(file), kept_s)
+
+
+async def _kept_periods(store: Snapshots, keyspace: Keyspace) -> tuple[int, int]:
+    """Returns the seconds for which all bookies are set to keep deleted data, and the period to record in a backup.
+
+    The second is 0 if a bookie's disk is too full to keep deleted data, or if an earlier release may read the backup.
+    """
+    try:
+        bookies = [
+            decode_bookie(item.value) async for page in store.snapshot(keyspace.bookies_prefix()) for item in page.items
+        ]
+        repair, level = await store.get(keyspace.repair()), await store.get(keyspace.level())
+        of_cluster_s = 0 if repair is None else decode_repair(repair.value).keep_deleted_s
+        is_enabled = level is not None and decode_counter(level.value) >= FEATURE_LEVELS[UNDO]
+    except DamagedRecord:
+        return 0, 0
+    kept_s = max(of_cluster_s, min((one.keep_deleted_s for one in bookies), default=0))
+    has_space = all(one.disk_free_bytes >= (1 - KEEPS_DELETED_BELOW) * one.disk_total_bytes for one in bookies)
+    return kept_s, kept_s if is_enabled and has_space else 0
 
 
 def _destination(file: Path) -> Path:
@@ -241,14 +275,14 @@ async def restore(
             empty directory.
         location: The cluster's object store, if it was set or moved after the backup.
         skip_archives: Whether to restore without reading the object store.
-        accept_loss: Whether to restore a backup that has compacted topics. Compaction may have moved their messages to
-            ledgers that the backup does not know, so even keys that were written long before the backup can be lost.
+        accept_loss: Whether to restore a backup that has compacted topics, although bookies may have deleted the
+            ledgers that it lists. Compaction deletes ledgers with keys that were written long before the backup.
         generation: The lowest generation that the restored cluster may have (see `backup.py`).
     """
     contents = _read(file, now_us)
     own_generation = contents.next_ledger // IDS_SKIPPED
     more_skips = generation - own_generation
-    _check_loss(contents.compacted, is_accepted=accept_loss)
+    _check_loss(contents.compacted, is_accepted=accept_loss or contents.backup.header.is_covered(now_us))
     interrupted = await _check_empty(store, Keyspace(contents.backup.header.cluster))
     tier = contents.tier if skip_archives else await _checked_tier(contents, location)
     if tier.store_id and not skip_archives:

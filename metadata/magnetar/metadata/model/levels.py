@@ -127,6 +127,9 @@ GENERATIONS = "generations"
 LEASE_RETURNS = "lease-returns"
 """Gateways ask brokers to end a lease without a failed attempt."""
 
+UNDO = "undo"
+"""Topics can be restored to an earlier time or erased, and a backup says how long bookies keep deleted ledgers."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -165,11 +168,12 @@ FEATURE_LEVELS = {
     GENERATIONS: 10,
     LEASE_RETURNS: 10,
     FILTER_CHANGES: 10,
+    UNDO: 10,
 }
 """The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)
-BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE, GENERATIONS)
+BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE, GENERATIONS, UNDO)
 """The features that bookies must support, too.
 
 Bookies rewrite ledger records during repair, and an older bookie would drop the fields that it does not know.

@@ -1019,6 +1019,8 @@ class Restored:
     ledgers_below: int
 
 
+KEEPS_DELETED_BELOW = 0.80
+"""The used fraction of its disk up to which a bookie keeps deleted ledgers for the configured period."""
 REPAIRED = "repaired"
 """The directory id in the cookie of a bookie whose disk was declared lost.
 

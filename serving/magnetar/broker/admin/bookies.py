@@ -33,6 +33,7 @@ from magnetar.metadata.model.codec import (
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import MAINTENANCE
 from magnetar.metadata.model.records import (
+    NO_ENTRY,
     REPAIRED,
     BookieRegistration,
     BookieState,
@@ -256,7 +257,20 @@ class BookieAdmin:
             abandoned = replace(decode_cookie(found.value), directory_id=REPAIRED)
             compares = [unchanged(keys.cookie(bookie), revision), absent(keys.bookie(bookie))]
             await self._change(compares, [Put(keys.cookie(bookie), encode_cookie(abandoned))])
-        return repair_pb2.ForgetDiskResponse(ledgers=await self._count_ledgers(bookie))
+        ledgers, last_copies = await self._count_ledgers(bookie), await self._count_last_copies(bookie)
+        return repair_pb2.ForgetDiskResponse(ledgers=ledgers, last_copies=last_copies)
+
+    async def _count_last_copies(self, bookie: str) -> int:
+        running = await self._registered()
+        ids = {
+            record.ledger_id
+            async for record in self._records.shards()
+            if isinstance(record, LedgerRecord) and _has_last_copy(record, bookie, running)
+        }
+        async for stored in self._records.closed_ledgers():
+            if stored.record.last_entry != NO_ENTRY and _has_last_copy(stored.record, bookie, running):
+                ids.add(stored.record.ledger_id)
+        return len(ids)
 
     @rpc("SetMaintenance", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def set_maintenance(
@@ -349,6 +363,16 @@ class BookieAdmin:
             raise unavailable(
                 "the request conflicted with another change to the cluster: try again", retry_after_ms=RETRY_AFTER_MS
             )
+
+
+def _has_last_copy(record: LedgerRecord, bookie: str, running: Container[str]) -> bool:
+    """Returns whether one of the ledger's write sets has the bookie, but no bookie that is running."""
+    for fragment in record.fragments:
+        for first in range(len(fragment.bookies)):
+            members = (fragment.bookies * 2)[first : first + record.write_quorum]
+            if bookie in members and not any(member in running for member in members):
+                return True
+    return False
 
 
 def _needed_for(wanted: Replication, scope: str, staying: Sequence[BookieRegistration], drained: str) -> list[str]:

@@ -345,9 +345,9 @@ class Findings:
         problems = _limited(
             [
                 Finding(
-                    f"bookie {bookie} has no session and stores {number_of(ledgers, 'ledger')}: start it "
-                    f"again{leave_it}; if its disk is lost, run `magnetar bookies forget-disk {bookie}` and start it "
-                    "with an empty directory",
+                    f"bookie {bookie} has no session and stores {number_of(ledgers, 'ledger')}: start it again"
+                    f"{' when its maintenance is done' if bookie in self.maintained else leave_it}; if its disk is "
+                    f"lost, run `magnetar bookies forget-disk {bookie}` and start it with an empty directory",
                     "bookie",
                     bookie,
                     symptom=Symptom.MISSING_BOOKIE,

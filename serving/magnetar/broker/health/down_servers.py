@@ -37,7 +37,8 @@ async def down_servers(
         elif is_remembered(loss.since_us, now_us) and await _was_replaced(store, keyspace, name):
             replaced.append(down)
     owners = {owner.broker_id for owner in findings.orphans}
-    return [*brokers, *bookies, *replaced], [*_of_brokers(brokers, owners), *_of_bookies(replaced)]
+    unplanned = [one for one in replaced if one.id not in findings.maintained]
+    return [*brokers, *bookies, *replaced], [*_of_brokers(brokers, owners), *_of_bookies(unplanned)]
 
 
 async def _was_replaced(store: MetadataStore, keyspace: Keyspace, bookie: str) -> bool:

@@ -131,13 +131,17 @@ def _bookies_down(findings: Findings, *, can_repair: bool) -> Iterator[Incident]
         "bookie with an empty directory."
     ]
     halted = {shard for shard, bookies in findings.halted.items() if bookies}
-    if can_repair and not (findings.unrecoverable or findings.unreadable or halted):
+    is_blocking = findings.unrecoverable or findings.unreadable or halted
+    is_planned = not is_blocking and all(one in findings.maintained for one in down)
+    if can_repair and not is_blocking:
         details.insert(0, "You can also wait for repair to make new copies: see `magnetar cluster repair`.")
     yield Incident(
         "bookies_down",
         Symptom.MISSING_BOOKIE,
-        _state("bookie", down, _all_bookies(findings), "down"),
-        f"Start {_names(down)} again.",
+        _state("bookie", down, _all_bookies(findings), "down for maintenance" if is_planned else "down"),
+        f"Finish the maintenance, and stop no other bookie until {_names(down)} can run again."
+        if is_planned
+        else f"Start {_names(down)} again.",
         "Some messages have fewer replicas than they should.",
         down,
         details,
