@@ -362,6 +362,13 @@ def test_a_subscription_of_the_other_type_is_refused(cluster: Any) -> None:
 # --- subscriptions ---
 
 
+def test_produce_reports_an_idempotency_key_that_had_another_payload(cluster: Any) -> None:
+    command = "produce", "reused", "--idempotency-key", "march", "-m", "rent", "-m"
+    assert "payload_differs" not in asked(cluster, *command, "food")
+    assert asked(cluster, *command, "tea")["payload_differs"] == 1
+    assert "1 message not stored" in cluster.call(*command, "tea").err
+
+
 def test_a_filter_is_replaced_and_removed(cluster: Any) -> None:
     publish(cluster, "filtered", "a")
     asked(cluster, "subscriptions", "create", "filtered", "s", "--where", "t=a")

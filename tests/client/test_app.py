@@ -300,6 +300,29 @@ def test_a_thread_keeps_its_message_and_its_client_until_a_second_signal(server,
     assert stored(server, f"{topic}-results") == [b"result"]
 
 
+@pytest.mark.parametrize("api", ["shared", "client", "consumer"])
+def test_a_worker_that_does_not_await_threads_returns_after_the_grace_period(app, api):
+    give_up, topic = threading.Event(), f"not-awaited-{api}"
+    app.producer(topic).send(b"x")
+    with app.connection() as client, client.queue_consumer(topic, subscription="work", start="earliest") as own:
+        queue = app.queue_consumer(topic, subscription="other") if api == "shared" else own
+        outcomes = []
+
+        def handle(message):
+            queue.stop()
+            outcomes.append(give_up.wait(WAIT_S))
+
+        runner, handlers = {"shared": app, "client": client, "consumer": own}[api], {queue: handle}
+        runner.run(handle if runner is own else handlers, grace=0.05, await_threads=False)
+        assert outcomes == []
+        give_up.set()
+    with (
+        app.connection() as client,
+        client.queue_consumer(topic, subscription="other" if api == "shared" else "work") as other,
+    ):
+        assert other.receive(WAIT_S).payload == b"x"
+
+
 def test_the_ack_timeout_ends_the_wait_for_a_thread(app):
     queue, released = app.queue_consumer("hung", subscription="work", ack_timeout=0.2), threading.Event()
     app.producer("hung").send(b"x")

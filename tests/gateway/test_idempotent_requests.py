@@ -21,6 +21,25 @@ async def test_a_repeated_post_returns_the_first_ids_at_any_gateway(gateway, sta
     ]
 
 
+async def test_another_body_and_a_derived_key_are_reported_and_a_policy_refuses_them(gateway, client):
+    ids = await gateway.publish("1\n2\n", {**JSONL, "Idempotency-Key": "r"})
+    requests = ("1\n3\n", {**JSONL, "Idempotency-Key": "r"}), ("4", {"Idempotency-Key": "r/2"})
+    assert [(await gateway.post(*one)).json() for one in requests] == [
+        {"ids": ids, "payload_differs": [1]},
+        {"ids": ids[1:], "payload_differs": [0]},
+    ]
+    request = pb.PublishRequest(topic=gateway.topic, messages=[pb.NewMessage(payload=b"5", idempotency_key="r")])
+    assert (await gateway.Publish(request)).payload_differs == [0]
+    await client.admin.topics.policy(gateway.topic, strict_idempotency="on")
+    responses = [await gateway.post(*one) for one in requests]
+    assert [refusal(one)[:2] for one in responses] == [(422, "idempotency_key_reused")] * 2
+    assert responses[0].json()["error"]["outcomes"] == ["stored", "refused"]
+    with pytest.raises(grpc.aio.AioRpcError, match="another payload"):
+        await gateway.Publish(request)
+    assert (await gateway.post("1\n2\n", {**JSONL, "Idempotency-Key": "r"})).json() == {"ids": ids}
+    assert len((await gateway.read())["messages"]) == 2
+
+
 async def test_an_envelope_is_a_repeat_unless_it_is_a_message_that_was_read(gateway):
     envelope = json.dumps({"payload": "x", "idempotency_key": "a"})
     [id] = await gateway.publish(envelope, JSONL, envelope="true")

@@ -531,6 +531,7 @@ class QueueConsumer(Consumer[ValueT_co]):
         grace: float = 30.0,
         stop_on: Sequence[signal.Signals] = STOP_SIGNALS,
         await_returned: bool = True,
+        await_threads: bool = True,
     ) -> None:
         """Calls `handle(message)` for each message, until `stop` is called or the process receives a stop signal.
 
@@ -550,13 +551,17 @@ class QueueConsumer(Consumer[ValueT_co]):
                 return. Only the main thread receives signals.
             await_returned: Whether a message waits for the tasks and futures that its handler returns. With False, it
                 is acknowledged at once, so it is not redelivered if that work fails.
+            await_threads: Whether the worker keeps the messages of threads that outlast `grace`, and waits for them.
+                With False, it releases these messages and returns, so another consumer may repeat their work at once.
 
         Raises:
             InvalidArgument: An argument is invalid.
             MagnetarError: The consumer is unusable.
         """
         self._core.check_usable()
-        worker = WorkerTask(self._core, handle, concurrency, grace, awaits_returned=await_returned)
+        worker = WorkerTask(
+            self._core, handle, concurrency, grace, awaits_returned=await_returned, awaits_threads=await_threads
+        )
         loop = asyncio.get_running_loop()
         with calling_on(stop_on, lambda: loop.call_soon_threadsafe(worker.signalled)):
             await worker.run()

@@ -8,6 +8,7 @@
     │       └── TransactionConflict   a message can no longer be acknowledged: receive the next message
     ├── TransactionUnknown        the client did not learn whether the transaction was committed or aborted
     ├── InvalidArgument           an argument is invalid: correct the call (also a ValueError)
+    │   └── IdempotencyKeyReused  the key was used for another payload: give each message its own key
     ├── MessageTooLarge           split the message into smaller messages
     ├── PartlyStored              the broker refused only some messages of a call: see `ids` and `errors`
     ├── QueueFull                 await receipts, or use `send`, which waits for capacity
@@ -90,6 +91,13 @@ class TransactionUnknown(MagnetarError):
 
 class InvalidArgument(MagnetarError, ValueError):
     """An argument is invalid. The call had no effect."""
+
+
+class IdempotencyKeyReused(InvalidArgument):
+    """A message was not stored, because its idempotency key belongs to a message with another payload.
+
+    Only a topic with the policy `strict_idempotency` raises this error. See also `MessageId.payload_differs`.
+    """
 
 
 class MessageTooLarge(MagnetarError):

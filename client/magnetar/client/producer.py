@@ -43,6 +43,7 @@ from magnetar.client._producer.sequences import Numbering
 from magnetar.client._producer.throttled_timeout import wait_while_throttled
 from magnetar.client._producer.validation import (
     MESSAGE_BYTES_MAX,
+    IdempotencyKey,
     Key,
     check_sizes,
     checked_idempotency_key,
@@ -295,7 +296,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         sequence: int | None = None,
-        idempotency_key: str | None = None,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> Receipt:
         """Adds one message to a batch without waiting.
 
@@ -368,7 +369,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         sequence: int | None = None,
         deliver_at: datetime | str | None = None,
         deliver_after: Duration | None = None,
-        idempotency_key: str | None = None,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> MessageId:
         """Sends one message and waits until it is durable. If `max_pending_bytes` is reached, waits for capacity first.
 
@@ -391,8 +392,9 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             deliver_after: Like `deliver_at`, but relative to now: a timedelta, seconds, or a text such as "36h".
             idempotency_key: A text of up to 255 bytes that identifies the message, such as the id of a request. If any
                 producer has stored a message with the same `key` and idempotency key within the topic's
-                `idempotency_window` (10 minutes by default), nothing is stored, and that message's id is returned. It
-                cannot be combined with `sequence`.
+                `idempotency_window` (10 minutes by default), nothing is stored, and that message's id is returned. If
+                that message has another payload, the id has `payload_differs`, or a policy raises IdempotencyKeyReused.
+                An int or a UUID is sent as its text. The key cannot be combined with `sequence`.
 
         Returns:
             The message id.
@@ -432,7 +434,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         self,
         key: Key | None,
         sequence: int | None,
-        idempotency_key: str | None,
+        idempotency_key: IdempotencyKey | None,
         deliver_at: datetime | str | None,
         deliver_after: Duration | None,
     ) -> int | None:
@@ -642,7 +644,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         sequence: int | None = None,
-        idempotency_key: str | None = None,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> Receipt:
         message, cost = self._checked(payload, key, properties, event_time, sequence, idempotency_key)
         router = self._router
@@ -658,7 +660,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
         sequence: int | None,
-        idempotency_key: str | None = None,
+        idempotency_key: IdempotencyKey | None = None,
         *,
         routes: bool = True,
     ) -> tuple[OutgoingMessage, int]:
@@ -677,8 +679,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         else:
             slot = slot_of(key_bytes := key_to_bytes(key))
         if idempotency_key is not None:
-            checked_idempotency_key(idempotency_key, sequence)
-            pairs = {IDEMPOTENCY_KEY: idempotency_key} if pairs is None else pairs | {IDEMPOTENCY_KEY: idempotency_key}
+            own = {IDEMPOTENCY_KEY: checked_idempotency_key(idempotency_key, sequence).decode()}
+            pairs = own if pairs is None else pairs | own
         extra = properties_size(pairs) if pairs else 0
         size = len(data) + extra + (len(key_bytes) if key_bytes else 0)
         if size > MESSAGE_BYTES_MAX:
@@ -697,7 +699,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             return TOMBSTONE
         return payload_bytes(value) if self._schema is None else self._schema.payload(value)
 
-    def _enqueue(self, message: OutgoingMessage, cost: int, idempotency_key: str | None = None) -> Receipt:
+    def _enqueue(self, message: OutgoingMessage, cost: int, idempotency_key: IdempotencyKey | None = None) -> Receipt:
         """Adds a message to its shard's batch. The caller has already reserved capacity for it.
 
         Raises:
@@ -713,7 +715,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
                 self._router.release_capacity(cost)
                 raise
         if idempotency_key is not None:
-            return self._enqueue_idempotent(message, cost, idempotency_key.encode())
+            return self._enqueue_idempotent(message, cost, key_to_bytes(idempotency_key))
         if sequence is not None:
             if key is None:
                 slot = self._router.slot_for_keyless()
@@ -956,7 +958,7 @@ class ThreadHandoff:
         if self._router.batching.linger:
             self._router.end_linger()
 
-    def enqueue(self, message: OutgoingMessage, cost: int, idempotency_key: str | None = None) -> Receipt:
+    def enqueue(self, message: OutgoingMessage, cost: int, idempotency_key: IdempotencyKey | None = None) -> Receipt:
         """Enqueues an accepted message, even if another thread has taken the capacity in the meantime."""
         self._producer._raise_failure()
         self._router.pending += cost

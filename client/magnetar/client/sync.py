@@ -61,7 +61,7 @@ from magnetar.client._fetcher.assignment_task import OnShards, in_waiting_thread
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._producer.batching import Batching
 from magnetar.client._producer.receipts import Acknowledgement, Receipt
-from magnetar.client._producer.validation import Key
+from magnetar.client._producer.validation import IdempotencyKey, Key
 from magnetar.client._schema import registry
 from magnetar.client._transport.contexts import PathLike
 from magnetar.client._transport.credentials import TokenLike
@@ -73,6 +73,7 @@ from magnetar.client.errors import (
     ConsumerBusy,
     ConsumerStopped,
     EndOfTopic,
+    IdempotencyKeyReused,
     InvalidArgument,
     LedgerNotFound,
     MagnetarError,
@@ -132,6 +133,7 @@ __all__ = [
     "Definitions",
     "EndOfTopic",
     "Geo",
+    "IdempotencyKeyReused",
     "InvalidArgument",
     "LedgerNotFound",
     "Ledgers",
@@ -564,7 +566,7 @@ class Producer(_Scoped[aio_producer.Producer], _Sender[ValueT_contra]):
             sequence: int | None = None,
             deliver_at: datetime | str | None = None,
             deliver_after: Duration | None = None,
-            idempotency_key: str | None = None,
+            idempotency_key: IdempotencyKey | None = None,
         ) -> MessageId: ...
 
         def send_many(
@@ -624,7 +626,7 @@ class Producer(_Scoped[aio_producer.Producer], _Sender[ValueT_contra]):
         properties: Mapping[str, str] | None = None,
         event_time: datetime | None = None,
         sequence: int | None = None,
-        idempotency_key: str | None = None,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> Future[MessageId]:
         """Sends one message without waiting. See `magnetar.client.Producer.send_nowait` for arguments and errors.
 
@@ -862,13 +864,16 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
         grace: float = 30.0,
         stop_on: Sequence[signal.Signals] = STOP_SIGNALS,
         await_returned: bool = True,
+        await_threads: bool = True,
     ) -> None:
         """Calls `handle(message)` in threads, until `stop` is called or the process receives a `stop_on` signal.
 
         See `magnetar.client.QueueConsumer.run`.
         """
         portal = self._portal()
-        worker = WorkerTask(self._core, handle, concurrency, grace, awaits_returned=await_returned)
+        worker = WorkerTask(
+            self._core, handle, concurrency, grace, awaits_returned=await_returned, awaits_threads=await_threads
+        )
         self._before_worker()
         with calling_on(stop_on, lambda: portal.post(worker.signalled)):
             portal.run(worker.run())
@@ -1254,9 +1259,10 @@ class Client(_OnlyBlocking):
         around: Around | None = None,
         health_port: int | None = None,
         health_host: str = "127.0.0.1",
+        await_threads: bool = True,
     ) -> None:
         """Runs a worker for each open queue consumer. See `magnetar.client.app.SharedClient.run`."""
-        group = WorkerGroup(QueueConsumer, handlers, concurrency, grace, around)
+        group = WorkerGroup(QueueConsumer, handlers, concurrency, grace, around, awaits_threads=await_threads)
         portal = self._portal()
         for consumer in handlers:
             if consumer._portal() is not portal:

@@ -214,6 +214,11 @@ POLICIES: Mapping[str, PolicySetting] = {
         "How long a repeated idempotency key is recognized.",
         zero="none",
     ),
+    "strict_idempotency": PolicySetting(
+        Kind.CHOICE, "keeping.strict_idempotency", "strict idempotency",
+        "on: a repeated idempotency key with another payload is an error.",
+        choices=ON_OFF,
+    ),
     "pulsar_deduplication": PolicySetting(
         Kind.CHOICE, "keeping.pulsar_deduplication", "Pulsar deduplication",
         "on: drop repeated sequence ids of Pulsar's producers.",

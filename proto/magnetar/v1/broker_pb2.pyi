@@ -245,7 +245,7 @@ class ProducerChanges(_message.Message):
     def __init__(self, requests: _Optional[_Iterable[_Union[ProduceRequest, _Mapping]]] = ...) -> None: ...
 
 class OpenProducer(_message.Message):
-    __slots__ = ("handle", "topic", "shard_id", "producer_id", "epoch", "name", "exclusive_epoch")
+    __slots__ = ("handle", "topic", "shard_id", "producer_id", "epoch", "name", "exclusive_epoch", "knows_refused_repeats")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -253,6 +253,7 @@ class OpenProducer(_message.Message):
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     EXCLUSIVE_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_REFUSED_REPEATS_FIELD_NUMBER: _ClassVar[int]
     handle: int
     topic: str
     shard_id: int
@@ -260,7 +261,8 @@ class OpenProducer(_message.Message):
     epoch: int
     name: str
     exclusive_epoch: int
-    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., name: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ...) -> None: ...
+    knows_refused_repeats: bool
+    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., name: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., knows_refused_repeats: bool = ...) -> None: ...
 
 class ProduceBatches(_message.Message):
     __slots__ = ("handles", "batches", "tags")

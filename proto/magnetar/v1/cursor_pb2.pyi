@@ -197,16 +197,18 @@ class ProducerTableChunk(_message.Message):
     def __init__(self, producers: _Optional[_Iterable[_Union[ProducerTableEntry, _Mapping]]] = ..., frontiers: _Optional[_Iterable[_Union[FrontierStep, _Mapping]]] = ..., idempotency_keys: _Optional[_Union[IdempotencyKeys, _Mapping]] = ..., awaits_idempotency_keys: bool = ...) -> None: ...
 
 class IdempotencyKeys(_message.Message):
-    __slots__ = ("shard_id", "fingerprints", "offsets", "times_us")
+    __slots__ = ("shard_id", "fingerprints", "offsets", "times_us", "checksums")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINTS_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     TIMES_US_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUMS_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     fingerprints: bytes
     offsets: bytes
     times_us: bytes
-    def __init__(self, shard_id: _Optional[int] = ..., fingerprints: _Optional[bytes] = ..., offsets: _Optional[bytes] = ..., times_us: _Optional[bytes] = ...) -> None: ...
+    checksums: bytes
+    def __init__(self, shard_id: _Optional[int] = ..., fingerprints: _Optional[bytes] = ..., offsets: _Optional[bytes] = ..., times_us: _Optional[bytes] = ..., checksums: _Optional[bytes] = ...) -> None: ...
 
 class FrontierStep(_message.Message):
     __slots__ = ("origin", "first_slot", "last_slot", "end_position")

@@ -8,15 +8,26 @@ A fingerprint is the message's slot (u16, big-endian), followed by a 14-byte BLA
 key. The slot tells a split which child inherits the fingerprint. A message without a key has the slot of its
 idempotency key, so that a repeat reaches the same shard.
 
+The broker itself computes a *checksum* of each payload, so that it notices a reused key whichever client sends it.
+
 Pure: this module does no I/O.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
+from zlib import crc32
 
-from magnetar.wire.batch import HEADER_SIZE, IDEMPOTENCY, BatchHeader, MalformedBatch, extensions
+from magnetar.wire.batch import (
+    HEADER_SIZE,
+    IDEMPOTENCY,
+    BatchBody,
+    BatchHeader,
+    MalformedBatch,
+    extensions,
+    parse_header,
+)
 
 IDEMPOTENCY_KEY = "magnetar.idempotency-key"
 """The name of the property."""
@@ -55,6 +66,15 @@ def fingerprints_in(data: bytes | memoryview, header: BatchHeader) -> dict[bytes
         if one != _NO_KEY and found.setdefault(one, index) != index:
             raise MalformedBatch(f"two messages of the batch have the same idempotency key (index=`{index}`)")
     return found or None
+
+
+def checksums_in(data: bytes | memoryview) -> Sequence[int]:
+    """Returns the checksum of each payload of a batch with a valid header. It is 0 only if the body is malformed."""
+    header = parse_header(data, check=False)
+    try:
+        return [crc32(payload, 1) or 1 for payload in BatchBody(data, header).payloads]
+    except MalformedBatch:
+        return [0] * header.count
 
 
 def with_idempotency_key(properties: Mapping[str, str], idempotency_key: str | None) -> Mapping[str, str]:

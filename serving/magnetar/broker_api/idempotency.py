@@ -1,7 +1,8 @@
 """Decides whether the messages of a batch repeat earlier ones, and looks after the idempotency keys of served shards.
 
 1. A batch whose keys are all new is appended at once. For any other batch, the protocol stops reading from the
-   producer, awaits `repeats`, and has the client resend the batch without those messages.
+   producer, awaits `repeats`, and has the client resend the batch without those messages. A repeat with another
+   payload is not stored either. It is marked, and the policy decides whether the client treats it as an error.
 2. Keys are forgotten only when they have left the topic's window. At the limit, new keys are refused instead.
 3. A child fetches the keys of its slots from its sealed parents, stores them, and then tells the parents so. A parent
    keeps its keys, and is not retired, until all its children have done that or the keys have left the window. A parent
@@ -22,15 +23,15 @@ from magnetar.catalog.layout import shard_of
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogReleased
-from magnetar.metadata.model.levels import IDEMPOTENCY
-from magnetar.metadata.model.records import TopicPurpose, TopicRecord
+from magnetar.metadata.model.levels import IDEMPOTENCY, PAYLOAD_CHECKSUMS
+from magnetar.metadata.model.records import RetentionPolicy, TopicPurpose, TopicRecord
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.metrics import IdempotencyMetrics
 from magnetar.shard.producers.idempotency import KeyChunk, KeyTable
 from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.shard.work import ShardWork
 from magnetar.v1 import admin_pb2, common_pb2
-from magnetar.wire.idempotency import WINDOW_DEFAULT_US
+from magnetar.wire.idempotency import WINDOW_DEFAULT_US, checksums_in
 
 SHARD_KEYS_MAX = 1_000_000
 BROKER_KEYS_MAX = 4_000_000
@@ -101,6 +102,7 @@ class IdempotencyKeys(ShardFeature):
     def _attach(self, shard: ServedShard, keys: KeyTable) -> None:
         work, tasks = KeyWork(shard, self._count), shard.log.tasks
         shard.work.attach(work)
+        keys.stores_checksums |= PAYLOAD_CHECKSUMS in self._features
         forget, inherit = partial(self._forget, shard, work), partial(self._inherit, shard, work)
         work.tasks.append(tasks.keep_running(forget, "forget idempotency keys", shard=shard.shard_id))
         if keys.awaits_parents:
@@ -130,6 +132,7 @@ class IdempotencyKeys(ShardFeature):
         if (keys := shard.producers.keys) is None:
             keys = shard.producers.keys = KeyTable(shard.shard_id)
             self._attach(shard, keys)
+        keys.stores_checksums |= PAYLOAD_CHECKSUMS in self._features
         if not keys.are_new(fingerprints):
             return RpcError(
                 common_pb2.ERROR_REASON_REPEATED, "the batch may repeat earlier messages: resend the others"
@@ -152,8 +155,10 @@ class IdempotencyKeys(ShardFeature):
             retry_after_ms=FULL_RETRY_MS,
         )
 
-    async def repeats(self, shard: ServedShard, fingerprints: Mapping[bytes, int]) -> list[common_pb2.RepeatedMessage]:
-        """Returns the messages that repeat a durable message. Raises RpcError or MetadataUnavailable."""
+    async def repeats(
+        self, shard: ServedShard, fingerprints: Mapping[bytes, int], batch: bytes
+    ) -> list[common_pb2.RepeatedMessage]:
+        """Returns the batch's messages that repeat a durable message. Raises RpcError or MetadataUnavailable."""
         try:
             async with asyncio.timeout(PARENTS_S):
                 if (work := shard.work.find(KeyWork)) is not None:
@@ -168,26 +173,28 @@ class IdempotencyKeys(ShardFeature):
             return []  # The shard was sealed meanwhile, and its children have the keys.
         if not keys.in_flight.isdisjoint(fingerprints):
             await shard.wait_for_pending()
-        since_us = await self._window_start_us(shard)
-        found = [
-            common_pb2.RepeatedMessage(index=index, shard_id=first.shard_id, offset=first.offset)
-            for one, index in fingerprints.items()
-            if (first := keys.first_message(one, since_us)) is not None
-        ]
+        policy = await self._policy(shard)
+        since_us, checksums, found = _window_start_us(shard, policy), checksums_in(batch), []
+        for one, index in fingerprints.items():
+            if (first := keys.first_message(one, since_us)) is not None:
+                repeat = common_pb2.RepeatedMessage(index=index, shard_id=first.shard_id, offset=first.offset)
+                repeat.payload_differs = first.checksum not in (0, checksums[index])
+                repeat.is_refused = repeat.payload_differs and bool(policy.strict_idempotency)
+                found.append(repeat)
         if found:
             await shard.confirm_owner()  # The topic may have been deleted and recreated without this broker.
             self._metrics.repeats.inc(len(found))
+            self._metrics.reused.inc(sum(one.payload_differs for one in found))
         return found
 
     # --- the window ---
 
-    async def _window_start_us(self, shard: ServedShard) -> int:
-        """Returns the time before which keys no longer count. Raises RpcError or MetadataUnavailable."""
+    async def _policy(self, shard: ServedShard) -> RetentionPolicy:
+        """Returns the policy that applies to the shard's keys. Raises RpcError or MetadataUnavailable."""
         topic = await self._topics.get(shard.topic)
         if topic.purpose is TopicPurpose.SCHEDULE:
             topic = await self._topics.get(topic.source)
-        window_us = policy_of(topic, self._topics.policies.known).keeping.idempotency_window_us
-        return shard.log.age_time_us() - (window_us or WINDOW_DEFAULT_US)
+        return policy_of(topic, self._topics.policies.known).keeping
 
     async def _forget(self, shard: ServedShard, work: KeyWork) -> None:
         while True:
@@ -195,7 +202,7 @@ class IdempotencyKeys(ShardFeature):
             if not (keys := shard.producers.keys):
                 continue
             with suppress(RpcError):  # The topic is being deleted.
-                since_us = await self._window_start_us(shard)
+                since_us = _window_start_us(shard, await self._policy(shard))
                 while not keys.awaits_parents and keys.forget_oldest(since_us):
                     work.recount()
                     await asyncio.sleep(0)
@@ -210,6 +217,7 @@ class IdempotencyKeys(ShardFeature):
         if (own := shard.producers.keys) is not None and own.awaits_parents:
             chunks = [chunk for parent in parents for chunk in await self._fetch(shard, parent)]
             keys = KeyTable(shard.shard_id)
+            keys.stores_checksums = own.stores_checksums
             # A previous owner may have accepted keys before its snapshot with those of the parents was durable.
             for chunk in [*sorted(chunks, key=lambda chunk: chunk.times_us[-1]), *own.chunks]:
                 keys.add_chunk(chunk)
@@ -231,6 +239,11 @@ class IdempotencyKeys(ShardFeature):
             if len(page.chunks) < PAGE_CHUNKS:
                 return chunks[::-1]
             request.skipped_chunks += PAGE_CHUNKS
+
+
+def _window_start_us(shard: ServedShard, policy: RetentionPolicy) -> int:
+    """Returns the time before which keys no longer count."""
+    return shard.log.age_time_us() - (policy.idempotency_window_us or WINDOW_DEFAULT_US)
 
 
 def _request(child: ServedShard, *, is_stored: bool = False) -> admin_pb2.InheritKeysRequest:

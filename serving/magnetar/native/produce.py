@@ -36,7 +36,7 @@ from magnetar.catalog.geo_roles import for_client
 from magnetar.metadata.model.levels import ELASTIC, GEO, LIMITS, SCHEDULE_SENDERS
 from magnetar.native.handshake import PRODUCER_CHANGES_MAX, handshake, violation
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import GONE, RpcError, ServerStream, malformed, parse
+from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, malformed, parse
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.runtime.tasks import TaskSet
 from magnetar.shard.exclusive_access import ProducerExcluded
@@ -124,6 +124,7 @@ class OpenProducer:
         "held",
         "in_flight",
         "is_scheduler",
+        "knows_refused_repeats",
         "opening",
         "outstanding_bytes",
         "producer_id",
@@ -152,6 +153,7 @@ class OpenProducer:
         self.failure: RpcError | None = None
         self.failure_sequence = NO_SEQUENCE
         self.repeats: Sequence[common_pb2.RepeatedMessage] = ()
+        self.knows_refused_repeats = False
         self.tenant = ""
         self.is_scheduler = False
         self.throttle = UNLIMITED
@@ -424,8 +426,13 @@ class ProduceSession:
                 fingerprints, refused = None, malformed(str(error))
             if fingerprints and refused is None:
                 refused = publishing.idempotency.admit(shard, fingerprints, tag)
+            if fingerprints and refused is not None and refused.reason == common_pb2.ERROR_REASON_REPEATED:
+                producer.state = OpenProducerState.FAILING
+                finding = self._fail_with_repeats(producer, refused, header.first_sequence, fingerprints, data)
+                self._finding_repeats.spawn(finding, name=f"find repeats {producer.handle}")
+                return
             if refused is not None:
-                self._refuse(producer, refused, header, fingerprints)
+                self._refuse(producer, refused, header)
                 return
             if SchedulerTask in shard.work and SCHEDULE_SENDERS in self._broker.features:
                 data = with_sender(data, self._stream.caller.principal)
@@ -445,27 +452,20 @@ class ProduceSession:
         else:
             self._refuse(producer, _sequence_error(verdict, header), header)
 
-    def _refuse(
-        self,
-        producer: OpenProducer,
-        refused: RpcError,
-        header: BatchHeader | None = None,
-        fingerprints: Mapping[bytes, int] | None = None,
-    ) -> None:
-        sequence = NO_SEQUENCE if header is None else header.first_sequence
-        if fingerprints and refused.reason == common_pb2.ERROR_REASON_REPEATED:
-            producer.state = OpenProducerState.FAILING
-            finding = self._fail_with_repeats(producer, refused, sequence, fingerprints)
-            self._finding_repeats.spawn(finding, name=f"find repeats {producer.handle}")
-        else:
-            producer.fail(refused, sequence)
+    def _refuse(self, producer: OpenProducer, refused: RpcError, header: BatchHeader | None = None) -> None:
+        producer.fail(refused, NO_SEQUENCE if header is None else header.first_sequence)
 
     async def _fail_with_repeats(
-        self, producer: OpenProducer, refused: RpcError, sequence: int, fingerprints: Mapping[bytes, int]
+        self, producer: OpenProducer, refused: RpcError, sequence: int, fingerprints: Mapping[bytes, int], data: bytes
     ) -> None:
         assert producer.shard is not None
         try:
-            producer.repeats = await self._publishing.idempotency.repeats(producer.shard, fingerprints)
+            producer.repeats = await self._publishing.idempotency.repeats(producer.shard, fingerprints, data)
+            if not producer.knows_refused_repeats and any(one.is_refused for one in producer.repeats):
+                refused = invalid_argument(
+                    "an idempotency key in the batch was already used for another payload: give each message its own "
+                    f"key (topic=`{producer.shard.topic}`)"
+                )
         except Exception as error:
             refused = _error_for_client(
                 error, "looking up idempotency keys failed", producer.shard.topic, producer.shard.shard_id
@@ -503,6 +503,7 @@ class ProduceSession:
             raise violation(f"too many open handles on this stream: close some (max=`{HANDLES_MAX}`)")
         opening = self._publishing.next_opening()
         producer = OpenProducer(self, handle, request.producer_id, request.epoch, opening)
+        producer.knows_refused_repeats = request.knows_refused_repeats
         self._producers[handle] = producer
         self._opening.spawn(self._open_at_shard(producer, request), name=f"open producer {handle}")
 

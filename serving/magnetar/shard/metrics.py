@@ -179,6 +179,11 @@ class IdempotencyMetrics:
             "Messages that were not stored because an earlier message had their idempotency key",
             registry=registry,
         )
+        self.reused = Counter(
+            "magnetar_broker_reused_idempotency_keys",
+            "Messages that were not stored because an earlier message with another payload had their idempotency key",
+            registry=registry,
+        )
         self.refusals = Counter(
             "magnetar_broker_idempotency_refusals",
             "Batches rejected because a shard or the broker remembers too many idempotency keys",

@@ -50,7 +50,7 @@ from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.shard.work import AttachedWork
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import extensions, only_subscription, parse_header, slots
-from magnetar.wire.idempotency import fingerprints_in
+from magnetar.wire.idempotency import checksums_in, fingerprints_in
 from magnetar.wire.names import LINK
 from magnetar.wire.pulsar.extension import sequence_marks
 from magnetar.wire.replicated import PERIODIC, Source, is_replicated, source_of
@@ -316,7 +316,7 @@ class ServedShard(SubscribedShard):
         pushed = Pushed(producer, header.first_sequence, header.last)
         if fingerprints:
             assert self.producers.keys is not None
-            self.producers.keys.push(pushed, fingerprints)
+            self.producers.keys.push(pushed, fingerprints, checksums_in(data))
         if tag:
             self.log.append_tagged(TaggedBatch(data, header.count, pushed, tag))
         else:
@@ -652,7 +652,7 @@ async def _replay(shard_log: ManagedLog, table: ProducerTable) -> None:
                 if batch.first_offset >= table.covered_offset and (found := fingerprints_in(batch.batch, header)):
                     if table.keys is None:
                         table.keys = KeyTable(shard_log.shard_id)
-                    table.keys.remember(found, batch.first_offset, entry.publish_time_us)
+                    table.keys.remember(found, batch.first_offset, entry.publish_time_us, checksums_in(batch.batch))
                 for mark in sequence_marks(header.producer_id, extensions(batch.batch, header)):
                     table.stored_elsewhere(*mark, entry.publish_time_us)
                 table.replay(stored, batch.first_offset + header.count, entry.publish_time_us)

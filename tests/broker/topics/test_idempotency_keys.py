@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import pickle
+import uuid
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -15,6 +16,7 @@ from magnetar.client import (
     LATEST,
     Batching,
     DeadLetter,
+    IdempotencyKeyReused,
     InvalidArgument,
     OrderRefused,
     QuotaExceeded,
@@ -29,6 +31,7 @@ from magnetar.metadata.store import Put
 from magnetar.node.rpc import unavailable
 from magnetar.shard.producers import idempotency as tables
 from magnetar.shard.scheduling import scheduler_task
+from magnetar.v1 import broker_pb2
 from testing.broker_world import KEYSPACE, PATIENCE_S, eventually, sampled
 
 TOPIC = "public/default/orders"
@@ -108,6 +111,58 @@ async def test_a_repeat_among_new_messages_returns_the_first_id_and_keeps_their_
     for some in (messages, pickle.loads(pickle.dumps(messages))):
         assert [(one.idempotency_key, one.properties) for one in some] == [("a", {"p": "1"}), (None, {})]
     assert sampled(broker.metrics.idempotency.repeats, "magnetar_broker_repeated_messages_total") == 2
+
+
+async def differing(client, **options) -> list[bool]:
+    """Repeats each of KEYS, every third with another payload."""
+    async with client.producer(TOPIC) as producer:
+        sends = (
+            producer.send(
+                one.encode() if number % 3 else b"", key=one[-2:] if one[-1] in "13579" else None,
+                idempotency_key=one, **options,
+            )
+            for number, one in enumerate(KEYS)
+        )  # fmt: skip
+        results = await asyncio.gather(*sends, return_exceptions=True)
+    return [type(one) if isinstance(one, Exception) else one.payload_differs for one in results]
+
+
+async def test_another_payload_is_reported_after_takeovers_and_splits(cluster, broker, client, caplog):
+    await send(client)
+    assert await differing(client) == [True, False, False] * 20
+    assert sampled(broker.metrics.idempotency.reused, "magnetar_broker_reused_idempotency_keys_total") == 20
+    assert 1 <= caplog.text.count("already used for another payload") <= 4
+    for name in ("from-the-log", "from-snapshots"):
+        broker = await replace(cluster, broker, name)
+        async with connect(broker.address, timeout=PATIENCE_S) as other:
+            assert await differing(other) == [True, False, False] * 20
+            await other.admin.topics.split(TOPIC, (await shards(other))[0])
+            assert await differing(other) == [True, False, False] * 20
+
+
+@pytest.mark.parametrize("options", [{}, {"deliver_after": 3600}])
+async def test_a_policy_refuses_only_the_messages_with_another_payload(client, options):
+    await client.admin.namespaces.policy("public/default", strict_idempotency="on")
+    await send(client, **options)
+    assert await differing(client, **options) == [IdempotencyKeyReused, False, False] * 20
+
+
+async def test_a_client_that_cannot_refuse_single_repeats_gets_an_error_too(client, monkeypatch):
+    await client.admin.topics.policy(TOPIC, strict_idempotency="on")
+    request = broker_pb2.OpenProducer
+    monkeypatch.setattr(broker_pb2, "OpenProducer", lambda knows_refused_repeats, **fields: request(**fields))
+    async with client.producer(TOPIC) as producer:
+        first = await producer.send(b"1", idempotency_key="a")
+        with pytest.raises(InvalidArgument, match="in the batch was already used for another payload"):
+            await producer.send(b"2", idempotency_key="a")
+        assert await producer.send(b"1", idempotency_key="a") == first
+
+
+async def test_an_integer_or_a_uuid_is_the_same_key_as_its_text(client):
+    async with client.producer(TOPIC) as producer:
+        for one in (7, uuid.UUID(int=7)):
+            assert await producer.send(b"", idempotency_key=one) == await producer.send(b"", idempotency_key=str(one))
+    assert len(await stored(client)) == 2
 
 
 async def test_a_repeat_does_not_resend_all_later_batches(client, monkeypatch):
@@ -295,7 +350,7 @@ async def test_the_blocking_client_takes_idempotency_keys(broker, client):
 
 async def test_invalid_uses_are_refused(client):
     async with client.producer(TOPIC, name="n") as producer:
-        for options in ({"idempotency_key": one} for one in ("", "é" * 128, 7, "\ud800")):
+        for options in ({"idempotency_key": one} for one in ("", "é" * 128, 7.0, True, b"a", "\ud800")):
             with pytest.raises(InvalidArgument):
                 await producer.send(b"", **options)
         for options in ({}, {"deliver_after": 60}):

@@ -113,7 +113,14 @@ class WorkerTask:
     """Carries out one call of `QueueConsumer.run`."""
 
     def __init__(
-        self, core: ConsumerCore, handle: Handler, concurrency: int, grace_s: float, *, awaits_returned: bool = True
+        self,
+        core: ConsumerCore,
+        handle: Handler,
+        concurrency: int,
+        grace_s: float,
+        *,
+        awaits_returned: bool = True,
+        awaits_threads: bool = True,
     ) -> None:
         """Validates the arguments of `run`. Raises InvalidArgument."""
         check_worker(handle, concurrency, grace_s)
@@ -122,6 +129,7 @@ class WorkerTask:
         self._is_async = is_async(handle)
         self._grace_s = grace_s
         self._awaits_returned = awaits_returned
+        self._awaits_threads = awaits_threads
         self._has_reported_returned = False
         self._workload: Workload[Message] = Workload(concurrency)
         self._threads = (
@@ -192,7 +200,8 @@ class WorkerTask:
                 self._core.behind.remove(self._waiting_behind)
                 self._core.release(self._workload.stop())
             await self._let_end(self._grace_s)
-            await self._let_threads_end()
+            if self._awaits_threads:
+                await self._let_threads_end()
         finally:
             self._core.on_overdue.remove(self._cancel_overdue)
             self._cancel()
@@ -445,7 +454,7 @@ class WorkerTask:
         if threads := self._held_by_threads():
             log.warning(
                 "%d handler threads are still running after the grace period, so the worker keeps their messages and "
-                "waits: a second signal releases the messages (subscription=`%s`)",
+                "waits: a second signal releases the messages, as run(await_threads=False) would (subscription=`%s`)",
                 len(threads), self._core.subscription,
             )  # fmt: skip
         while threads and self._core.lifetime.over is None:

@@ -112,6 +112,7 @@ class Batch(Completion):
         tombstones: The indices of the messages that delete their keys, or None if there are none.
         fingerprints: The fingerprints of the messages' idempotency keys, each with its message's index, in the order of
             the messages. None if there are none.
+        payloads_differ: Whether the messages repeat the idempotency keys of messages with other payloads.
         tag: The tag of the transaction to which all messages of the batch belong, or empty bytes.
     """
 
@@ -131,6 +132,7 @@ class Batch(Completion):
         "offsets",
         "parent_last",
         "payloads",
+        "payloads_differ",
         "previous",
         "properties",
         "sent_to",
@@ -164,6 +166,7 @@ class Batch(Completion):
         self.moved: list[tuple[Batch, int]] | None = None
         self.tombstones: list[int] | None = None
         self.fingerprints: dict[bytes, int] | None = None
+        self.payloads_differ = False
         self.tag = b""
 
     # --- adding messages ---

@@ -24,7 +24,7 @@ from typing import TypeVar, overload
 from magnetar.client._core.completion import Completion
 from magnetar.client._producer.batching import Batch
 from magnetar.client.errors import MagnetarError
-from magnetar.client.message_id import MessageId
+from magnetar.client.message_id import MessageId, id_of_other_payload
 
 T = TypeVar("T")
 
@@ -130,6 +130,8 @@ class Receipt:
         if batch.error is not None:
             batch.listened += self._see(batch)
             raise batch.error.again()
+        if batch.payloads_differ:
+            return id_of_other_payload(batch.shard, batch.offset_of(self._index))
         return MessageId(batch.shard, batch.offset_of(self._index))
 
     def exception(self) -> MagnetarError | None:

@@ -2,23 +2,51 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
 from magnetar.client._producer.batching import Batch
-from magnetar.client.errors import MagnetarError
+from magnetar.client.errors import IdempotencyKeyReused, MagnetarError
 from magnetar.v1.common_pb2 import RepeatedMessage
 
+_REUSED = (
+    "a message was not stored, because its idempotency key was already used for another payload: give each message "
+    "its own key"
+)
 
-def without_repeats(batch: Batch, repeats: Sequence[RepeatedMessage]) -> list[Batch]:
-    """Divides a rejected batch. Its repeats are completed with the ids of their first messages."""
-    by_shard: dict[int, list[RepeatedMessage]] = {}
+log = logging.getLogger("magnetar.client")
+
+
+def without_repeats(batch: Batch, repeats: Sequence[RepeatedMessage], topic: str) -> list[Batch]:
+    """Divides a rejected batch. Its repeats are completed with the ids of their first messages, or are refused."""
+    groups: dict[tuple[int, bool, bool], list[RepeatedMessage]] = {}
     for repeat in repeats:
-        by_shard.setdefault(repeat.shard_id, []).append(repeat)
-    parts = _divided(batch, [(shard, [one.index for one in some]) for shard, some in by_shard.items()])
-    for part, some in zip(parts, by_shard.values(), strict=False):
-        part.offsets = [one.offset for one in some]
-        part.stored(None)
+        groups.setdefault((repeat.shard_id, repeat.payload_differs, repeat.is_refused), []).append(repeat)
+    parts = _divided(batch, [(some[0].shard_id, [one.index for one in some]) for some in groups.values()])
+    for part, some in zip(parts, groups.values(), strict=False):
+        if some[0].is_refused:
+            part.failed(IdempotencyKeyReused(f"{_REUSED} (topic=`{topic}`)"))
+        else:
+            part.offsets, part.payloads_differ = [one.offset for one in some], some[0].payload_differs
+            part.stored(None)
     return parts
+
+
+class ReuseWarnings:
+    """Logs the first message that reuses an idempotency key for another payload, and then ever fewer of them."""
+
+    def __init__(self) -> None:
+        self._count, self._next_warning = 0, 1
+
+    def note(self, repeats: Sequence[RepeatedMessage], topic: str) -> None:
+        reused = [one for one in repeats if one.payload_differs and not one.is_refused]
+        self._count += len(reused)
+        if self._count >= self._next_warning:
+            self._next_warning = 10 * self._count
+            log.warning(
+                "%s (topic=`%s` earlier_message=`%d:%d` times=`%d`)",
+                _REUSED, topic, reused[-1].shard_id, reused[-1].offset, self._count,
+            )  # fmt: skip
 
 
 def without_idempotency_keys(batch: Batch, error: MagnetarError) -> list[Batch]:

@@ -21,7 +21,7 @@ from magnetar.client._core.real_time import real_wall_clock_us
 from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client._producer.router import Router
 from magnetar.client._producer.sequences import Numbering
-from magnetar.client._producer.validation import Key
+from magnetar.client._producer.validation import IdempotencyKey, Key
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.features import check_delivery
 from magnetar.client._transport.rpc import ADMIN_SERVICE
@@ -57,7 +57,7 @@ class ScheduleProducer(Protocol):
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
         sequence: int | None,
-        idempotency_key: str | None,
+        idempotency_key: IdempotencyKey | None,
     ) -> MessageId: ...
     async def close(self) -> None: ...
     async def _drain(self) -> None: ...
@@ -146,7 +146,7 @@ class ScheduledSends:
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
         sequence: int | None,
-        idempotency_key: str | None,
+        idempotency_key: IdempotencyKey | None,
     ) -> MessageId:
         """Sends a message to the schedule and waits until it is durable.
 

@@ -15,7 +15,7 @@ from typing import Protocol
 from magnetar.client._core.stored_sequences import StoredSequences
 from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import Known, ParentRange, ProducerChain, covered_by_parents
-from magnetar.client._producer.repeats import without_idempotency_keys, without_repeats
+from magnetar.client._producer.repeats import ReuseWarnings, without_idempotency_keys, without_repeats
 from magnetar.client._producer.sequences import left_out
 from magnetar.client._producer.topic_rules import without_mixed_keys
 from magnetar.client._transport.broker_error import (
@@ -101,6 +101,7 @@ class ShardProducer(ShardLink[ProduceStream]):
         self.sent_tag = b""
         self._producer = owner
         self._checks_idempotency_keys = False
+        self._reuse_warnings = ReuseWarnings()
         self._batches_max = math.inf
         """The limit on batches in flight. A repeated idempotency key lowers it, and each stored batch raises it.
 
@@ -292,7 +293,8 @@ class ShardProducer(ShardLink[ProduceStream]):
             self._batches_max = BATCHES_IN_FLIGHT
             refused.one_batch = True
             if refused.repeats:
-                rejected = self._replace(sequence, lambda batch: without_repeats(batch, refused.repeats))
+                rejected = self._replace(sequence, lambda batch: without_repeats(batch, refused.repeats, self.topic))
+                self._reuse_warnings.note(refused.repeats, self.topic)
         elif refused.reason == IDEMPOTENCY_UNSUPPORTED:
             refused.one_batch = True
             rejected = self._replace(sequence, lambda batch: without_idempotency_keys(batch, refused.public()))
@@ -344,6 +346,7 @@ class ShardProducer(ShardLink[ProduceStream]):
                 epoch=self._producer.epoch,
                 name=self._producer.name,
                 exclusive_epoch=self._producer.exclusive_epoch,
+                knows_refused_repeats=True,
             )
         )
         return number

@@ -16,6 +16,9 @@ MESSAGE_BYTES_MAX = 5 << 20
 Key: TypeAlias = str | bytes | int | UUID
 """A message key. An integer or a UUID is sent as its text."""
 
+IdempotencyKey: TypeAlias = str | int | UUID
+"""An idempotency key. An integer or a UUID is the same key as its text."""
+
 _BYTES = {bytes}
 _BYTES_OR_NONE = {bytes, type(None)}
 
@@ -50,8 +53,10 @@ def key_to_bytes(key: object) -> bytes:
 
 def checked_idempotency_key(idempotency_key: object, sequence: int | None = None) -> bytes:
     """Returns the encoded idempotency key of a message with this sequence. Raises InvalidArgument."""
-    if not isinstance(idempotency_key, str):
-        raise InvalidArgument(f"an idempotency key must be a str: use str() (type=`{type(idempotency_key).__name__}`)")
+    if not isinstance(idempotency_key, str | UUID) and type(idempotency_key) is not int:
+        raise InvalidArgument(
+            f"an idempotency key must be a str, an int or a UUID (type=`{type(idempotency_key).__name__}`)"
+        )
     if sequence is not None:
         raise InvalidArgument("a message cannot have both a sequence and an idempotency key: pass one of them")
     if not 0 < len(encoded := key_to_bytes(idempotency_key)) <= KEY_BYTES_MAX:

@@ -16,7 +16,7 @@ from typing import Any, TypedDict, Unpack
 from magnetar.client import sync
 from magnetar.client._core.names import full_topic
 from magnetar.client._core.text_forms import Duration
-from magnetar.client._producer.validation import Key
+from magnetar.client._producer.validation import IdempotencyKey, Key
 from magnetar.client.app._connection import Connection
 from magnetar.client.errors import MagnetarError, TopicNotFound
 from magnetar.client.message_id import MessageId
@@ -30,7 +30,7 @@ class _MessageOptions(TypedDict, total=False):
     key: Key | None
     properties: Mapping[str, str] | None
     event_time: datetime | None
-    idempotency_key: str | None
+    idempotency_key: IdempotencyKey | None
 
 
 class _SendOptions(_MessageOptions, total=False):

@@ -704,6 +704,7 @@ def retention_policy_to_message(policy: RetentionPolicy) -> pb.KeepingPolicy:
         tombstone_retention_us=policy.tombstone_retention_us,
         compare_keys=cast("bool", policy.compare_keys),  # None leaves the field unset.
         idempotency_window_us=policy.idempotency_window_us,
+        strict_idempotency=cast("bool", policy.strict_idempotency),
         pulsar_deduplication=cast("bool", policy.pulsar_deduplication),
         pulsar_schemas=policy.pulsar_schemas,
     )
@@ -727,6 +728,7 @@ def retention_policy_from_message(message: pb.KeepingPolicy) -> RetentionPolicy:
         tombstone_retention_us=given("tombstone_retention_us"),
         compare_keys=message.compare_keys if message.HasField("compare_keys") else None,
         idempotency_window_us=given("idempotency_window_us"),
+        strict_idempotency=message.strict_idempotency if message.HasField("strict_idempotency") else None,
         pulsar_deduplication=message.pulsar_deduplication if message.HasField("pulsar_deduplication") else None,
         pulsar_schemas=message.pulsar_schemas if message.HasField("pulsar_schemas") else None,
     )

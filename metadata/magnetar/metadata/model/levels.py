@@ -121,6 +121,9 @@ PULSAR = "pulsar"
 FILTER_CHANGES = "filter-changes"
 """The filter of a subscription can be replaced, and its record stores the former filters."""
 
+PAYLOAD_CHECKSUMS = "payload-checksums"
+"""Idempotency keys are stored with checksums of their payloads, and a policy can refuse a key with another payload."""
+
 GENERATIONS = "generations"
 """Bookies store the entries of new ledgers in the order of their arrival."""
 
@@ -169,6 +172,7 @@ FEATURE_LEVELS = {
     LEASE_RETURNS: 10,
     FILTER_CHANGES: 10,
     UNDO: 10,
+    PAYLOAD_CHECKSUMS: 10,
 }
 """The minimum feature level of each feature."""
 

@@ -32,7 +32,16 @@ from magnetar.metadata.model.codec import (
     tiering_policy_to_message,
 )
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import COMPACTION, COMPARE_KEYS, DELIVERY, GEO, IDEMPOTENCY, PLACEMENT, PULSAR
+from magnetar.metadata.model.levels import (
+    COMPACTION,
+    COMPARE_KEYS,
+    DELIVERY,
+    GEO,
+    IDEMPOTENCY,
+    PAYLOAD_CHECKSUMS,
+    PLACEMENT,
+    PULSAR,
+)
 from magnetar.metadata.model.records import (
     NEVER_OFFLOAD,
     AutoScaling,
@@ -56,6 +65,7 @@ _FEATURES = (
     (DELIVERY, attrgetter("keeping"), "retention policies cannot be set"),
     (COMPARE_KEYS, attrgetter("keeping.compare_keys"), "compare_keys cannot be set"),
     (IDEMPOTENCY, attrgetter("keeping.idempotency_window_us"), "idempotency_window cannot be set"),
+    (PAYLOAD_CHECKSUMS, attrgetter("keeping.strict_idempotency"), "strict_idempotency cannot be set"),
     (
         PULSAR,
         attrgetter("keeping.pulsar_deduplication", "keeping.pulsar_schemas"),

@@ -59,6 +59,7 @@ STATUSES: Mapping[type[BaseException], Status] = {
     errors.NotPrimary: Status("not_primary", 409, "FAILED_PRECONDITION"),
     errors.MessageTooLarge: Status("too_large", 413, "INVALID_ARGUMENT"),
     UnsupportedBody: Status("unsupported_body", 415, "INVALID_ARGUMENT"),
+    errors.IdempotencyKeyReused: Status("idempotency_key_reused", 422, "FAILED_PRECONDITION"),
     Overloaded: Status("overloaded", 429, "RESOURCE_EXHAUSTED"),
     TooManyLeases: Status("overloaded", 429, "RESOURCE_EXHAUSTED"),
     errors.QuotaExceeded: Status("quota_exceeded", 429, "RESOURCE_EXHAUSTED"),

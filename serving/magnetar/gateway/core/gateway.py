@@ -14,7 +14,7 @@ from magnetar.gateway.core.callers import Callers
 from magnetar.gateway.core.errors import Overloaded, Stopping
 from magnetar.gateway.core.management import Management
 from magnetar.gateway.core.metrics import GatewayMetrics
-from magnetar.gateway.core.publishing import NewMessages, Publisher
+from magnetar.gateway.core.publishing import NewMessages, Published, Publisher
 from magnetar.gateway.core.queues import Queues
 from magnetar.gateway.core.values import JsonValues
 from magnetar.gateway.settings import RECEIVED_MAX, Settings
@@ -60,12 +60,12 @@ class Gateway:
         for pool in (self._publisher.pool, self.callers.pool):
             await pool.close(CLOSE_S)
 
-    async def publish(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> list[str]:
+    async def publish(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> Published:
         """See `Publisher.publish`."""
         with self.metrics.publish_s.time():
-            ids = await self._publisher.publish(token, topic, new, name, sequence)
-        self.metrics.published.inc(len(ids))
-        return ids
+            published = await self._publisher.publish(token, topic, new, name, sequence)
+        self.metrics.published.inc(len(published.ids))
+        return published
 
     @asynccontextmanager
     async def reader(self, token: str, topic: str, start: Start, *, follow: bool) -> AsyncIterator[Reader]:

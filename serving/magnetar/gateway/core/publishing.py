@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from magnetar.client import (
     ClientClosed,
+    IdempotencyKeyReused,
     InvalidArgument,
     MagnetarError,
     MessageId,
@@ -56,6 +57,13 @@ class NewMessages:
         return replace(self, properties=[own if "traceparent" in own else {**own, **context} for own in column])
 
 
+class Published(NamedTuple):
+    """The id of each message, and the indices of those whose idempotency key was used for another payload."""
+
+    ids: list[str]
+    payload_differs: Sequence[int] = ()
+
+
 class _Sender(NamedTuple):
     """An open producer. The lock makes the requests of a named producer take turns."""
 
@@ -68,11 +76,12 @@ class Publisher:
         self._callers = callers
         self.pool: Pool[_Sender] = Pool("producers", limits.producers, limits.idle_s, is_broken=_is_broken)
 
-    async def publish(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> list[str]:
+    async def publish(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> Published:
         """Stores the messages and returns their ids.
 
         Raises:
             InvalidArgument, MessageTooLarge: Nothing was stored.
+            IdempotencyKeyReused: Its `errors` name the refused messages. The others are stored.
             MagnetarError: Any of the messages may have been stored.
         """
         _check(new, name, sequence)
@@ -83,7 +92,7 @@ class Publisher:
             return await self._send(token, topic, new, name, sequence)
         return await self._send(token, topic, new, name, sequence)
 
-    async def _send(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> list[str]:
+    async def _send(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> Published:
         async with self.pool.use((token, topic, name), lambda: self._open(token, topic, name)) as (producer, lock):
             if not name:
                 return await _stored(producer, new, None)
@@ -107,13 +116,14 @@ def _is_broken(error: Exception) -> bool:
     return not isinstance(error, InvalidArgument | MessageTooLarge | PartlyStored)
 
 
-async def _stored(producer: Producer, new: NewMessages, sequence: int | None) -> list[str]:
+async def _stored(producer: Producer, new: NewMessages, sequence: int | None) -> Published:
     if new.idempotency_keys or new.deliver_after_s is not None:
         return await _stored_singly(producer, new, sequence)
-    return (await producer._send_many(new.payloads, new.keys, new.properties, new.event_times, sequence)).texts()
+    ids = await producer._send_many(new.payloads, new.keys, new.properties, new.event_times, sequence)
+    return Published(ids.texts())
 
 
-async def _stored_singly(producer: Producer, new: NewMessages, sequence: int | None) -> list[str]:
+async def _stored_singly(producer: Producer, new: NewMessages, sequence: int | None) -> Published:
     """Validates all messages, and then sends each with options that `send_many` does not have."""
     due_us = None if new.deliver_after_s is None else due_time_us(None, new.deliver_after_s)
     due = None if due_us is None else from_microseconds(max(0, due_us))
@@ -137,8 +147,11 @@ async def _stored_singly(producer: Producer, new: NewMessages, sequence: int | N
     if bug := next((one for one in results if not isinstance(one, MessageId | MagnetarError)), None):
         raise bug
     if first := next(filter(None, errors), None):
+        if all(isinstance(one, IdempotencyKeyReused) for one in filter(None, errors)):
+            first.ids, first.errors = ids, errors
+            raise first
         raise failure_among(first, ids, errors, is_numbered=sequence is not None)
-    return list(map(str, ids))
+    return Published(list(map(str, ids)), [index for index, id in enumerate(ids) if id and id.payload_differs])
 
 
 def _check(new: NewMessages, name: str, sequence: int | None) -> None:

@@ -89,8 +89,8 @@ class _Service:
                 delay_s = request.deliver_after_seconds if request.HasField("deliver_after_seconds") else None
                 new = new_messages(request.messages, delay_s).traced(metadata)
                 sequence = request.sequence if request.HasField("sequence") else None
-                ids = await self._gateway.publish(token, full_topic(request.topic), new, request.producer, sequence)
-        return pb.PublishResponse(ids=ids).SerializeToString()
+                stored = await self._gateway.publish(token, full_topic(request.topic), new, request.producer, sequence)
+        return pb.PublishResponse(ids=stored.ids, payload_differs=stored.payload_differs).SerializeToString()
 
     async def subscribe(self, _requests: object, context: Any) -> None:
         async with self._call("subscribe", context) as (token, _):

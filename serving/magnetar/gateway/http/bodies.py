@@ -192,7 +192,7 @@ def _envelope(value: Any) -> tuple[Any, ...]:
     if (encoded := value.get("properties_base64")) is not None:
         properties = combined(properties, _decoded_values(encoded))
     if (idempotency_key := value.get("idempotency_key")) is not None:
-        checked_idempotency_key(idempotency_key)
+        idempotency_key = checked_idempotency_key(idempotency_key).decode()
         if "id" in value:  # A message that was read and is published again is a copy, and never a repeat.
             properties, idempotency_key = with_idempotency_key(properties, idempotency_key), None
     return payload, _bytes_in(value, "key"), properties, _time(value.get("event_time")), idempotency_key

@@ -16,7 +16,7 @@ import sys
 from array import array
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import compress
 from struct import iter_unpack
 from typing import NamedTuple
@@ -24,8 +24,8 @@ from typing import NamedTuple
 from magnetar.v1 import cursor_pb2
 from magnetar.wire.idempotency import FINGERPRINT_BYTES
 
-CHUNK_KEYS = 2_000
-"""This many fingerprints fit into a chunk of the producer table, with their offsets and times."""
+CHUNK_KEYS = 1_800
+"""This many fingerprints fit into a chunk of the producer table, with their offsets, times and checksums."""
 
 AWAITS_PARENTS = cursor_pb2.ProducerTableChunk(awaits_idempotency_keys=True).SerializeToString()
 """The chunk of the producer table with which a child is created if a parent has fingerprints."""
@@ -34,23 +34,25 @@ _ONE_FINGERPRINT = f"{FINGERPRINT_BYTES}s"
 
 
 class FirstMessage(NamedTuple):
-    """The durable message that has a fingerprint, and when it was stored."""
+    """The durable message that has a fingerprint, when it was stored, and its payload's checksum or 0."""
 
     shard_id: int
     offset: int
     time_us: int
+    checksum: int = 0
 
 
 class KeyChunk:
     """The fingerprints of messages that one shard has stored, in the order of their offsets."""
 
-    __slots__ = ("fingerprints", "offsets", "shard_id", "times_us")
+    __slots__ = ("checksums", "fingerprints", "offsets", "shard_id", "times_us")
 
     def __init__(self, shard_id: int) -> None:
         self.shard_id = shard_id
         self.fingerprints = bytearray()
         self.offsets = array("q")
         self.times_us = array("q")
+        self.checksums = array("I")
 
     def __len__(self) -> int:
         return len(self.offsets)
@@ -64,7 +66,7 @@ class KeyChunk:
         while at % FINGERPRINT_BYTES:
             at = self.fingerprints.rindex(fingerprint, 0, at + FINGERPRINT_BYTES - 1)
         index = at // FINGERPRINT_BYTES
-        return FirstMessage(self.shard_id, self.offsets[index], self.times_us[index])
+        return FirstMessage(self.shard_id, self.offsets[index], self.times_us[index], self.checksums[index])
 
     def within(self, first_slot: int, last_slot: int) -> KeyChunk:
         """Returns the part that a child with these slots inherits."""
@@ -73,19 +75,23 @@ class KeyChunk:
         part.fingerprints += b"".join(compress(self, chosen))
         part.offsets.extend(compress(self.offsets, chosen))
         part.times_us.extend(compress(self.times_us, chosen))
+        part.checksums.extend(compress(self.checksums, chosen))
         return part
 
     def truncate(self, end_offset: int) -> None:
         """Drops the messages from this offset on."""
         count = bisect_left(self.offsets, end_offset)
         del self.fingerprints[count * FINGERPRINT_BYTES :], self.offsets[count:], self.times_us[count:]
+        del self.checksums[count:]
 
-    def to_message(self) -> cursor_pb2.IdempotencyKeys:
+    def to_message(self, *, with_checksums: bool = True) -> cursor_pb2.IdempotencyKeys:
+        has_checksums = with_checksums and any(self.checksums)
         return cursor_pb2.IdempotencyKeys(
             shard_id=self.shard_id,
             fingerprints=bytes(self.fingerprints),
             offsets=_little_endian(self.offsets[:]).tobytes(),
             times_us=_little_endian(self.times_us[:]).tobytes(),
+            checksums=_little_endian(self.checksums[:]).tobytes() if has_checksums else b"",
         )
 
     @classmethod
@@ -95,7 +101,9 @@ class KeyChunk:
         chunk.fingerprints += message.fingerprints
         chunk.offsets = _little_endian(array("q", message.offsets))
         chunk.times_us = _little_endian(array("q", message.times_us))
-        if len(chunk.fingerprints) != FINGERPRINT_BYTES * len(chunk) or len(chunk.times_us) != len(chunk):
+        chunk.checksums = _little_endian(array("I", message.checksums or bytes(4 * len(chunk))))
+        lengths = {len(chunk), len(chunk.times_us), len(chunk.checksums)}
+        if len(chunk.fingerprints) != FINGERPRINT_BYTES * len(chunk) or len(lengths) > 1:
             raise ValueError(f"the columns of idempotency keys differ in length (offsets=`{len(chunk)}`)")
         return chunk
 
@@ -106,14 +114,16 @@ class KeyTable:
     Attributes:
         chunks: The remembered fingerprints, oldest first. No chunk is empty.
         in_flight: The fingerprints of the batches that are not durable yet.
+        stores_checksums: Whether the feature level allows snapshots to have the checksums.
     """
 
     def __init__(self, shard_id: int, *, awaits_parents: bool = False) -> None:
         self.shard_id = shard_id
         self.awaits_parents = awaits_parents
+        self.stores_checksums = False
         self.chunks: deque[KeyChunk] = deque()
         self.in_flight: set[bytes] = set()
-        self._pushed: deque[tuple[object, Mapping[bytes, int]]] = deque()
+        self._pushed: deque[tuple[object, Mapping[bytes, int], Sequence[int]]] = deque()
         self._chunk_of: dict[bytes, KeyChunk] = {}
         self._remembered = 0
 
@@ -139,20 +149,22 @@ class KeyTable:
 
     # --- adding ---
 
-    def push(self, batch: object, fingerprints: Mapping[bytes, int]) -> None:
+    def push(self, batch: object, fingerprints: Mapping[bytes, int], checksums: Sequence[int] = ()) -> None:
         """Records that a batch, for which `are_new` was true, is passed to the log. `batch` identifies it."""
         self.in_flight.update(fingerprints)
-        self._pushed.append((batch, fingerprints))
+        self._pushed.append((batch, fingerprints, checksums))
 
     def persisted(self, batch: object, first_offset: int, time_us: int) -> None:
         """Records that a batch is durable. Call it in log order. A batch without fingerprints is ignored."""
         if self._pushed and self._pushed[0][0] is batch:
-            fingerprints = self._pushed.popleft()[1]
+            _, fingerprints, checksums = self._pushed.popleft()
             self.in_flight.difference_update(fingerprints)
-            self.remember(fingerprints, first_offset, time_us)
+            self.remember(fingerprints, first_offset, time_us, checksums)
 
-    def remember(self, fingerprints: Mapping[bytes, int], first_offset: int, time_us: int) -> None:
-        """Adds the fingerprints of a durable batch, each with the index of its message."""
+    def remember(
+        self, fingerprints: Mapping[bytes, int], first_offset: int, time_us: int, checksums: Sequence[int] = ()
+    ) -> None:
+        """Adds the fingerprints of a durable batch, each with the index of its message and of its checksum."""
         chunk = self.chunks[-1] if self.chunks else None
         time_us = time_us if chunk is None else max(time_us, chunk.times_us[-1])
         for one, index in fingerprints.items():
@@ -161,6 +173,7 @@ class KeyTable:
             chunk.fingerprints += one
             chunk.offsets.append(first_offset + index)
             chunk.times_us.append(time_us)
+            chunk.checksums.append(checksums[index] if checksums else 0)
             self._chunk_of[one] = chunk
         self._remembered += len(fingerprints)
 
@@ -194,7 +207,8 @@ class KeyTable:
         if self.awaits_parents:
             yield AWAITS_PARENTS
         for chunk in chunks:
-            yield cursor_pb2.ProducerTableChunk(idempotency_keys=chunk.to_message()).SerializeToString()
+            keys = chunk.to_message(with_checksums=self.stores_checksums)
+            yield cursor_pb2.ProducerTableChunk(idempotency_keys=keys).SerializeToString()
 
 
 def _little_endian(numbers: array[int]) -> array[int]:
