@@ -35,6 +35,7 @@ from magnetar.client._producer.batching import (
     sealed_batch,
     total_cost,
 )
+from magnetar.client._producer.key_order import OUTAGES, KeyOrderedSend, OrderedMessage, OrderedOutcomes
 from magnetar.client._producer.outcomes import Span, SpansEnded, failure_of_call
 from magnetar.client._producer.receipts import MessageIds, Receipt
 from magnetar.client._producer.router import Router
@@ -63,6 +64,7 @@ from magnetar.client.errors import (
     InvalidArgument,
     MagnetarError,
     QueueFull,
+    TopicNotFound,
 )
 from magnetar.client.message import to_microseconds
 from magnetar.client.message_id import MessageId
@@ -594,6 +596,38 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         if (failure := failure or of_these) is None:
             return ids
         raise failure_of_call(failure, ids, len(values), is_numbered=sequence is not None)
+
+    async def _send_in_key_order(self, messages: Sequence[OrderedMessage]) -> OrderedOutcomes:
+        """Sends messages so that each is stored only if the earlier messages of its key are. The outbox relies on this.
+
+        Either all messages or none are scheduled, and no other call may use the producer meanwhile. On return, no
+        message is in flight. An interruption or a cancellation stops the producer.
+        """
+        call, target = KeyOrderedSend(messages), None
+        try:
+            is_scheduled = any(one.due_us is not None for one in messages)
+            target = cast("Producer[Any]", await self._scheduled.producer()) if is_scheduled else self
+            await call.run(partial(self._enqueue_ordered, target), target._router.batching, target._lifetime)
+        except MagnetarError as error:
+            if target is None and self._lifetime.over is None and not isinstance(error, (*OUTAGES, TopicNotFound)):
+                call.refuse_all(error)
+            else:
+                call.outcomes.interruption = error
+                await self._stop()
+        except asyncio.CancelledError:
+            await self._stop()
+            raise
+        return call.outcomes
+
+    def _enqueue_ordered(self, target: Producer[Any], message: OrderedMessage) -> Receipt:
+        payload, key, properties, event_time, idempotency_key, due_us = message
+        if due_us is not None:
+            self._check_scheduled_key(key)
+            properties = scheduled_properties(payload, properties, due_us)
+        target._router.check_rules(payload, key, None)
+        return target.send_nowait(
+            payload, key=key, properties=properties, event_time=event_time, idempotency_key=idempotency_key
+        )
 
     async def cancel(self, id: MessageId | str) -> bool:
         """Cancels a scheduled message, so that it is never delivered. The change is durable when the call returns.

@@ -1277,6 +1277,10 @@ class Client(_OnlyBlocking):
             raise ClientClosed("this client is not open: use `with connect(...) as client`")
         return self._open_portal
 
+    def _in_loop(self, work: Callable[[aio.Client], Coroutine[Any, Any, R]]) -> Future[R]:
+        """Starts a coroutine that uses the asyncio client, without waiting for it. Raises ClientClosed."""
+        return self._portal()._start(work(self._inner))
+
 
 def connect(
     servers: str = aio.FROM_ENVIRONMENT,

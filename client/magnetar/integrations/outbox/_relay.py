@@ -16,8 +16,9 @@ from __future__ import annotations
 import logging
 import signal
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import CancelledError, Future, wait
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any
@@ -176,14 +177,14 @@ class Relay:
         return by_topic
 
     def _start(self, client: sync.Client, topic: str, rows: list[Row]) -> Future[Outcome]:
-        publisher = self._publishers.pop(topic, None) or TopicPublisher(client._inner, topic)
+        publisher = self._publishers.pop(topic, None) or TopicPublisher(topic)
         self._publishers[topic] = publisher  # The dict is in the order of last use.
-        future = client._portal()._start(publisher.publish(rows))
+        future = client._in_loop(partial(publisher.publish, rows=rows))
         self._busy[topic] = future, sum(len(row.message.payload) for row in rows)
         future.add_done_callback(self._wake.put)
         if len(self._publishers) - len(self._busy) > IDLE_PRODUCERS_MAX:
             idle = next(one for one in self._publishers if one not in self._busy)
-            client._portal().run(self._publishers.pop(idle).close())
+            _close(client, self._publishers.pop(idle))
         return future
 
     def _record_outcomes(self) -> MagnetarError | None:
@@ -223,8 +224,7 @@ class Relay:
             for future, _ in self._busy.values():
                 future.cancel()
             for publisher in self._publishers.values():
-                with suppress(ClientClosed):
-                    client._portal().run(publisher.close())
+                _close(client, publisher)
         finally:
             self._busy, self._publishers, self._paused_until, self._is_stopping = {}, {}, {}, False
 
@@ -244,3 +244,8 @@ class Relay:
         elif self._problems.get(subject) != str(error):
             self._problems[subject] = str(error)
             log.warning("waiting for %s: %s", subject, error)
+
+
+def _close(client: sync.Client, publisher: TopicPublisher) -> None:
+    with suppress(ClientClosed, CancelledError):  # A closed client has closed its producers.
+        client._in_loop(lambda _: publisher.close()).result()
