@@ -4,12 +4,15 @@ import json
 import random
 import re
 import sqlite3
+import subprocess
+import sys
 import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
+from pathlib import Path
 from urllib.request import urlopen
 
 import asyncpg
@@ -17,15 +20,19 @@ import psycopg
 import psycopg2
 import pytest
 import sqlalchemy
+from alembic.autogenerate import compare_metadata, produce_migrations, render_python_code
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from docs.manual import ROOT, blocks_of
 from pydantic import BaseModel, create_model
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 from magnetar.cli.verbs import run_command_line
 from magnetar.client import ClusterUnavailable, InvalidArgument, MessageTooLarge, Schema, SchemaMismatch
 from magnetar.client.sync import connect
 from magnetar.client.testing import deliver_scheduled
-from magnetar.integrations.outbox import DatabaseFailed, Outbox, Relay, create_table, status
+from magnetar.integrations.outbox import DatabaseFailed, Outbox, Relay, create_table, outbox_table, repair, status
 from magnetar.integrations.outbox._database import database_of
 from magnetar.integrations.outbox._table import Table
 from magnetar.v1.admin_pb2 import SkipMessagesRequest
@@ -86,6 +93,10 @@ def url(request):
 @pytest.fixture
 def topic():
     return f"t{uuid.uuid4().hex}"
+
+
+def block_with(text):
+    return next(block.text for block in blocks_of(ROOT / "docs/clients/outbox.md") if text in block.text)
 
 
 def opened(url):
@@ -438,3 +449,268 @@ def test_a_relay_polls_less_often_only_while_its_reads_stay_slow(sqlite_url, cli
             monkeypatch.setattr("magnetar.integrations.outbox._relay.monotonic", iter([0, read_s]).__next__)
             relay._step(client, waits=True)
     assert pauses_s == [0.1, 0.1, 0.1, 8, 0.1]
+
+
+# --- SQLAlchemy and Alembic ---
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Account(Base):
+    __tablename__ = "accounts"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    state: Mapped[str]
+
+
+def with_an_account(url):
+    Base.metadata.drop_all(engine := engine_of(url))
+    Base.metadata.create_all(engine)
+    with Session(engine) as session, session.begin():
+        session.add(Account(id=1, state="new"))
+    return engine
+
+
+def is_locked(url):
+    with psycopg.connect(url) as other:
+        return not other.execute("SELECT id FROM accounts FOR UPDATE SKIP LOCKED").fetchall()
+
+
+@pytest.mark.parametrize("is_scoped", [False, True], ids=["session", "scoped session"])
+async def test_a_session_locks_its_changed_rows_before_it_inserts_the_message(postgres_url, is_scoped):
+    """Otherwise, the transaction with the earlier message could commit the later state."""
+    sessions = sessionmaker(with_an_account(postgres_url), autoflush=False)
+    with closing(scoped_session(sessions) if is_scoped else sessions()) as session:
+        session.get(Account, 1).state = "paid"
+        Outbox("t", flush=False).send(session, b"paid")
+        assert not is_locked(postgres_url)
+        Outbox("t").send(session, b"paid")
+        assert is_locked(postgres_url)
+    engine = create_async_engine(postgres_url.replace(":", "+asyncpg:", 1), poolclass=sqlalchemy.NullPool)
+    sessions = async_sessionmaker(engine, autoflush=False)
+    session = async_scoped_session(sessions, lambda: 0) if is_scoped else sessions()
+    await session.delete(await session.get(Account, 1))
+    await Outbox("t").asend(session, b"deleted")
+    assert is_locked(postgres_url)
+    await session.close()
+    async with engine.begin() as connection:
+        await Outbox("t").asend(connection, b"x")
+    assert status(postgres_url).rows == 1
+
+
+def test_a_session_can_send_with_an_incomplete_new_object_and_during_a_flush(sqlite_url):
+    with Session(with_an_account(sqlite_url), autoflush=False) as session, session.begin():
+        session.add(account := Account(id=2))
+        Outbox("t").send(session, b"incomplete")
+        account.state = session.get(Account, 1).state = "paid"
+        sqlalchemy.event.listen(session, "after_flush", lambda flushing, _: Outbox("t").send(flushing, b"flushed"))
+    assert status(sqlite_url).rows == 2
+
+
+def test_a_session_with_binds_sends_to_the_database_of_the_outbox(sqlite_url, tmp_path):
+    class WithOutbox(DeclarativeBase):
+        pass
+
+    table, own, other = outbox_table(WithOutbox.metadata), engine_of(sqlite_url), engine_of(f"sqlite:///{tmp_path}/o")
+    for options in (
+        {"binds": {Base: own}},
+        {"binds": {Base: other, WithOutbox: own}},
+        {"binds": {table: own}, "bind": other},
+        {"binds": {Base: other}, "bind": own},
+    ):
+        with Session(**options) as session:
+            Outbox("t").send(session, b"rolled back")
+            session.rollback()
+            Outbox("t").send(session, b"committed")
+            session.commit()
+    with Session(binds={Base: other, Account: own}) as session:
+        with pytest.raises(InvalidArgument, match="outbox_table"):
+            Outbox("t").send(session, b"x")
+        Outbox("t").send(session.connection({"mapper": Account}), b"x")
+        session.commit()
+    assert status(sqlite_url).rows == 5
+
+
+def test_alembic_keeps_an_existing_outbox_and_creates_a_missing_one(url, client, topic):
+    class Models(DeclarativeBase):
+        pass
+
+    exec(block_with("outbox_table"), {"Base": Models})
+    metadata = Models.metadata
+    assert outbox_table(metadata) is metadata.tables["magnetar_outbox"]
+    with engine_of(url).begin() as connection:
+        Base.metadata.drop_all(connection)
+        context = MigrationContext.configure(connection)
+        assert compare_metadata(context, metadata) == []
+        connection.exec_driver_sql("DROP TABLE magnetar_outbox")
+        code = render_python_code(produce_migrations(context, metadata).upgrade_ops, migration_context=context)
+        exec(f"if True:\n    {code}", {"op": Operations(context), "sa": sqlalchemy})
+        assert compare_metadata(context, metadata) == []
+        Outbox(topic).send(connection, b"x")
+        Outbox(topic).send(connection, b"y", key="k")
+        connection.exec_driver_sql("UPDATE magnetar_outbox SET properties = '[' WHERE id = 2")
+    assert relayed(url, client) == 1
+    assert (found := status(url)).failed_rows == 1
+    assert found.oldest_age_s < WAIT_S
+
+
+def test_the_address_may_have_the_parameters_of_asyncpg(postgres_url):
+    url = postgres_url.replace(":", "+asyncpg:", 1)
+    assert status(f"{url}?ssl=disable&prepared_statement_cache_size=0&application_name=x").rows == 0
+    with pytest.raises(DatabaseFailed, match="SSL"):  # The server has no certificate.
+        status(f"{url}?ssl=require")
+
+
+# --- idempotency keys ---
+
+
+def test_rows_with_the_same_idempotency_key_are_published_once_for_each_key(url, client, topic):
+    with transaction(url) as connection:
+        for key in "aaba":
+            assert Outbox(topic).send(connection, key.encode(), key=key, idempotency_key="request") == "request"
+        with pytest.raises(InvalidArgument, match="idempotency key"):
+            Outbox(topic).send(connection, b"x", idempotency_key="")
+    relayed(url, client)
+    assert (payloads(client, topic), status(url).rows) == ([b"a", b"b"], 0)
+
+
+@pytest.mark.parametrize(("topic", "key"), [("other", "k"), ("t", "other")])
+def test_a_late_relay_does_not_delete_another_message_with_the_same_id_and_idempotency_key(sqlite_url, topic, key):
+    with closing(database_of(sqlite_url)) as database:
+        with transaction(sqlite_url) as connection:
+            Outbox("t").send(connection, b"x", key="k", idempotency_key="request")
+        (table := Table(database)).delete(published := table.waiting(()))
+        with transaction(sqlite_url) as connection:
+            Outbox(topic).send(connection, b"x", key=key, idempotency_key="request")
+        table.delete(published)
+        assert [row.id for row in table.waiting(())] == [row.id for row in published]
+
+
+# --- many failed rows ---
+
+
+def insert_rows(url, count, topic, error):
+    """Inserts rows with different keys. Failed rows are due, and fail again because of their properties."""
+    rows = [(str(number), topic, b"%036d" % number, error and "[", error) for number in range(count)]
+    statement = (
+        "INSERT INTO magnetar_outbox (idempotency_key, topic, message_key, properties, error, payload, attempts, "
+        "retry_at) VALUES (?, ?, ?, ?, ?, '', 9, '2020-01-01')"
+    )
+    with transaction(url) as connection:
+        connection.cursor().executemany(statement if "sqlite" in url else statement.replace("?", "%s"), rows)
+
+
+def test_postgresql_hashes_the_failed_keys_even_if_they_exceed_its_work_memory(postgres_url):
+    insert_rows(postgres_url, 3000, "orders", "refused")
+    insert_rows(postgres_url, 10, "mails", None)
+    with closing(database_of(postgres_url)) as database:
+        database.execute("SET work_mem = '64kB'")
+        database.execute("ANALYZE magnetar_outbox")
+        execute, plan = database.execute, []
+        database.execute = lambda statement, values: plan.extend(execute(f"EXPLAIN {statement}", values)) or []
+        Table(database).waiting(())
+    assert "hashed SubPlan" in str(plan)
+
+
+def test_sqlite_does_not_search_all_failed_rows_for_each_other_row(sqlite_url):
+    insert_rows(sqlite_url, 1000, "orders", "refused")
+    insert_rows(sqlite_url, 1000, "mails", None)
+    with closing(database_of(sqlite_url)) as database:
+        thousands = []
+        database._cursor().connection.set_progress_handler(lambda: thousands.append(1), 1000)
+        assert len(Table(database).waiting(())) == 1000
+    assert len(thousands) < 500  # Each comparison of two rows would take several instructions.
+
+
+def test_rows_that_fail_again_take_few_statements_and_give_way_to_the_others(url, client, topic, monkeypatch):
+    insert_rows(url, 2100, f"public/default/{topic}", "refused")
+    monkeypatch.setattr("magnetar.integrations.outbox._relay.FAILED_RETRIES_PER_S_MAX", 1)
+    relay, statements = Relay(url, client), []
+    execute = relay._database.execute
+    relay._database.execute = lambda *arguments: statements.append(arguments[0].split()[0]) or execute(*arguments)
+    with running(relay):
+        until(lambda: "UPDATE" in statements)
+        with transaction(url) as connection:
+            Outbox(topic).send(connection, b"valid", key="k")
+        until(lambda: relay.published)
+    assert statements.count("UPDATE") == 1
+    with transaction(url) as connection:
+        assert connection.execute("SELECT count(*) FROM magnetar_outbox WHERE attempts = 10").fetchone() == (2000,)
+
+
+# --- refused schemas ---
+
+WithCurrency = create_model("Order", id=(int, ...), currency=(str, ...))
+
+
+def test_a_repair_frees_the_rows_whose_values_fit_the_topics_schema(url, address, client, topic, capfd):
+    with transaction(url) as connection:
+        Outbox(topic, schema=Order).send(connection, {"id": 1}, key="ann")
+        for id in 2, 3:
+            Outbox(topic, schema=WithCurrency).send(connection, {"id": id, "currency": "EUR"}, key="ann")
+        Outbox(topic, schema=Order).send(connection, {"id": 4}, key="ann")
+        Outbox(topic, schema=create_model("Order", id=(str, ...))).send(connection, {"id": "x"}, key="bob")
+        cancelled = create_model("Cancelled", id=(int, ...), reason=(str, ...))
+        Outbox(topic, schema=cancelled).send(connection, {"id": 1, "reason": ""}, key="eve")
+    assert relayed(url, client) == 1
+    command = ["outbox", "repair", url, "--topic", topic, "--server", address]
+    assert run_command_line([*command, "--dry-run", "--output", "json"]) == 3
+    found = json.loads(capfd.readouterr().out)
+    assert (found["repaired_rows"], [row["key"] for row in found["unfit"]]) == (2, ["bob", "eve"])
+    assert "no class Cancelled" in found["unfit"][1]["error"]
+    assert relayed(url, client) == 0
+    assert run_command_line(command) == 3
+    assert "repaired 2 rows; 2 cannot be repaired" in capfd.readouterr().out
+    assert relayed(url, client) == 3
+    values = [message.value for message in stored(client, topic, schema=Schema.any())]
+    assert values == [{"id": 1}, {"id": 2, "currency": "EUR"}, {"id": 3, "currency": "EUR"}, {"id": 4}]
+    assert client.admin.schemas.describe(f"{topic}-value").versions == (1,)
+    client.admin.schemas.register(f"{topic}-value", Order | cancelled)
+    assert (repair(url, topic, client).repaired_rows, relayed(url, client)) == (1, 1)
+
+
+def test_a_repair_encodes_avro_again_but_drops_no_field(sqlite_url, client, topic):
+    def with_currency(**field):
+        fields = [{"name": "currency", **field}, {"name": "id", "type": "long"}]
+        return Schema.avro(json.dumps({"type": "record", "name": "O", "fields": fields}))
+
+    client.admin.schemas.register(f"{topic}-value", AVRO)
+    with transaction(sqlite_url) as connection:
+        Outbox(topic, schema=with_currency(type="string")).send(connection, value := {"id": 7, "currency": "EUR"})
+    assert relayed(sqlite_url, client) == 0
+    [unfit] = repair(sqlite_url, topic, client).unfit
+    assert "currency" in unfit.error
+    client.admin.schemas.register(f"{topic}-value", with_currency(type=["null", "string"], default=None))
+    assert (repair(sqlite_url, topic, client).repaired_rows, relayed(sqlite_url, client)) == (1, 1)
+    assert [message.value for message in stored(client, topic, schema=Schema.any())] == [value]
+
+
+EVENTS = """
+from pydantic import create_model
+from magnetar.client.app import shared
+from magnetar.integrations.outbox import Outbox
+
+refused = create_model("Order", id=(int, ...), currency=(str, ...))
+corrected = create_model("Order", id=(int, ...), currency=(str, "EUR"))
+declared = [Outbox("a", schema=refused), Outbox("b", schema=corrected), Outbox("plain")]
+declared += [Outbox("new", schema=refused), Outbox("new", schema=corrected)]
+shared().producer("c", schema=refused)
+"""
+
+
+def test_the_check_finds_refused_schemas_and_registers_none(address, client, tmp_path):
+    for topic in "abc":
+        client.admin.schemas.register(f"{topic}-value", Order)
+    before = client.admin.schemas.list()
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/events.py").write_text(EVENTS)
+    program, *words = block_with("outbox check").split()
+    command = [Path(sys.executable).with_name(program), *words, "-s", address, "--output=json"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, check=False)
+    assert done.returncode == 1, done.stderr
+    problems = {one["topic"].removeprefix("public/default/"): one["problems"] for one in json.loads(done.stdout)}
+    assert {topic: len(found) for topic, found in problems.items()} == {"a": 1, "b": 0, "c": 1, "new": 1}
+    assert "currency" in problems["a"][0]
+    assert "union" in problems["new"][0]
+    assert client.admin.schemas.list() == before

@@ -1,8 +1,11 @@
-"""`magnetar outbox`: creates a transactional outbox, publishes its rows and shows what is waiting."""
+"""`magnetar outbox`: creates a transactional outbox, checks its schemas, and publishes, shows and repairs its rows."""
 
 from __future__ import annotations
 
 import logging
+import os
+import sys
+from importlib import import_module
 from typing import Annotated
 
 import typer
@@ -10,7 +13,9 @@ import typer
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
+    EXIT_ERROR,
     EXIT_SOMETHING_TO_DO,
+    EXIT_USAGE,
     CommandFailed,
     DryRunOption,
     Output,
@@ -96,6 +101,62 @@ def status(database: DatabaseArgument, output: OutputOption = Output.table) -> N
         if found.failures:
             rows = [(one.id, one.topic, one.key or "", one.attempts, one.error) for one in found.failures]
             emit_table(["id", "topic", "key", "attempts", "error"], rows)
+            note("if a schema is refused, see `magnetar outbox repair --help`")
+
+
+@app.command()
+def check(
+    modules: Annotated[list[str], typer.Argument(help="Python modules to import, such as shop.events.")],
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Checks the schemas of an application's outboxes and shared producers. Exits with code 1 if any is refused."""
+    from magnetar.client.sync import connect
+    from magnetar.integrations import outbox
+
+    sys.path.insert(0, os.getcwd())
+    for name in modules:
+        try:
+            import_module(name)
+        except Exception as error:  # The application's code can raise any exception.
+            raise CommandFailed(f"{name} cannot be imported: {type(error).__name__}: {error}", EXIT_USAGE) from None
+    with connect(server, timeout=timeout) as client:
+        checks = outbox.check_schemas(client)
+    if not checks:
+        raise CommandFailed("no outbox or shared producer has a schema: name the module that declares them", EXIT_USAGE)
+    with ending_with(EXIT_ERROR if any(one.problems for one in checks) else 0):
+        if output is Output.json:
+            emit_json([plain(one) for one in checks])
+            return
+        for one in checks:
+            for line in one.problems or ["compatible"]:
+                print(printable(f"{one.topic}: {line}"))
+
+
+@app.command()
+def repair(
+    database: DatabaseArgument,
+    topic: Annotated[str, typer.Option(help="The topic whose rows are repaired.")],
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Gives the topic's schema to rows whose own schema is refused. Exits with code 3 if a value does not fit it."""
+    from magnetar.client.sync import connect
+    from magnetar.integrations import outbox
+
+    with connect(server, timeout=timeout) as client:
+        done = outbox.repair(database, topic, client, dry_run=dry_run)
+    with ending_with(EXIT_SOMETHING_TO_DO if done.unfit_rows else 0):
+        if output is Output.json:
+            emit_json(plain(done) | {"applied": not dry_run})
+            return
+        verb = "would repair" if dry_run else "repaired"
+        print(f"{verb} {number_of(done.repaired_rows, 'row')}; {done.unfit_rows} cannot be repaired")
+        if done.unfit:
+            emit_table(["id", "key", "reason"], [(one.id, one.key or "", one.error) for one in done.unfit])
 
 
 class _Notes(logging.Handler):

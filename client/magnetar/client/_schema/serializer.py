@@ -39,11 +39,11 @@ class SchemaWriter:
         return value if type(value) is EncodedValue else EncodedValue(self._prefix + self._values.encoded(value))
 
 
-async def registered_prefix(schemas: Schemas, topic: str, schema: SchemaLike) -> bytes:
+async def registered_prefix(schemas: Schemas, topic: str, schema: SchemaLike, *, dry_run: bool = False) -> bytes:
     """Registers a schema for the topic, and returns the prefix of its payloads. Raises as `SchemaWriter.register`."""
     subject = f"{topic}{VALUE_SUFFIX}"
     try:
-        schema_id = (await schemas.register(subject, schema)).id
+        schema_id = (await schemas.register(subject, schema, dry_run=dry_run)).id
     except SchemaMismatch:
         if not (schema_id := await _enclosing_union(schemas, subject, schema_of(schema))):
             raise

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import signal
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -27,7 +28,7 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import Message
 from magnetar.client.positions import EARLIEST, Start
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Compression
-from magnetar.client.schema import SchemaOf, SentT, ValueT
+from magnetar.client.schema import SchemaLike, SchemaOf, SentT, ValueT
 
 
 class SharedClient:
@@ -42,6 +43,7 @@ class SharedClient:
     def __init__(self, connect: Callable[[], sync.Client]) -> None:
         self._connection = Connection(connect)
         self._producers: dict[str, list[SharedProducer[Any]]] = {}
+        _instances.add(self)
 
     def producer(
         self,
@@ -156,6 +158,13 @@ class SharedClient:
 
 
 _clients: dict[tuple[object, ...], SharedClient] = {}
+_instances: weakref.WeakSet[SharedClient] = weakref.WeakSet()
+
+
+def declared_schemas() -> list[tuple[str, SchemaLike]]:
+    """Returns the topic and schema of each shared producer of this process that has a schema."""
+    producers = [one for client in list(_instances) for known in list(client._producers.values()) for one in known]
+    return [(one.topic, schema) for one in producers if (schema := one._options["schema"]) is not None]
 
 
 def shared(

@@ -10,9 +10,25 @@
 Read `_relay.py` first.
 """
 
+from magnetar.integrations.outbox._checking import SchemaCheck, check_schemas
 from magnetar.integrations.outbox._database import DatabaseFailed
 from magnetar.integrations.outbox._relay import Relay
+from magnetar.integrations.outbox._repair import OutboxRepair, repair
 from magnetar.integrations.outbox._sending import Outbox
-from magnetar.integrations.outbox._table import FailedRow, OutboxStatus, create_table, status, table_sql
+from magnetar.integrations.outbox._table import FailedRow, OutboxStatus, create_table, outbox_table, status, table_sql
 
-__all__ = ["DatabaseFailed", "FailedRow", "Outbox", "OutboxStatus", "Relay", "create_table", "status", "table_sql"]
+__all__ = [
+    "DatabaseFailed",
+    "FailedRow",
+    "Outbox",
+    "OutboxRepair",
+    "OutboxStatus",
+    "Relay",
+    "SchemaCheck",
+    "check_schemas",
+    "create_table",
+    "outbox_table",
+    "repair",
+    "status",
+    "table_sql",
+]

@@ -30,6 +30,17 @@ POSTGRES_DEFAULTS = {
 }
 """Without these settings, a relay would wait for hours for a server that has vanished."""
 
+_SSL_MODES = {"true": "require", "false": "disable"}
+_DRIVER_PARAMETERS = {
+    "async_fallback",
+    "command_timeout",
+    "max_cacheable_statement_size",
+    "max_cached_statement_lifetime",
+    "prepared_statement_cache_size",
+    "statement_cache_size",
+    "timeout",
+}
+
 
 class DatabaseFailed(MagnetarError):
     """The outbox's database cannot be reached, or has refused a statement.
@@ -82,7 +93,10 @@ class _Postgres(Database):
         try:
             self._options: dict[str, Any] = {**POSTGRES_DEFAULTS, **psycopg.conninfo.conninfo_to_dict(address)}
         except psycopg.Error:  # Its message may quote the password.
-            raise InvalidArgument("the database's address is malformed: use postgresql://USER@HOST/NAME") from None
+            raise InvalidArgument(
+                "the database's address is malformed or has an unknown parameter: use postgresql://USER@HOST/NAME, "
+                "and libpq's parameters"
+            ) from None
         self._address, self._connect, self._errors = address, psycopg.connect, (psycopg.Error,)
         self._connection: Any = None
 
@@ -170,12 +184,26 @@ def database_of(database: Any, *, create: bool = False) -> Database:
         return _Sqlite(Path(database), create=create)
     if isinstance(database, str):
         if url := re.fullmatch(r"postgres(?:ql)?(?:\+\w+)?(://.*)", database, re.DOTALL):
-            return _Postgres(f"postgresql{url[1]}")
+            return _Postgres(_for_libpq(f"postgresql{url[1]}"))
         if url := re.fullmatch(r"sqlite(?:\+\w+)?:///(?!:memory:)(.+)", database):
             return _Sqlite(Path(url[1]), create=create)
         if re.match(r"\s*\w+\s*=", database):
             return _Postgres(database)
     raise InvalidArgument("the database must be a URL such as postgresql://ann@db.example/shop or sqlite:///shop.db")
+
+
+def _for_libpq(url: str) -> str:
+    """Translates the parameters that only asyncpg or SQLAlchemy knows, and drops those that only tune that driver."""
+    if not (parts := re.fullmatch(r"(\w+://(?:[^@/]*@)?[^?]*)\?(.+)", url, re.DOTALL)):
+        return url
+    kept = []
+    for parameter in parts[2].split("&"):
+        name, _, value = parameter.partition("=")
+        if name == "ssl":
+            kept.append(f"sslmode={_SSL_MODES.get(value.lower(), value)}")
+        elif name not in _DRIVER_PARAMETERS:
+            kept.append(parameter)
+    return f"{parts[1]}?{'&'.join(kept)}" if kept else parts[1]
 
 
 def libraries_of(connection: object) -> set[str]:

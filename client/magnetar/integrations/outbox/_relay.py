@@ -44,6 +44,8 @@ BUSY_BYTES_MAX = 128 << 20
 IDLE_PRODUCERS_MAX = 256
 FAILURES_LOGGED_MAX = 10
 """The limit for one attempt. The table has the errors of all rows."""
+FAILED_RETRIES_PER_S_MAX = 1_000
+"""Retries that fail again would otherwise take the time of valid rows. Retries that succeed have no limit."""
 
 log = logging.getLogger("magnetar.outbox")
 
@@ -86,6 +88,7 @@ class Relay:
         self._problems: dict[str, str] = {}
         self._has_read = False
         self._last_read_s = 0.0
+        self._no_retries_until = 0.0
 
     def run(
         self,
@@ -147,6 +150,8 @@ class Relay:
         """Records the outcomes of earlier rows, and starts publishing the next rows. Returns whether to continue."""
         if (outage := self._record_outcomes()) is not None and (not waits or isinstance(outage, ClientClosed)):
             raise outage
+        if not waits:
+            self._no_retries_until = 0.0  # The call must not return while a row is due.
         began = monotonic()
         by_topic = self._read(began)
         if (read_s := monotonic() - began) > READ_AGE_S_MAX:
@@ -168,7 +173,9 @@ class Relay:
         if sum(size for _, size in self._busy.values()) >= BUSY_BYTES_MAX:
             return {}
         skipped = {*self._busy, *self._paused_until}
-        rows = {row.id: row for row in (*self._table.waiting(skipped), *self._table.due_for_retry(skipped))}
+        rows = {row.id: row for row in self._table.waiting(skipped)}
+        if now >= self._no_retries_until:
+            rows |= {row.id: row for row in self._table.due_for_retry(skipped)}
         self._has_read = True
         by_topic: dict[str, list[Row]] = {}
         for _, row in sorted(rows.items()):
@@ -204,11 +211,12 @@ class Relay:
                 self._table.delete(outcome.confirmed)
                 self.published += len(outcome.confirmed)
                 outcome.confirmed = []
-            for number, (row, error) in enumerate(outcome.failed):
-                self._table.mark_failed(row, str(error))
-                if number < FAILURES_LOGGED_MAX:
-                    details = f"id=`{row.id}` topic=`{topic}` key=`{key_text(row.message.message_key)}`"
-                    log.error("a row cannot be published, and holds back its key (%s): %s", details, error)
+            self._table.mark_failed(outcome.failed)
+            for row, error in outcome.failed[:FAILURES_LOGGED_MAX]:
+                details = f"id=`{row.id}` topic=`{topic}` key=`{key_text(row.message.message_key)}`"
+                log.error("a row cannot be published, and holds back its key (%s): %s", details, error)
+            if retries := sum(row.attempts > 0 for row, _ in outcome.failed):
+                self._no_retries_until = max(self._no_retries_until, monotonic()) + retries / FAILED_RETRIES_PER_S_MAX
             del self._busy[topic]
             self._report(f"the topic {topic}", outcome.outage)
             if outcome.outage is not None:

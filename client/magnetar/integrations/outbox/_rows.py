@@ -33,7 +33,7 @@ class NewRow(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A committed row. Its id can be reused after it is deleted, so only the idempotency key identifies it."""
+    """A committed row. Its id can be reused after it is deleted, so its id alone does not identify it."""
 
     id: int
     attempts: int

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import uuid
+import weakref
 from collections.abc import Callable, Mapping
 from datetime import datetime
-from importlib import import_module
 from typing import Any, Generic
 
 from magnetar.client._core.names import full_topic
@@ -15,6 +15,7 @@ from magnetar.client._producer.scheduled import due_time_us, scheduled_propertie
 from magnetar.client._producer.validation import (
     MESSAGE_BYTES_MAX,
     Key,
+    checked_idempotency_key,
     checked_properties,
     key_to_bytes,
     payload_bytes,
@@ -35,17 +36,22 @@ class Outbox(Generic[SentT]):
     Args:
         topic: The topic name.
         schema: See `magnetar.client.Client.producer`.
+        flush: Whether `send` first flushes a SQLAlchemy session that has changed or deleted objects. Without that, the
+            messages of two transactions that change the same row can be published in the wrong order.
 
     Attributes:
         topic: The full topic name, `tenant/namespace/topic`.
     """
 
-    def __init__(self, topic: str, *, schema: SchemaOf[SentT] | None = None) -> None:
+    def __init__(self, topic: str, *, schema: SchemaOf[SentT] | None = None, flush: bool = True) -> None:
         self.topic = full_topic(topic)
+        self._flush = flush
         self._values = None if schema is None else values_of(schema)
         if self._values is not None and self._values.schema.type == ANY:
             raise InvalidArgument("an outbox needs a specific schema: Schema.any() is for consumers")
         self._schema = None if schema is None else schema_to_text(schema)
+        if schema is not None:
+            _declared.add(self)
 
     def send(
         self,
@@ -57,6 +63,7 @@ class Outbox(Generic[SentT]):
         event_time: datetime | None = None,
         deliver_at: datetime | str | None = None,
         deliver_after: Duration | None = None,
+        idempotency_key: str | int | uuid.UUID | None = None,
     ) -> str:
         """Inserts a message in the connection's transaction. A relay publishes it once the transaction has committed.
 
@@ -67,14 +74,14 @@ class Outbox(Generic[SentT]):
                 a Django connection.
 
         Returns:
-            The random idempotency key of the message.
+            The idempotency key of the message, which is random unless it was passed.
 
         Raises:
             InvalidArgument, MessageTooLarge, SchemaMismatch: Nothing was inserted.
             Exception: The database library's own error.
         """
-        row = self._row(payload, key, properties, event_time, deliver_at, deliver_after)
-        _insert(connection, row)
+        row = self._row(payload, key, properties, event_time, deliver_at, deliver_after, idempotency_key)
+        _insert(connection, row, self._flush)
         return row.idempotency_key
 
     async def asend(
@@ -87,10 +94,11 @@ class Outbox(Generic[SentT]):
         event_time: datetime | None = None,
         deliver_at: datetime | str | None = None,
         deliver_after: Duration | None = None,
+        idempotency_key: str | int | uuid.UUID | None = None,
     ) -> str:
         """Like `send`, for a connection of asyncpg, or an asynchronous one of psycopg or SQLAlchemy."""
-        row = self._row(payload, key, properties, event_time, deliver_at, deliver_after)
-        await _insert_async(connection, row)
+        row = self._row(payload, key, properties, event_time, deliver_at, deliver_after, idempotency_key)
+        await _insert_async(connection, row, self._flush)
         return row.idempotency_key
 
     def _row(
@@ -101,6 +109,7 @@ class Outbox(Generic[SentT]):
         event_time: datetime | None,
         deliver_at: datetime | str | None,
         deliver_after: Duration | None,
+        given_key: object,
     ) -> NewRow:
         """Validates as much as is possible without the cluster, because after the commit no caller sees an error."""
         data = payload_bytes(payload) if self._values is None else self._values.encoded(payload)
@@ -108,7 +117,7 @@ class Outbox(Generic[SentT]):
         pairs = checked_properties({} if properties is None else properties)
         time_us = None if event_time is None else to_microseconds(event_time)
         due_us = None if deliver_at is None and deliver_after is None else due_time_us(deliver_at, deliver_after)
-        idempotency_key = str(uuid.uuid4())
+        idempotency_key = checked_idempotency_key(str(uuid.uuid4()) if given_key is None else given_key).decode()
         published = (pairs if due_us is None else scheduled_properties(data, pairs, due_us)) | {
             IDEMPOTENCY_KEY: idempotency_key
         }
@@ -119,24 +128,33 @@ class Outbox(Generic[SentT]):
         return NewRow(idempotency_key, self.topic, key_bytes, data, text, self._schema, time_us, due_us)
 
 
-def _statement(placeholder: Callable[[int, str], str]) -> str:
-    values = ", ".join(placeholder(number, name) for number, name in enumerate(NewRow._fields, 1))
+_declared: weakref.WeakSet[Outbox[Any]] = weakref.WeakSet()
+
+
+def declared_outboxes() -> list[tuple[str, str]]:
+    """Returns the topic and the stored schema of each outbox of this process that has a schema."""
+    return [(one.topic, one._schema) for one in list(_declared) if one._schema is not None]
+
+
+def _statement(placeholder: Callable[[int], str]) -> str:
+    values = ", ".join(map(placeholder, range(1, len(NewRow._fields) + 1)))
     return f"INSERT INTO {TABLE} ({', '.join(NewRow._fields)}) VALUES ({values})"
 
 
-_FORMAT = _statement(lambda _number, _name: "%s")
-_QUESTION_MARKS = _statement(lambda _number, _name: "?")
-_NUMBERED = _statement(lambda number, _name: f"${number}")
-_NAMED = _statement(lambda _number, name: f":{name}")
+_FORMAT = _statement(lambda _: "%s")
+_QUESTION_MARKS = _statement(lambda _: "?")
+_NUMBERED = _statement(lambda number: f"${number}")
 
 
-def _insert(connection: Any, row: NewRow) -> None:
+def _insert(connection: Any, row: NewRow, flush: bool) -> None:
     libraries = libraries_of(connection)
     _check_not_pool(connection)
     if _is_async(connection):
         raise InvalidArgument("this connection is asynchronous: use `await outbox.asend(...)`")
     if "sqlalchemy" in libraries:
-        connection.execute(import_module("sqlalchemy").text(_NAMED), row._asdict())
+        from magnetar.integrations.outbox._sqlalchemy import insert
+
+        insert(connection, row, flush)
     elif is_django(connection) or libraries & {"sqlite3", "psycopg", "psycopg2"}:
         # A new cursor leaves the results of the application's cursor intact.
         cursor = (connection if hasattr(connection, "cursor") else connection.connection).cursor()
@@ -151,7 +169,7 @@ def _insert(connection: Any, row: NewRow) -> None:
         )
 
 
-async def _insert_async(connection: Any, row: NewRow) -> None:
+async def _insert_async(connection: Any, row: NewRow, flush: bool) -> None:
     libraries = libraries_of(connection)
     _check_not_pool(connection)
     if not _is_async(connection):
@@ -160,7 +178,9 @@ async def _insert_async(connection: Any, row: NewRow) -> None:
             f"a blocking connection (type=`{type(connection).__name__}`)"
         )
     if "sqlalchemy" in libraries:
-        await connection.execute(import_module("sqlalchemy").text(_NAMED), row._asdict())
+        from magnetar.integrations.outbox._sqlalchemy import insert_async
+
+        await insert_async(connection, row, flush)
     elif "asyncpg" in libraries:
         await connection.execute(_NUMBERED, *row)
     else:

@@ -8,11 +8,14 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.integrations.outbox._database import Database, Dialect, database_of
 from magnetar.integrations.outbox._rows import TABLE, NewRow, Row
+
+if TYPE_CHECKING:
+    import sqlalchemy
 
 READ_ROWS_MAX = 2_000
 READ_BYTES_MAX = 8 << 20
@@ -31,6 +34,7 @@ class _Sql(NamedTuple):
     later: str
     age_s: str
     among: str
+    keys: str
 
 
 _SQLITE_NOW = "strftime('%Y-%m-%d %H:%M:%f', 'now'{})"
@@ -43,6 +47,9 @@ _SQL: dict[str, _Sql] = {
         later="statement_timestamp() + %s * interval '1 second'",
         age_s="extract(epoch FROM statement_timestamp() - created_at)",
         among="= ANY(ARRAY({}))",  # Unlike IN, this is never planned as a scan of the whole table.
+        # PostgreSQL hashes a subquery only if it expects few rows, and otherwise scans it for each row. It always
+        # expects few rows from `unnest`.
+        keys="unnest(array_agg(topic)), unnest(array_agg(message_key))",
     ),
     "sqlite": _Sql(
         id="integer PRIMARY KEY",
@@ -52,6 +59,7 @@ _SQL: dict[str, _Sql] = {
         later=_SQLITE_NOW.format(", %s || ' seconds'"),
         age_s="(julianday('now') - julianday(created_at)) * 86400",
         among="IN ({})",
+        keys="topic, message_key",
     ),
 }
 
@@ -113,6 +121,17 @@ def create_table(database: Any) -> None:
             opened.execute(statement)
 
 
+def outbox_table(metadata: sqlalchemy.MetaData) -> sqlalchemy.Table:
+    """Declares the outbox table in SQLAlchemy's metadata, and returns it.
+
+    `create_all` and Alembic's migrations then create the table. Without this call, Alembic generates a migration that
+    drops it.
+    """
+    from magnetar.integrations.outbox._sqlalchemy import declared_table
+
+    return declared_table(metadata)
+
+
 def status(database: Any) -> OutboxStatus:
     """Returns what is waiting in an outbox. See `Relay` for `database`. Raises DatabaseFailed."""
     with closing(database_of(database)) as opened:
@@ -132,12 +151,12 @@ class Table:
         One statement reads them. Its snapshot has a row only if it has the rows of all transactions that committed
         before that row was inserted, and those have lower ids.
         """
-        held = f"SELECT topic, message_key FROM {TABLE} WHERE error IS NOT NULL AND message_key IS NOT NULL"
+        held = f"SELECT {self._sql.keys} FROM {TABLE} WHERE error IS NOT NULL AND message_key IS NOT NULL"
         # PostgreSQL assumes that half the rows pass a CASE. For plain conditions, outdated statistics would make it
-        # sort the whole table.
+        # sort the whole table. With NOT IN, SQLite would search all failed rows for a NULL, for each row.
         condition = (
             f"CASE WHEN error IS NOT NULL OR NOT ({_not_among(skipped_topics)}) THEN 1 = 0 "
-            f"WHEN message_key IS NULL THEN 1 = 1 ELSE (topic, message_key) NOT IN ({held}) END"
+            f"WHEN message_key IS NULL THEN 1 = 1 WHEN (topic, message_key) IN ({held}) THEN 1 = 0 ELSE 1 = 1 END"
         )
         return self._read(condition, "id", list(skipped_topics))
 
@@ -145,6 +164,17 @@ class Table:
         """Returns the failed rows that have waited longest for their next attempt."""
         condition = f"error IS NOT NULL AND retry_at <= {self._sql.now} AND {_not_among(skipped_topics)}"
         return self._read(condition, "retry_at", list(skipped_topics))
+
+    def failed_schemas(self, topic: str) -> list[str]:
+        """Returns the schemas of the topic's failed rows."""
+        condition = "error IS NOT NULL AND value_schema IS NOT NULL AND topic = %s"
+        statement = f"SELECT value_schema FROM {TABLE} WHERE {condition} GROUP BY value_schema ORDER BY min(id)"
+        return [text for (text,) in self._database.execute(statement, [topic])]
+
+    def with_schema(self, topic: str, schema: str, after_id: int) -> list[Row]:
+        """Returns the next rows with this topic and schema, whether they have failed or not."""
+        condition = "id > %s AND CASE WHEN topic = %s THEN value_schema = %s END"
+        return self._read(condition, "id", [after_id, topic, schema])
 
     def _read(self, condition: str, order: str, values: Sequence[object]) -> list[Row]:
         length = "octet_length" if self._database.dialect == "postgresql" else "length"
@@ -166,29 +196,46 @@ class Table:
         ]
 
     def delete(self, rows: Sequence[Row]) -> None:
-        """Deletes rows, but not newer ones that have taken their ids since another relay deleted them."""
-        ids = ", ".join(str(int(row.id)) for row in rows)
-        keys = [row.message.idempotency_key for row in rows]
+        self._change(f"DELETE FROM {TABLE}", [], rows)
+
+    def mark_failed(self, failures: Sequence[tuple[Row, object]]) -> None:
+        """Stores each row's error, and the time of its next attempt. The delay starts at one second and doubles."""
+        alike: dict[tuple[int, str], list[Row]] = {}
+        for row, error in failures:
+            alike.setdefault((row.attempts, str(error)), []).append(row)
+        statement = f"UPDATE {TABLE} SET attempts = %s, error = %s, retry_at = {self._sql.later}"
+        for (attempts, message), rows in alike.items():
+            text = message[:ERROR_CHARACTERS_MAX].replace("\0", "\\0").encode(errors="replace").decode()
+            self._change(statement, [attempts + 1, text, min(RETRY_S_MAX, 2 ** min(attempts, 16))], rows)
+
+    def replace_schema(self, rows: Sequence[tuple[Row, bytes]], schema: str) -> None:
+        """Gives each row the schema and its payload. Failed rows are due at once, and still hold back their keys."""
+        statement = f"UPDATE {TABLE} SET value_schema = %s, retry_at = {self._sql.now}"
+        if unchanged := [row for row, payload in rows if payload == row.message.payload]:
+            self._change(statement, [schema], unchanged)
+        for row, payload in rows:
+            if payload != row.message.payload:
+                self._change(f"{statement}, payload = %s", [schema, payload], [row])
+
+    def _change(self, statement: str, values: Sequence[object], rows: Sequence[Row]) -> None:
+        """Applies a statement to rows, but not to newer ones that have taken their ids since a relay deleted them."""
+        identities: list[object]
         if self._database.dialect == "sqlite":
-            condition = f"id IN ({ids}) AND idempotency_key IN ({', '.join(['%s'] * len(keys))})"
-            self._database.execute(f"DELETE FROM {TABLE} WHERE {condition}", keys)
+            # SQLite reuses ids at once, and an application may pass the same idempotency key for other topics or keys.
+            ids, listed = ", ".join(["%s"] * len(rows)), ", ".join(["(%s, %s, %s, %s)"] * len(rows))
+            condition = f"id IN ({ids}) AND (id, idempotency_key, topic, hex(message_key)) IN (VALUES {listed})"
+            identities = [row.id for row in rows]
+            for id, _, one in rows:
+                identities += id, one.idempotency_key, one.topic, (one.message_key or b"").hex().upper()
         else:
+            ids = ", ".join(str(int(row.id)) for row in rows)
             # Locking in the order of the ids prevents a deadlock between two relays.
             locked = (
                 f"SELECT id FROM {TABLE} WHERE id = ANY('{{{ids}}}'::bigint[]) "
                 "AND idempotency_key IN (SELECT unnest(%s::text[])) ORDER BY id FOR UPDATE"
             )
-            self._database.execute(f"DELETE FROM {TABLE} WHERE id = ANY(ARRAY({locked}))", [keys])
-
-    def mark_failed(self, row: Row, error: str) -> None:
-        """Stores a row's error, and the time of its next attempt. The delay starts at one second and doubles."""
-        delay_s = min(RETRY_S_MAX, 2 ** min(row.attempts, 16))
-        text = error[:ERROR_CHARACTERS_MAX].replace("\0", "\\0").encode(errors="replace").decode()
-        self._database.execute(
-            f"UPDATE {TABLE} SET attempts = %s, error = %s, retry_at = {self._sql.later} "
-            "WHERE id = %s AND idempotency_key = %s",
-            [row.attempts + 1, text, delay_s, row.id, row.message.idempotency_key],
-        )
+            condition, identities = f"id = ANY(ARRAY({locked}))", [[row.message.idempotency_key for row in rows]]
+        self._database.execute(f"{statement} WHERE {condition}", [*values, *identities])
 
     def status(self) -> OutboxStatus:
         oldest = f"SELECT {self._sql.age_s} FROM {TABLE} ORDER BY id LIMIT 1"
