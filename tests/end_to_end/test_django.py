@@ -146,6 +146,7 @@ MORE_TESTS = """
     from django.core.management import CommandError, call_command
     from django.db import transaction
     from django.utils import timezone
+    from pydantic import create_model
 
     from magnetar.client.testing import deliver_scheduled
     from magnetar.integrations.django import Outbox, client, worker
@@ -170,6 +171,24 @@ MORE_TESTS = """
         def test_a_misspelt_setting_fails_the_checks(self):
             with self.settings(MAGNETAR={"SERVERS": "x"}):
                 assert [one.id for one in checks.run_checks()] == ["magnetar.E001"]
+
+        def test_a_refused_schema_is_found_before_the_deployment_and_can_be_repaired_after_it(self):
+            def found():
+                return [(one.id, one.is_serious()) for one in checks.run_checks(None, ["magnetar"], True)]
+
+            with client.connection() as connected:
+                connected.admin.schemas.register("refunds-value", create_model("Refund", id=(int, ...)))
+            assert found() == []
+            refunds = Outbox("refunds", schema=create_model("Refund", id=(int, ...), reason=(str, ...)))
+            assert found() == [("magnetar.W002", False)]
+            with self.settings(MAGNETAR={"SERVER": "no port"}):
+                assert found() == [("magnetar.W003", False)]
+            refunds.send({"id": 1, "reason": ""}, key="k")
+            with self.assertRaisesMessage(CommandError, "cannot be published"):
+                call_command("magnetar_relay", "--no-wait", stdout=StringIO(), stderr=StringIO())
+            call_command("magnetar_repair", "--topic", "refunds", stdout=(out := StringIO()))
+            call_command("magnetar_relay", "--no-wait", stdout=out)
+            assert out.getvalue() == "repaired 1 row\\npublished 1 message\\n"
 
         def test_workers_are_selected_by_name(self):
             call_command("magnetar_worker", "billing", "--dry-run", stdout=(out := StringIO()))
@@ -221,7 +240,7 @@ MORE_TESTS = """
 def test_the_tests_of_a_project_run_its_workers_and_tasks(shop, client):
     shop.add("tests.py", MORE_TESTS)
     shop.manage("test")
-    assert "Ran 7 tests" in shop.log
+    assert "Ran 8 tests" in shop.log
 
 
 FRAGILE_WORKERS = """
@@ -297,6 +316,142 @@ def test_a_restart_of_the_database_makes_no_dead_letters_but_a_failing_task_does
         assert dead.receive(WAIT_S).properties["dead-letter.reason"] == "ValueError: attempt 2"
     workers.terminate()
     assert workers.wait(WAIT_S) == 0, shop.log
+
+
+MAILING_WORKERS = """
+    from asgiref.sync import sync_to_async
+
+    from shop.tasks import task
+
+
+    def mail(address):
+        with open("mails", "a") as file:
+            print(address, file=file)
+        Invoice.objects.create(reference=address, cents=1)
+
+
+    @task
+    def welcome(address):
+        mail(address)
+
+
+    @worker(client.queue_consumer("jobs", subscription="c"), concurrency=1)
+    async def welcome_in_a_coroutine(message):
+        await sync_to_async(mail)(message.payload.decode())
+
+
+    @worker(client.queue_consumer("clicks", subscription="d"))
+    def count_without_the_database(message):
+        open("counted", "x").close()
+"""
+
+
+def enqueue(client, name, *calls):
+    with client.producer("tasks.default") as queue:
+        queue.send_many(json.dumps({"id": "", "task": name, "args": args, "kwargs": {}}).encode() for args in calls)
+
+
+def test_no_handler_starts_while_its_database_is_known_to_be_down(shop, client, postgres):
+    shop.add("workers.py", MAILING_WORKERS)
+    postgres.stop()
+    enqueue(client, "shop.workers.welcome", ["t1"], ["t2"])
+    with client.producer("jobs") as jobs:
+        jobs.send_many([b"c1", b"c2"])
+    shop.command("magnetar_worker", "--concurrency", "1")
+    shop.until(lambda: shop.log.count("postponed") >= 8 and len((shop.folder / "mails").read_text().split()) >= 2)
+    with client.producer("clicks") as clicks:
+        clicks.send(b"")
+    shop.until((shop.folder / "counted").exists)
+    assert sorted((shop.folder / "mails").read_text().split()) == ["c1", "t1"]
+    postgres.start()
+    shop.until(lambda: rows(postgres, "SELECT count(*) FROM shop_invoice") == [(4,)])
+    assert sorted((shop.folder / "mails").read_text().split()) == ["c1", "c1", "c2", "t1", "t1", "t2"]
+
+
+SLOW_TASKS = """
+    import asyncio
+    import time
+
+
+    @task
+    def hang():
+        time.sleep(600)
+
+
+    @task
+    async def hang_in_a_coroutine():
+        try:
+            await asyncio.sleep(600)
+        finally:
+            open("cancelled", "x").close()
+
+
+    @task
+    def touch():
+        open("ran", "a").close()
+"""
+
+
+def test_tasks_that_exceed_their_time_limit_fail_and_do_not_stop_the_queue(shop, client):
+    shop.add("tasks.py", SLOW_TASKS)
+    shop.add("settings.py", 'TASKS["default"]["OPTIONS"] = {"TIMEOUT": 0.5}\n')
+    for name in "hang", "hang_in_a_coroutine", "touch":
+        enqueue(client, f"shop.tasks.{name}", [])
+    shop.command("magnetar_worker", "tasks", "--concurrency", "1")
+    shop.until(lambda: (shop.folder / "ran").exists() and (shop.folder / "cancelled").exists())
+    with client.queue_consumer("tasks.default.tasks.dead", subscription="s", start="earliest") as dead:
+        names = {json.loads(dead.receive(WAIT_S).payload)["task"] for _ in range(2)}
+    assert names == {"shop.tasks.hang", "shop.tasks.hang_in_a_coroutine"}
+
+
+READ_THEN_WRITE = """
+    import time
+
+    from django.db import transaction
+
+
+    @task
+    @transaction.atomic
+    def bill(reference):
+        if not Invoice.objects.filter(reference=reference).exists():
+            time.sleep(0.02)
+            Invoice.objects.create(reference=reference, cents=1)
+"""
+
+
+def test_tasks_on_sqlite_wait_for_each_other_even_if_requests_do_not(shop, client):
+    shop.add("tasks.py", READ_THEN_WRITE)
+    shop.add("settings.py", 'TASKS["default"]["OPTIONS"] = {}\nDATABASES["default"]["ATOMIC_REQUESTS"] = True\n')
+    shop.manage("migrate")
+    assert "magnetar.W001" in shop.log
+    enqueue(client, "shop.tasks.bill", *([number] for number in range(16)))
+    client.admin.subscriptions.create("tasks.default", "tasks", type="queue", start="earliest")
+    shop.command("magnetar_worker", "tasks")
+    wait_until_empty(client, "tasks.default", "tasks", timeout=WAIT_S)
+    with closing(sqlite3.connect(shop.folder / "shop.db", WAIT_S)) as database:
+        assert database.execute("SELECT count(*) FROM shop_invoice").fetchone() == (16,)
+
+
+BESIDE_A_WRITER = """
+import sqlite3, threading
+from django.db import transaction
+from shop.models import Invoice
+
+relay = sqlite3.connect("shop.db", isolation_level=None, check_same_thread=False)
+relay.execute("BEGIN IMMEDIATE")
+threading.Timer(0.3, relay.rollback).start()
+with transaction.atomic():
+    Invoice.objects.get_or_create(reference="r", cents=1)
+"""
+
+
+def test_a_transaction_on_sqlite_waits_for_the_relay_unless_the_project_forbids_that(shop):
+    shop.add("run.py", "from django.core.management import call_command\ncall_command('migrate')\n" + BESIDE_A_WRITER)
+    shop.manage("shell", "-c", "import shop.run")
+    assert "magnetar.W" not in shop.log
+    shop.add("settings.py", 'DATABASES["default"]["OPTIONS"] = {"transaction_mode": "DEFERRED"}\n')
+    shop.manage("check", "--fail-level", "WARNING", exit_code=1)
+    assert "magnetar.W001" in shop.log
 
 
 def test_the_relay_connects_with_timeouts_unless_the_project_has_its_own(shop, client, postgres):

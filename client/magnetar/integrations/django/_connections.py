@@ -2,8 +2,8 @@
 
 1. Before the handler, connections that are too old or no longer work are closed, so that the handler opens new ones.
    That includes the idle connections of a pool.
-2. If the handler fails while a database refuses connections, the message is postponed. An outage would otherwise use up
-   the attempts of valid messages and turn them into dead letters.
+2. If the handler fails while a database refuses connections, an `Outage` begins and the message is postponed. The
+   outage would otherwise use up the attempts of valid messages and turn them into dead letters.
 3. After the handler, connections are closed or kept as CONN_MAX_AGE says.
 
 A connection inside a transaction belongs to a test, and is left alone.
@@ -11,7 +11,6 @@ A connection inside a transaction belongs to a test, and is left alone.
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from types import TracebackType
 from typing import Any
@@ -19,19 +18,15 @@ from typing import Any
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import Error, connections, reset_queries
 
-from magnetar.client.app import SharedQueueConsumer
 from magnetar.client.message import Message
-
-OUTAGE_DELAY_S = 2.0
-
-log = logging.getLogger("magnetar.django")
+from magnetar.integrations.django._outage import Outage, answers
 
 
 class HandlerConnections:
-    """A context manager for one call of a handler. Without a consumer, the message is never postponed."""
+    """A context manager for one call of a handler. Without `outage`, the message is never postponed."""
 
-    def __init__(self, consumer: SharedQueueConsumer[Any] | None, message: Message[Any]) -> None:
-        self._consumer, self._message = consumer, message
+    def __init__(self, outage: Outage | None, message: Message[Any]) -> None:
+        self._outage, self._message = outage, message
 
     def __enter__(self) -> None:
         reset_queries()
@@ -47,11 +42,9 @@ class HandlerConnections:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         try:
-            if self._consumer is None or not isinstance(error, Exception) or not _is_outage():
+            if self._outage is None or not isinstance(error, Exception) or (alias := _unavailable_alias()) is None:
                 return False
-            reason = str(error).strip().partition("\n")[0]
-            log.warning("waiting for the database, so a message is postponed (id=`%s`): %s", self._message.id, reason)
-            self._consumer.postpone(self._message, OUTAGE_DELAY_S)
+            self._outage.begin(alias, error, self._message)
             return True
         finally:
             for connection in _own_connections():
@@ -108,19 +101,13 @@ def _check_pools() -> None:
             connection.pool.check()
 
 
-def _is_outage() -> bool:
-    """Returns whether a database whose connection has failed does not answer on a new connection either.
+def _unavailable_alias() -> str | None:
+    """Returns the alias of a database whose connection has failed, and which does not answer on a new one either.
 
-    A pooler such as PgBouncer accepts connections while its database is down, so only a query reveals the outage. After
-    a failed rollback, `atomic` connects to the pooler again, which clears `errors_occurred`.
+    After a failed rollback, `atomic` connects again. A pooler accepts that connection, which clears `errors_occurred`.
     """
     for connection in _own_connections():
-        if connection.errors_occurred or (connection.connection is not None and not connection.is_usable()):
-            try:
-                connection.close()
-                connection.ensure_connection()
-            except Error:
-                return True
-            if not connection.is_usable():
-                return True
-    return False
+        has_failed = connection.errors_occurred or (connection.connection is not None and not connection.is_usable())
+        if has_failed and not answers(connection):
+            return str(connection.alias)
+    return None

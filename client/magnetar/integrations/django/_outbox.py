@@ -10,6 +10,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from magnetar.client.schema import SchemaOf, SentT
 from magnetar.integrations import outbox
+from magnetar.integrations.django._sqlite import outbox_aliases
 
 
 class Outbox(Generic[SentT]):
@@ -24,6 +25,7 @@ class Outbox(Generic[SentT]):
     def __init__(self, topic: str, *, schema: SchemaOf[SentT] | None = None, using: str = DEFAULT_DB_ALIAS) -> None:
         self._outbox = outbox.Outbox(topic, schema=schema)
         self._using = using
+        outbox_aliases.add(using)
         self.topic = self._outbox.topic
 
     def send(self, payload: SentT | Mapping[str, Any], **options: Any) -> str:

@@ -13,6 +13,7 @@ from magnetar.client._consumer.worker_task import Handler, check_worker, enclose
 from magnetar.client.app import SharedQueueConsumer
 from magnetar.client.errors import InvalidArgument
 from magnetar.integrations.django._connections import HandlerConnections
+from magnetar.integrations.django._outage import Outage
 
 HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
 
@@ -30,7 +31,8 @@ class Worker(NamedTuple):
         return [topic] if isinstance(topic, str) else list(topic)
 
     def with_connections(self) -> Handler:
-        return enclosed(self.handle, partial(HandlerConnections, self.consumer))
+        outage = Outage(self.consumer)
+        return outage.guarded(enclosed(self.handle, partial(HandlerConnections, outage)))
 
 
 _declared: dict[SharedQueueConsumer[Any], Worker] = {}

@@ -1,11 +1,14 @@
-"""Registers the application and its system check with Django."""
+"""Registers the application and its system checks with Django."""
 
 from __future__ import annotations
 
 from django.apps import AppConfig
 from django.core import checks
+from django.db.backends.signals import connection_created
 
+from magnetar.integrations.django._schemas import check_declared_schemas
 from magnetar.integrations.django._settings import check_settings
+from magnetar.integrations.django._sqlite import check_transaction_modes, lock_at_begin
 
 
 class MagnetarConfig(AppConfig):  # type: ignore[misc]
@@ -15,3 +18,6 @@ class MagnetarConfig(AppConfig):  # type: ignore[misc]
 
     def ready(self) -> None:
         checks.register(check_settings)
+        checks.register(check_transaction_modes)
+        checks.register(check_declared_schemas, "magnetar", deploy=True)
+        connection_created.connect(lock_at_begin)

@@ -7,6 +7,7 @@ Each queue is a topic, and `manage.py magnetar_worker` runs the tasks. Results a
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import os
@@ -15,10 +16,12 @@ import uuid
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from inspect import iscoroutinefunction
 from traceback import format_exception
 from typing import Any
 
 import django
+from asgiref.sync import async_to_sync
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS
@@ -28,6 +31,7 @@ from django.utils.module_loading import import_string
 from magnetar.client import Backoff, DeadLetter, Message
 from magnetar.client.app import SharedQueueConsumer
 from magnetar.client.errors import InvalidArgument
+from magnetar.client.message import time_in_s
 from magnetar.integrations.django._outbox import Outbox
 from magnetar.integrations.django._settings import client
 from magnetar.integrations.django._workers import Worker
@@ -42,7 +46,7 @@ else:
 __all__ = ["MagnetarBackend"]
 
 SUBSCRIPTION = "tasks"
-OPTIONS = {"TOPIC_PREFIX": "tasks.", "OUTBOX": DEFAULT_DB_ALIAS, "ATTEMPTS": 1, "RETRY_DELAY": 10.0}
+OPTIONS = {"TOPIC_PREFIX": "tasks.", "OUTBOX": DEFAULT_DB_ALIAS, "ATTEMPTS": 1, "RETRY_DELAY": 10.0, "TIMEOUT": None}
 RETRY_DELAY_S_MAX = 3600.0
 DEPLOYMENT_MAX = timedelta(minutes=15)
 """How long a task that cannot be imported waits for a worker with newer code, before it fails."""
@@ -60,6 +64,7 @@ class MagnetarBackend(BaseTaskBackend):  # type: ignore[misc]
     - TOPIC_PREFIX: The text before a queue's name in the name of its topic.
     - ATTEMPTS: How often a task that raises an exception is run.
     - RETRY_DELAY: Seconds before the second attempt. The delay doubles with each attempt, up to an hour.
+    - TIMEOUT: Seconds after which an attempt fails. A coroutine is cancelled, but a plain function keeps running.
     """
 
     supports_defer = True
@@ -74,6 +79,11 @@ class MagnetarBackend(BaseTaskBackend):  # type: ignore[misc]
                 "QUEUES in TASKS must not be empty, because workers need the names of the queues"
             )
         self._options: dict[str, Any] = OPTIONS | self.options
+        try:
+            limit = self._options["TIMEOUT"]
+            self._timeout_s = None if limit is None else time_in_s("TIMEOUT in TASKS", limit)
+        except InvalidArgument as error:
+            raise ImproperlyConfigured(str(error)) from None
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Stores a call of a task, and returns its `TaskResult`, whose status stays READY."""
@@ -116,6 +126,7 @@ class MagnetarBackend(BaseTaskBackend):  # type: ignore[misc]
         options: dict[str, Any] = {
             "dead_letter": DeadLetter(after=self._options["ATTEMPTS"]),
             "redelivery": Backoff(delay_s, max(delay_s, RETRY_DELAY_S_MAX)),
+            "ack_timeout": self._timeout_s,
         }
         consumers: dict[str, SharedQueueConsumer[Any]] = {
             queue: client.queue_consumer(self._topic(queue), subscription=SUBSCRIPTION, **options)
@@ -151,13 +162,24 @@ class MagnetarBackend(BaseTaskBackend):  # type: ignore[misc]
         signals.task_started.send(type(self), task_result=result)
         context = [base.TaskContext(task_result=result)] if task.takes_context else []
         try:
-            value = task.call(*context, *result.args, **result.kwargs)
+            value = self._call(task, [*context, *result.args], result.kwargs)
         except BaseException as error:
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             result.errors.append(base.TaskError(exception_class_path=path, traceback="".join(format_exception(error))))
             self._finished(result, base.TaskResultStatus.FAILED, None)
             raise
         self._finished(result, base.TaskResultStatus.SUCCESSFUL, value)
+
+    def _call(self, task: Any, args: list[Any], kwargs: dict[str, Any]) -> object:
+        """Cancels a coroutine at the time limit. The worker cannot do that, because it sees only this thread."""
+        if self._timeout_s is None or not iscoroutinefunction(task.func):
+            return task.call(*args, **kwargs)
+
+        async def limited() -> object:
+            async with asyncio.timeout(self._timeout_s):
+                return await task.acall(*args, **kwargs)
+
+        return async_to_sync(limited)()
 
     def _finished(self, result: Any, status: Any, value: object) -> None:
         finished = replace(result, status=status, finished_at=timezone.now())

@@ -1,1 +1,1 @@
-"""The commands `magnetar_worker` and `magnetar_relay`."""
+"""The commands `magnetar_worker`, `magnetar_relay` and `magnetar_repair`."""

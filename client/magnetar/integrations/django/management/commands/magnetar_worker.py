@@ -9,6 +9,7 @@ from django.core.management import BaseCommand
 from django.db import connections
 
 from magnetar.integrations.django._settings import client
+from magnetar.integrations.django._sqlite import configure_for_workers
 from magnetar.integrations.django._workers import find_workers
 from magnetar.integrations.django.management._running import reporting_to
 
@@ -40,6 +41,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             if options["dry_run"]:
                 return
             connections.close_all()  # This thread only waits from now on.
+            configure_for_workers()
             client.run(
                 {one.consumer: one.with_connections() for one in workers},
                 concurrency=limits,
