@@ -33,6 +33,7 @@ from magnetar.node import settings
 CLIENT = ("magnetar.client", "magnetar.client.sync", "magnetar.client.testing")
 PIPELINES = ("magnetar.pipelines", "magnetar.pipelines.testing", "magnetar.pipelines.dlt", "magnetar.pipelines.spark")
 LATER = ("magnetar.archive", "magnetar.integrations.taskiq", "magnetar.integrations.tracing")
+OF_0_3 = ("magnetar.client.app", "magnetar.integrations.outbox")
 CONSTRUCTED = ("magnetar.pipelines.", "magnetar.client.testing.StandaloneServer")
 
 
@@ -40,7 +41,10 @@ def public_modules() -> list[ModuleType]:
     # Only the signatures of the Spark helpers are needed, and pyspark is a download of 400 MB.
     sys.modules["pyspark"] = sys.modules["pyspark.sql"] = MagicMock()
     return [
-        importlib.import_module(name) for group in (CLIENT, PIPELINES, LATER) if find_spec(group[0]) for name in group
+        importlib.import_module(name)
+        for group in (CLIENT, PIPELINES, LATER, OF_0_3)
+        if find_spec(group[0])
+        for name in group
     ]
 
 

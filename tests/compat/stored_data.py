@@ -23,14 +23,16 @@ main()
 class ServerAt(StandaloneServer):
     """A server with a Kafka port whose clock starts at the given time."""
 
-    def __init__(self, now, data_dir):
-        super().__init__(data_dir=data_dir)
+    program = WITH_CLOCK
+
+    def __init__(self, now, data_dir, **options):
+        super().__init__(data_dir=data_dir, **options)
         self.now, (self.kafka_port,) = now, free_ports(1)
 
     def _command(self):
         arguments = super()._command()
         options = [*arguments[arguments.index("standalone") :], f"--kafka-port={self.kafka_port}"]
-        return [sys.executable, "-c", WITH_CLOCK, str(self.now.timestamp()), *options]
+        return [sys.executable, "-c", self.program, str(self.now.timestamp()), *options]
 
 
 def unpacked(folder, release):
