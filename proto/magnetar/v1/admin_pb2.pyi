@@ -274,6 +274,20 @@ class ConfigurePolicyResponse(_message.Message):
     geo: _metadata_pb2.GeoPolicy
     def __init__(self, scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., sources: _Optional[_Mapping[str, str]] = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[_metadata_pb2.GeoPolicy, _Mapping]] = ...) -> None: ...
 
+class DescribePolicyRequest(_message.Message):
+    __slots__ = ("topic", "namespace")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    namespace: str
+    def __init__(self, topic: _Optional[str] = ..., namespace: _Optional[str] = ...) -> None: ...
+
+class DescribePolicyResponse(_message.Message):
+    __slots__ = ("policy",)
+    POLICY_FIELD_NUMBER: _ClassVar[int]
+    policy: ConfigurePolicyResponse
+    def __init__(self, policy: _Optional[_Union[ConfigurePolicyResponse, _Mapping]] = ...) -> None: ...
+
 class CreateSubscriptionRequest(_message.Message):
     __slots__ = ("topic", "subscription", "type", "start", "mark", "local", "where")
     TOPIC_FIELD_NUMBER: _ClassVar[int]

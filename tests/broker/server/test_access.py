@@ -220,6 +220,26 @@ async def test_who_may_view_sees_the_cluster_and_changes_nothing(operator: Perso
     assert "magnetar access grant token:eve view '*/*/*'" in (await refused(eve.ask("ListBrokers"))).message
 
 
+async def test_view_is_enough_to_export_everything_but_the_grants(
+    operator: Person, ann: str, broker: Broker, ca: Path
+) -> None:
+    await operator.grant("token:eve", "*/*/*", pb.ACTION_VIEW)
+    await operator.grant("token:ann", "a/b/*", pb.ACTION_ADMIN)
+    file = {"namespaces": {"a/b": {"ttl": "1d"}}, "topics": {"a/b/c": {"retention": "2d", "subscriptions": ["s"]}}}
+    async with (
+        connect(broker.tls_address, ca=ca, token=ann) as owner,
+        connect(broker.tls_address, ca=ca, token=(await operator.token("eve")).secret) as viewer,
+    ):
+        await owner.admin.definitions.apply(file)
+        expected = (await owner.admin.definitions.export("a/b", grants=False)).to_dict()
+        assert (expected["namespaces"], expected["topics"]["a/b/c"]["retention"]) == (file["namespaces"], "2d")
+        assert (await viewer.admin.definitions.export(grants=False)).to_dict() == {"cluster": {}, **expected}
+        with pytest.raises(NotAuthorized, match="--no-grants"):
+            await viewer.admin.definitions.export()
+        with pytest.raises(NotAuthorized):
+            await viewer.admin.topics.policy("a/b/c", ttl="1h")
+
+
 async def test_view_is_granted_once_no_older_version_can_come_back(operator: Person, cluster: Cluster) -> None:
     """It could not read the grant when it is changed."""
     await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(FEATURE_LEVELS[VIEW] - 1))])

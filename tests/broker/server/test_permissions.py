@@ -58,7 +58,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         """,
     frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ListGrants CheckAccess",
     frozenset({VIEW, OPERATE, OPERATOR}): """
-        CheckPorts
+        CheckPorts DescribePolicy
         ClusterHealth DescribeTraffic DescribeUsage DescribeBroker ListBrokers ListBookies ConfigureRepair
         ConfigureBalancing
         ListRebalances DescribeRebalance ListRebalanceMoves ConfigureLimits ListLimits ConfigureTier ListTransactions

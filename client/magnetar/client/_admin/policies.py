@@ -238,9 +238,16 @@ class PolicyCalls(AdminCalls):
     """Base class of the admin APIs for objects that have a policy: topics, namespaces and the cluster."""
 
     async def _configure(
-        self, values: PolicyValues, unset: Iterable[str], dry_run: bool, *, topic: str = "", namespace: str = ""
+        self,
+        values: PolicyValues,
+        unset: Iterable[str],
+        dry_run: bool,
+        *,
+        topic: str = "",
+        namespace: str = "",
+        as_viewer: bool = False,
     ) -> PolicyDescription:
-        """Applies the changes and returns the resulting policy.
+        """Applies the changes and returns the resulting policy. `as_viewer` only reads it, with the permission `view`.
 
         Raises:
             InvalidArgument: A setting's name or value is invalid.
@@ -255,7 +262,11 @@ class PolicyCalls(AdminCalls):
                 part_name, wire_name = POLICIES[name].field.split(".")
                 part = getattr(request, part_name)
                 part.MergeFrom(type(part)(**{wire_name: ENCODINGS[name].encode(name, value)}))
-        response = await self._call("ConfigurePolicy", request, admin_pb2.ConfigurePolicyResponse)
+        if as_viewer:
+            asked = admin_pb2.DescribePolicyRequest(topic=topic, namespace=namespace)
+            response = (await self._ask("DescribePolicy", asked, admin_pb2.DescribePolicyResponse)).policy
+        else:
+            response = await self._call("ConfigurePolicy", request, admin_pb2.ConfigurePolicyResponse)
         if request.HasField("keeping") and not response.HasField("keeping"):
             raise OrderRefused(
                 "the broker runs an older version, which does not support retention policies: upgrade it"

@@ -56,7 +56,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
-from magnetar.node.declarations import rpc, sets_more_than
+from magnetar.node.declarations import Changes, rpc, sets_more_than
 from magnetar.node.rpc import Context, invalid_argument
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
@@ -96,6 +96,11 @@ class PolicyAdmin:
         self._bookies = bookies
         self._replicas = replicas
         self._tier = tier
+
+    @rpc("DescribePolicy", needs=Rule.VIEW, changes=Changes.NOTHING)
+    async def describe(self, request: pb.DescribePolicyRequest, context: Context) -> pb.DescribePolicyResponse:
+        unchanged = pb.ConfigurePolicyRequest(topic=request.topic, namespace=request.namespace, dry_run=True)
+        return pb.DescribePolicyResponse(policy=await self.configure(unchanged, context))
 
     @rpc("ConfigurePolicy", needs=Rule.ADMIN, changes=sets_more_than("topic", "namespace"))
     async def configure(self, request: pb.ConfigurePolicyRequest, _context: Context) -> pb.ConfigurePolicyResponse:

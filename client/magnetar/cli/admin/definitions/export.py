@@ -26,6 +26,9 @@ class FileFormat(enum.StrEnum):
 
 def export(
     prefix: Annotated[str, typer.Argument(help="Export only this tenant or tenant/namespace.")] = "",
+    no_grants: Annotated[
+        bool, typer.Option("--no-grants", help="Leave out the grants. The permission view is then enough.")
+    ] = False,
     output: Annotated[FileFormat, typer.Option("--output", help="Print TOML or JSON.")] = FileFormat.toml,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
@@ -33,7 +36,9 @@ def export(
     """Prints the policies, topics, subscriptions and grants as a file for `magnetar apply`."""
     with showing_progress("reading") as show:
         found = run_with_client(
-            server, timeout, lambda client: client.admin.definitions.export(prefix, on_progress=show)
+            server,
+            timeout,
+            lambda client: client.admin.definitions.export(prefix, grants=not no_grants, on_progress=show),
         )
     if not (document := found.to_dict()):
         raise CommandFailed(f"nothing is defined in {prefix}: name a tenant or tenant/namespace")

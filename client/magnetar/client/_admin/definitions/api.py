@@ -114,13 +114,18 @@ class Definitions(AdminCalls):
             if held.get(target, frozenset()).intersection(step.keywords["actions"]):
                 raise
 
-    async def export(self, prefix: str = "", *, on_progress: OnProgress | None = None) -> ClusterDefinitions:
+    async def export(
+        self, prefix: str = "", *, grants: bool = True, on_progress: OnProgress | None = None
+    ) -> ClusterDefinitions:
         """Returns the definitions of the cluster, without tokens, and without the values that are inherited.
 
         Args:
             prefix: If set, only the definitions of this `tenant` or `tenant/namespace` are returned.
+            grants: Whether to include the grants. Without them, the permission `view` is enough.
         """
         prefix = prefix and checked_prefix(prefix)
         request = admin_pb2.ListTopicsRequest(prefix=prefix, limit=1, with_namespaces=True)
         listed = await self._ask("ListTopics", request, admin_pb2.ListTopicsResponse)
-        return await export(self._admin, prefix, listed.namespaces_with_policy, Progress(on_progress))
+        return await export(
+            self._admin, prefix, listed.namespaces_with_policy, Progress(on_progress), with_grants=grants
+        )
