@@ -112,6 +112,25 @@ forks.send_nowait(b"after")
     assert stored(server, "forks") == [b"before", b"child", b"between", b"process", b"after"]
 
 
+def test_messages_are_flushed_when_uvicorn_ends_the_process_with_the_signal(server):
+    text = """
+import asyncio, signal, uvicorn
+from magnetar.client import Batching
+events = app.producer("uvicorn", batching=Batching(linger=1))
+async def site(scope, receive, send):
+    for step in ("startup", "shutdown"):
+        await receive()
+        events.send_nowait(step.encode())
+        await send({"type": f"lifespan.{step}.complete"})
+        if step == "startup":
+            asyncio.get_running_loop().call_later(0.1, signal.raise_signal, signal.SIGTERM)
+uvicorn.run(site, port=0, lifespan="on")
+"""
+    with program(server, text) as process:
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    assert (process.returncode, stored(server, "uvicorn")) == (-signal.SIGTERM, [b"startup", b"shutdown"])
+
+
 def test_a_fork_loses_no_message_of_other_threads(server):
     text = """
 import threading

@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from magnetar.client import sync
+from magnetar.client.app._uvicorn import after_shutdown
 from magnetar.client.errors import ClientClosed, MagnetarError
 
 FORK_WAIT_S = 5.0
@@ -66,6 +67,7 @@ class Connection:
             if self._open is None:
                 self._open = OpenClient(self._connect().__enter__(), {})
                 _close_at_exit_of_child(self)
+                after_shutdown(_flush_all)
             opened = self._open
             self._calls += 1
             self._holders += holds
@@ -94,6 +96,19 @@ class Connection:
             self.close()
         except MagnetarError as error:
             log.error("the shared client could not be closed cleanly: %s", error)
+
+    def flush_and_log(self) -> None:
+        """Waits for the messages of all shared producers. The client stays open, because the process may continue."""
+        with self.lock:
+            attempts = [] if self._open is None else list(self._open.producers.values())
+        for attempt in attempts:
+            if attempt.done() and not attempt.cancelled() and attempt.exception() is None:
+                try:
+                    attempt.result().flush()
+                except ClientClosed:
+                    pass  # Closing the producer has flushed it.
+                except MagnetarError as error:
+                    log.error("a shared producer could not be flushed: %s", error)
 
     def before_fork(self) -> None:
         with self.lock:
@@ -140,6 +155,11 @@ def _close_at_exit_of_child(connection: Connection) -> None:
 def _close_all() -> None:
     for connection in list(_connections):
         connection.close_and_log()
+
+
+def _flush_all() -> None:
+    for connection in list(_connections):
+        connection.flush_and_log()
 
 
 def _before_fork() -> None:

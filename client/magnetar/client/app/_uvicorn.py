@@ -1,0 +1,38 @@
+"""Runs a function at the end of Uvicorn's shutdown.
+
+After a graceful shutdown, Uvicorn restores the default handler of SIGTERM and raises the signal again. The process then
+ends without running its `atexit` functions. Uvicorn has no hook for libraries, and a signal handler of our own would
+change how the application stops, so `Server.shutdown` is wrapped instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import wraps
+from typing import Any
+
+
+def after_shutdown(function: Callable[[], None]) -> None:
+    """Has the function called in a thread, after the requests and the lifespan handler of a server have ended.
+
+    Does nothing if the application has not imported Uvicorn, or if the function is registered already.
+    """
+    server: Any = getattr(sys.modules.get("uvicorn.server"), "Server", None)
+    shutdown = getattr(server, "shutdown", None)
+    if shutdown is None or getattr(shutdown, "magnetar_calls", None) is function:
+        return
+
+    @wraps(shutdown)
+    async def shutdown_and_call(*arguments: Any, **keywords: Any) -> None:
+        try:
+            await shutdown(*arguments, **keywords)
+        finally:
+            # The loop's own threads may all be taken by requests that the shutdown has given up on.
+            with ThreadPoolExecutor(1, "magnetar-flush") as thread:
+                await asyncio.get_running_loop().run_in_executor(thread, function)
+
+    vars(shutdown_and_call)["magnetar_calls"] = function
+    server.shutdown = shutdown_and_call
