@@ -10,6 +10,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
+from magnetar.bookie.metadata_copy.store import CopyStore
 from magnetar.bookie.storage.disk import DiskUsage
 from magnetar.bookie.storage.entry_store import EntryStore
 from magnetar.bookie.storage.rocksdb import RocksEntryStore
@@ -151,6 +152,7 @@ class BookieMaker:
         authorizer: Authorizer | None = None,
         certificate: PortCertificate | None = None,
         refuses_old_metadata: bool = False,
+        copy: CopyStore | None = None,
     ) -> Bookie:
         """`certificate`: instead of its plain port it has one for servers."""
         opened = store or self.store
@@ -181,6 +183,7 @@ class BookieMaker:
             crash=self.crashes,
             open_store=RocksEntryStore.open if rocksdb else open_memory,
             refuses_old_metadata=refuses_old_metadata,
+            copy=copy,
         )
         self._bookies.append(bookie)
         return bookie

@@ -23,6 +23,9 @@ from magnetar.bookie.garbage_collector import DISK_PRESSURE_AT, Collector
 from magnetar.bookie.group_commit import GROUP_BYTES_MAX, GroupCommit, crash, die
 from magnetar.bookie.handlers import BookieHandlers
 from magnetar.bookie.local import LocalBookie
+from magnetar.bookie.metadata_copy.follower import CopyFollower, Surroundings
+from magnetar.bookie.metadata_copy.service import CopyService
+from magnetar.bookie.metadata_copy.store import CopyStore
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.reads import Reads
 from magnetar.bookie.service import BookieService
@@ -100,6 +103,9 @@ class Lock(Protocol):
 
 class Bookie:
     """A running bookie. Create it with `start`."""
+
+    copy_follower: CopyFollower | None = None
+    metadata_copy: CopyService | None = None
 
     def __init__(
         self,
@@ -191,12 +197,14 @@ class Bookie:
         lock: Callable[[Path], Lock] = DirectoryLock,
         replaces_lost: bool = False,
         refuses_old_metadata: bool = False,
+        copy: CopyStore | None = None,
     ) -> Bookie:
         """Starts a bookie and returns it once it is registered.
 
         If `serve` is false, the bookie is only reachable through `local()`. `certificate` is required for
         `internal_listen`. A failed fsync exits the process through `die`, and any other unexpected error exits it
-        through `crash`. With `replaces_lost`, the directory must be empty, and the former one is declared lost.
+        through `crash`. With `replaces_lost`, the directory must be empty, and the former one is declared lost. The
+        bookie keeps a copy of the metadata in `copy`, which the caller must close after the bookie has stopped.
 
         Raises:
             BookieStartError: The bookie cannot start. The message gives the cause and the remedy.
@@ -230,6 +238,8 @@ class Bookie:
                 certificate,
             )
             bookie._stack = stack
+            if copy is not None:
+                await bookie._keep_copy(copy, now_us)
             await bookie._start(serve, authorizer, refuses_old_metadata)
         except BaseException as error:
             if isinstance(error, StoreFailed):
@@ -245,6 +255,7 @@ class Bookie:
     def local(self) -> LocalBookie:
         """Returns an in-process connection to this bookie, for the ledger layer of the same process."""
         bookie = LocalBookie(self.settings.id, self.handlers)
+        bookie.metadata_copy = self.metadata_copy
         self._locals.append(bookie)
         return bookie
 
@@ -412,6 +423,8 @@ class Bookie:
         await self._drain.start()
         self._stack.push("drain", self._drain.close)
         await self._register()
+        if self.copy_follower is not None:
+            self._spawn("metadata copy", self.copy_follower.run)
         self._spawn("disk", self._watch_disk)
         self._spawn("collector", self._collect_periodically)
         log.info(
@@ -437,6 +450,23 @@ class Bookie:
         self._stack.push("last watermark", watermark.close)
         self._spawn("watermark", partial(watermark.run, self._crash))
 
+    async def _keep_copy(self, copy: CopyStore, now_us: Callable[[], int]) -> None:
+        disk = self._disk
+        surroundings = Surroundings(
+            now_us=now_us,
+            history_s=lambda: self._keep_deleted_s,
+            disk_bytes=lambda: 0 if disk.low else disk.usage.total_bytes,
+            is_full=lambda: disk.full,
+            touch=self._report,
+        )
+        instance_id = self.identity.cookie.instance_id
+        follower = CopyFollower(copy, self._metadata, self._keyspace, self.id, instance_id, surroundings)
+        await follower.prepare()
+        self.copy_follower, self.metadata_copy = follower, CopyService(self.id, copy, follower.follows_store)
+        self.handlers.wait_for_copy, self.collector.check_copy = follower.respond_to_probe, follower.check_current
+        self.metadata_copy.on_damage = follower.found_damage
+        self._metrics.copied_revision.set_function(lambda: follower.revision)
+
     def _is_full(self) -> bool:
         return self._conditions().full
 
@@ -446,6 +476,7 @@ class Bookie:
     async def _serve(self, authorizer: Authorizer | None) -> None:
         settings = self.settings
         services = [BookieService(self.id, settings.cluster, self.handlers, self._status).service()]
+        services += [] if self.metadata_copy is None else [self.metadata_copy.service()]
         if settings.listen:
             plain = await serve(
                 services, settings.listen, authorizer=authorizer, per_host_max=settings.connections_per_host
@@ -509,6 +540,7 @@ class Bookie:
         return (
             *failing,
             *memory_notices(self.settings),
+            *(() if self.copy_follower is None else self.copy_follower.notices()),
             *(() if self._certificate is None else self._certificate.notices()),
         )
 

@@ -132,6 +132,9 @@ class Collector:
         self.collecting: set[int] = set()
         self.keep_deleted_us = 0
         self.check_watermark: Callable[[], Awaitable[None]] | None = None
+        self.check_copy: Callable[[], Awaitable[None]] | None = None
+        """Raises MetadataError if the bookie's copy of the metadata is behind, because a rebuild from that copy would
+        refer to the ledgers that the store has given up since."""
         self._given_up_us: dict[int, int] = {}
         """For each ledger, when a pass first found that the metadata no longer assigns it to this bookie."""
         self.unknown = UnknownLedgers(entries)
@@ -175,6 +178,8 @@ class Collector:
             unnamed = await self._unnamed(candidates)
             if self.check_watermark is not None:
                 await self.check_watermark()
+            if unnamed and self.check_copy is not None:
+                await self.check_copy()
             await self.unknown.set({i for i, _ in unnamed if i < keep_below})
             moved_below = max(keep_below, await self._before_restore())
             displaced = {i for i, revision in unnamed if revision and i < moved_below}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -35,6 +35,7 @@ GROUP_ENTRY_BYTES_MAX = 8 << 20
 TOKEN_BYTES_MAX = 64
 ID_MAX = (1 << 63) - 1
 """The highest ledger or entry id. Ledger ids start at 1, because the store uses id 0 for its own counters."""
+COPY_WAIT_S = 0.5
 CALLS_MAX = 4096
 """The maximum number of concurrent fencing reads and queries for the last add confirmed (LAC)."""
 
@@ -76,6 +77,8 @@ class BookieHandlers:
         self._heartbeats = BrokerHeartbeats()
         self.on_reached: Callable[[str], None] = lambda _broker: None
         """Called whenever a broker confirms that it reaches this bookie."""
+        self.wait_for_copy: Callable[[int, float], Awaitable[int]] | None = None
+        """Waits for the copy of the metadata to reach a revision, with a timeout, and returns the copy's revision."""
 
     def add_all(self, groups: Sequence[AddGroup]) -> PendingResult[list[AddResult]]:
         """Queues the groups. Completes after the fsync that covers them, with one result (maybe an error) per group."""
@@ -109,6 +112,8 @@ class BookieHandlers:
     def read_lac(self, query: LacQuery) -> asyncio.Future[LacResult]:
         if not 0 < query.ledger_id <= ID_MAX:
             return _completed_future(unknown_lac("invalid ledger id"))
+        if query.needs_revision:
+            return self._call(self._copied(query.needs_revision), unknown_lac)
         if query.session and query.ledger_id == NO_LEDGER:
             now_s = asyncio.get_running_loop().time()
             self._heartbeats.heard(query.session, now_s)
@@ -137,6 +142,10 @@ class BookieHandlers:
         while self._calls:
             await asyncio.wait(self._calls)
         await self._reads.close()
+
+    async def _copied(self, revision: int) -> LacResult:
+        copied = 0 if self.wait_for_copy is None else await self.wait_for_copy(revision, COPY_WAIT_S)
+        return LacResult(EntryOutcome.PROVABLY_NOT, copied_revision=copied)
 
     async def _fence(self, ledger_id: int, epoch: int, token: bytes) -> str:
         """Fences the ledger. Returns an empty string once the fence is durable, or the reason why it failed."""

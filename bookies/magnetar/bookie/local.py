@@ -22,6 +22,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     ReadGroup,
     ReadResult,
 )
+from magnetar.ledger.transport.copy_rpc import CopyRpc
 
 CALL_TIMEOUT_S = 5.0
 WAITING_MAX = 4096
@@ -37,6 +38,7 @@ class LocalBookie:
     def __init__(self, bookie_id: str, handlers: BookieHandlers, *, timeout_s: float = CALL_TIMEOUT_S) -> None:
         self._bookie_id = bookie_id
         self._handlers = handlers
+        self.metadata_copy: CopyRpc | None = None
         self._deadlines = Deadlines(timeout_s)
         self._waiting: deque[tuple[AddGroup, asyncio.Future[AddResult]]] = deque()
         self._feeding: asyncio.Task[None] | None = None

@@ -36,6 +36,9 @@ class _Families:
         self.disk_free_bytes = gauge("disk_free_bytes", "Free bytes of the disk")
         self.wal_disk_free_bytes = gauge("wal_disk_free_bytes", "Free bytes of the disk with the write-ahead log")
         self.incomplete = gauge("limbo", "1 until the bookie has copied back the acknowledged entries that it lost")
+        self.copied_revision = gauge(
+            "metadata_copy_revision", "Revision of the bookie's copy of the metadata, or 0 if it has no current copy"
+        )
         self.read_only = gauge("read_only", "1 if the bookie refuses new entries because its disk is nearly full")
 
 
@@ -63,4 +66,5 @@ class BookieMetrics:
         self.disk_free_bytes = families.disk_free_bytes.labels(bookie_id)
         self.wal_disk_free_bytes = families.wal_disk_free_bytes.labels(bookie_id)
         self.incomplete = families.incomplete.labels(bookie_id)
+        self.copied_revision = families.copied_revision.labels(bookie_id)
         self.read_only = families.read_only.labels(bookie_id)

@@ -20,7 +20,7 @@ Leases and watches are only hints and do not prove ownership. Only a compare ins
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from types import TracebackType
 from typing import Protocol, Self
@@ -160,10 +160,14 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """All watched changes from one or more complete revisions. `revision` is the last of these revisions."""
+    """All watched changes from one or more complete revisions. `revision` is the last of these revisions.
+
+    `after_reconnect` marks the first event after the watch has reconnected, possibly to a store that was replaced.
+    """
 
     changes: tuple[Change, ...]
     revision: int
+    after_reconnect: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

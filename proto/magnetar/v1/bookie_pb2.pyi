@@ -150,7 +150,7 @@ class ReadLacRequest(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., queries: _Optional[_Iterable[_Union[LacQuery, _Mapping]]] = ...) -> None: ...
 
 class LacQuery(_message.Message):
-    __slots__ = ("request_id", "ledger_id", "epoch", "token", "fence", "session", "suspect")
+    __slots__ = ("request_id", "ledger_id", "epoch", "token", "fence", "session", "suspect", "needs_revision")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     LEDGER_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -158,6 +158,7 @@ class LacQuery(_message.Message):
     FENCE_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SUSPECT_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_REVISION_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     ledger_id: int
     epoch: int
@@ -165,7 +166,8 @@ class LacQuery(_message.Message):
     fence: bool
     session: int
     suspect: int
-    def __init__(self, request_id: _Optional[int] = ..., ledger_id: _Optional[int] = ..., epoch: _Optional[int] = ..., token: _Optional[bytes] = ..., fence: bool = ..., session: _Optional[int] = ..., suspect: _Optional[int] = ...) -> None: ...
+    needs_revision: int
+    def __init__(self, request_id: _Optional[int] = ..., ledger_id: _Optional[int] = ..., epoch: _Optional[int] = ..., token: _Optional[bytes] = ..., fence: bool = ..., session: _Optional[int] = ..., suspect: _Optional[int] = ..., needs_revision: _Optional[int] = ...) -> None: ...
 
 class ReadLacResponse(_message.Message):
     __slots__ = ("hello", "results", "error")
@@ -178,7 +180,7 @@ class ReadLacResponse(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., results: _Optional[_Iterable[_Union[LacResult, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class LacResult(_message.Message):
-    __slots__ = ("request_id", "outcome", "lac", "last_entry", "fenced", "epoch", "message", "time_us", "silence_ms", "slow_commit_ms")
+    __slots__ = ("request_id", "outcome", "lac", "last_entry", "fenced", "epoch", "message", "time_us", "silence_ms", "slow_commit_ms", "copied_revision")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     LAC_FIELD_NUMBER: _ClassVar[int]
@@ -189,6 +191,7 @@ class LacResult(_message.Message):
     TIME_US_FIELD_NUMBER: _ClassVar[int]
     SILENCE_MS_FIELD_NUMBER: _ClassVar[int]
     SLOW_COMMIT_MS_FIELD_NUMBER: _ClassVar[int]
+    COPIED_REVISION_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     outcome: EntryOutcome
     lac: int
@@ -199,7 +202,8 @@ class LacResult(_message.Message):
     time_us: int
     silence_ms: int
     slow_commit_ms: int
-    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[EntryOutcome, str]] = ..., lac: _Optional[int] = ..., last_entry: _Optional[int] = ..., fenced: bool = ..., epoch: _Optional[int] = ..., message: _Optional[str] = ..., time_us: _Optional[int] = ..., silence_ms: _Optional[int] = ..., slow_commit_ms: _Optional[int] = ...) -> None: ...
+    copied_revision: int
+    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[EntryOutcome, str]] = ..., lac: _Optional[int] = ..., last_entry: _Optional[int] = ..., fenced: bool = ..., epoch: _Optional[int] = ..., message: _Optional[str] = ..., time_us: _Optional[int] = ..., silence_ms: _Optional[int] = ..., slow_commit_ms: _Optional[int] = ..., copied_revision: _Optional[int] = ...) -> None: ...
 
 class ListLedgersRequest(_message.Message):
     __slots__ = ()
@@ -246,3 +250,133 @@ class StatusResponse(_message.Message):
     ledgers: int
     limbo: bool
     def __init__(self, bookie_id: _Optional[str] = ..., state: _Optional[_Union[_metadata_pb2.BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., stored_bytes: _Optional[int] = ..., garbage_bytes: _Optional[int] = ..., ledgers: _Optional[int] = ..., limbo: bool = ...) -> None: ...
+
+class CopyHeader(_message.Message):
+    __slots__ = ("cluster", "instance_id", "restore_id", "revision", "time_us", "history_from_us", "gaps", "frozen", "followed_restore_id", "written_us", "last_revision", "last_digest", "versions_ended", "versions_dropped", "history_bytes")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    INSTANCE_ID_FIELD_NUMBER: _ClassVar[int]
+    RESTORE_ID_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    TIME_US_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FROM_US_FIELD_NUMBER: _ClassVar[int]
+    GAPS_FIELD_NUMBER: _ClassVar[int]
+    FROZEN_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWED_RESTORE_ID_FIELD_NUMBER: _ClassVar[int]
+    WRITTEN_US_FIELD_NUMBER: _ClassVar[int]
+    LAST_REVISION_FIELD_NUMBER: _ClassVar[int]
+    LAST_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    VERSIONS_ENDED_FIELD_NUMBER: _ClassVar[int]
+    VERSIONS_DROPPED_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    instance_id: str
+    restore_id: str
+    revision: int
+    time_us: int
+    history_from_us: int
+    gaps: _containers.RepeatedCompositeFieldContainer[CopyGap]
+    frozen: bool
+    followed_restore_id: str
+    written_us: int
+    last_revision: int
+    last_digest: int
+    versions_ended: int
+    versions_dropped: int
+    history_bytes: int
+    def __init__(self, cluster: _Optional[str] = ..., instance_id: _Optional[str] = ..., restore_id: _Optional[str] = ..., revision: _Optional[int] = ..., time_us: _Optional[int] = ..., history_from_us: _Optional[int] = ..., gaps: _Optional[_Iterable[_Union[CopyGap, _Mapping]]] = ..., frozen: bool = ..., followed_restore_id: _Optional[str] = ..., written_us: _Optional[int] = ..., last_revision: _Optional[int] = ..., last_digest: _Optional[int] = ..., versions_ended: _Optional[int] = ..., versions_dropped: _Optional[int] = ..., history_bytes: _Optional[int] = ...) -> None: ...
+
+class CopyGap(_message.Message):
+    __slots__ = ("from_us", "until_us")
+    FROM_US_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_US_FIELD_NUMBER: _ClassVar[int]
+    from_us: int
+    until_us: int
+    def __init__(self, from_us: _Optional[int] = ..., until_us: _Optional[int] = ...) -> None: ...
+
+class DescribeCopyRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class DescribeCopyResponse(_message.Message):
+    __slots__ = ("status",)
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    status: CopyStatus
+    def __init__(self, status: _Optional[_Union[CopyStatus, _Mapping]] = ...) -> None: ...
+
+class FreezeCopyRequest(_message.Message):
+    __slots__ = ("frozen",)
+    FROZEN_FIELD_NUMBER: _ClassVar[int]
+    frozen: bool
+    def __init__(self, frozen: bool = ...) -> None: ...
+
+class FreezeCopyResponse(_message.Message):
+    __slots__ = ("status",)
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    status: CopyStatus
+    def __init__(self, status: _Optional[_Union[CopyStatus, _Mapping]] = ...) -> None: ...
+
+class CopyStatus(_message.Message):
+    __slots__ = ("bookie_id", "header", "problem", "follows_store", "generation", "bookies")
+    BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_STORE_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    BOOKIES_FIELD_NUMBER: _ClassVar[int]
+    bookie_id: str
+    header: CopyHeader
+    problem: str
+    follows_store: bool
+    generation: int
+    bookies: _containers.RepeatedCompositeFieldContainer[CopiedBookie]
+    def __init__(self, bookie_id: _Optional[str] = ..., header: _Optional[_Union[CopyHeader, _Mapping]] = ..., problem: _Optional[str] = ..., follows_store: bool = ..., generation: _Optional[int] = ..., bookies: _Optional[_Iterable[_Union[CopiedBookie, _Mapping]]] = ...) -> None: ...
+
+class CopiedBookie(_message.Message):
+    __slots__ = ("bookie_id", "address", "internal_address", "watermark")
+    BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    INTERNAL_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    WATERMARK_FIELD_NUMBER: _ClassVar[int]
+    bookie_id: str
+    address: str
+    internal_address: str
+    watermark: int
+    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., internal_address: _Optional[str] = ..., watermark: _Optional[int] = ...) -> None: ...
+
+class ReadCopyRequest(_message.Message):
+    __slots__ = ("prefix", "at_us", "all_versions", "position")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    AT_US_FIELD_NUMBER: _ClassVar[int]
+    ALL_VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    prefix: str
+    at_us: int
+    all_versions: bool
+    position: bytes
+    def __init__(self, prefix: _Optional[str] = ..., at_us: _Optional[int] = ..., all_versions: bool = ..., position: _Optional[bytes] = ...) -> None: ...
+
+class ReadCopyResponse(_message.Message):
+    __slots__ = ("versions", "position", "as_of_us", "header")
+    VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    AS_OF_US_FIELD_NUMBER: _ClassVar[int]
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    versions: _containers.RepeatedCompositeFieldContainer[CopyVersion]
+    position: bytes
+    as_of_us: int
+    header: CopyHeader
+    def __init__(self, versions: _Optional[_Iterable[_Union[CopyVersion, _Mapping]]] = ..., position: _Optional[bytes] = ..., as_of_us: _Optional[int] = ..., header: _Optional[_Union[CopyHeader, _Mapping]] = ...) -> None: ...
+
+class CopyVersion(_message.Message):
+    __slots__ = ("key", "value", "revision", "from_us", "until_us")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    FROM_US_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_US_FIELD_NUMBER: _ClassVar[int]
+    key: str
+    value: bytes
+    revision: int
+    from_us: int
+    until_us: int
+    def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., from_us: _Optional[int] = ..., until_us: _Optional[int] = ...) -> None: ...

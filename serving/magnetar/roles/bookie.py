@@ -9,6 +9,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.group_commit import die
+from magnetar.bookie.metadata_copy.rocksdb import RocksCopyStore
 from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.bookie.storage.failure_file import check_no_failure, noting
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
@@ -84,6 +85,8 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
         raise RoleError(f"there is no bookie {repair_bookie} to repair: start it without --repair-bookie")
     modes.append(FollowedMode(store, keyspace))
     authorizer = await _authorizer(settings.cluster, modes[0], parts)
+    copy = RocksCopyStore(settings.data_dir)
+    parts.push("metadata copy", copy.close)
     bookie = await Bookie.start(
         settings,
         store,
@@ -95,6 +98,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
         die=die if failure_file is None else noting(failure_file, die),
         replaces_lost=repair_bookie is not None,
         refuses_old_metadata=True,
+        copy=copy,
     )
     parts.push("bookie", bookie.stop)
     started.append(bookie)

@@ -14,6 +14,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
+from magnetar.bookie.metadata_copy.rocksdb import RocksCopyStore
 from magnetar.bookie.storage.cookies import OLD_METADATA, BookieStartError
 from magnetar.broker.broker import Broker
 from magnetar.http_api.schemas import SchemaRest
@@ -378,6 +379,8 @@ async def _start_bookies(
             memory_bytes=BOOKIE_MEMORY_BYTES,
             lease_s=STANDALONE_LEASE_S,
         )
+        copy = RocksCopyStore(settings.data_dir)
+        parts.push(f"metadata copy of {settings.id}", copy.close)
         # The bookie opens no port, because the broker is in the same process.
         bookie = await Bookie.start(
             settings,
@@ -387,6 +390,7 @@ async def _start_bookies(
             serve=False,
             replaces_lost=settings.id == standalone.repair_bookie,
             refuses_old_metadata=True,
+            copy=copy,
         )
         parts.push(settings.id, bookie.stop)
         bookies[settings.id] = bookie

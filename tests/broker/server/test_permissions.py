@@ -14,6 +14,8 @@ from google.protobuf.message_factory import GetMessageClass
 from prometheus_client import CollectorRegistry
 
 from magnetar.auth.grants import ALL_TOPICS, allowing, denial_message
+from magnetar.bookie.metadata_copy.service import CopyService
+from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.bookie.service import BookieService
 from magnetar.metadata.model.access_records import Action, GrantRecord
 from magnetar.metadata.server.server import MetadataServer
@@ -83,7 +85,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({BROKER, BOOKIE}): "ReadEntries",
     frozenset({BROKER, BOOKIE, OPERATOR}): """
         BookieService.ListLedgers BookieService.Status Range Put DeleteRange Txn Compact Watch LeaseGrant LeaseRevoke
-        LeaseKeepAlive LeaseTimeToLive LeaseLeases MemberList Alarm Maintenance.Status
+        LeaseKeepAlive LeaseTimeToLive LeaseLeases MemberList Alarm Maintenance.Status DescribeCopy ReadCopy FreezeCopy
         """,
 }
 
@@ -123,7 +125,8 @@ async def services(tmp_path: Path) -> AsyncIterator[list[Service]]:
         broker = await cluster.start_broker()
         async with await MetadataServer.open(tmp_path / "store", "127.0.0.1:0", CollectorRegistry()) as store:
             bookie = BookieService("bookie0", "test", None, None).service()  # type: ignore[arg-type]
-            yield [bookie, *broker._services(), *store._services()]
+            copy = CopyService("bookie0", MemoryCopyStore()).service()
+            yield [bookie, copy, *broker._services(), *store._services()]
 
 
 def methods(services: list[Service]) -> Iterator[tuple[Any, str]]:

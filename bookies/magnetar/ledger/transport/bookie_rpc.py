@@ -126,6 +126,8 @@ class LacQuery:
     """If not 0, the query is a heartbeat of the broker with this session, and reads no ledger."""
     suspect: int = 0
     """In a heartbeat, another broker's session about which the bookie is asked as a witness."""
+    needs_revision: int = 0
+    """If not 0, the query reads no ledger, and waits a moment for the bookie's copy of the metadata to reach it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +142,7 @@ class LacResult:
         time_us: The bookie's wall clock if the query was a probe (see `probe.NO_LEDGER`), and otherwise 0.
         silence_ms: The time since the last heartbeat of the query's suspect, or 0 if the bookie knows of none.
         slow_commit_ms: For a probe, how long the bookie's commits take if its disk is slow or hangs, and otherwise 0.
+        copied_revision: For a query with `needs_revision`, the revision of the bookie's copy, or 0 if it has none.
     """
 
     outcome: EntryOutcome
@@ -151,6 +154,7 @@ class LacResult:
     time_us: int = 0
     silence_ms: int = 0
     slow_commit_ms: int = 0
+    copied_revision: int = 0
 
 
 class PendingResult(Protocol[T_co]):

@@ -229,12 +229,21 @@ def frame_of_lac_queries(first_request: int, queries: Sequence[LacQuery]) -> byt
             fence=query.fence,
             session=query.session,
             suspect=query.suspect,
+            needs_revision=query.needs_revision,
         )
     return frame.SerializeToString()
 
 
 def lac_from_message(message: pb.LacQuery) -> LacQuery:
-    return LacQuery(message.ledger_id, message.epoch, message.token, message.fence, message.session, message.suspect)
+    return LacQuery(
+        message.ledger_id,
+        message.epoch,
+        message.token,
+        message.fence,
+        message.session,
+        message.suspect,
+        message.needs_revision,
+    )
 
 
 def encode_lac_result(request_id: int, result: LacResult) -> Pieces:
@@ -249,6 +258,7 @@ def encode_lac_result(request_id: int, result: LacResult) -> Pieces:
         time_us=result.time_us,
         silence_ms=result.silence_ms,
         slow_commit_ms=result.slow_commit_ms,
+        copied_revision=result.copied_revision,
     )
     return [message.SerializeToString()]
 
@@ -270,4 +280,5 @@ def lac_result_from_message(message: pb.LacResult) -> LacResult:
         message.time_us,
         message.silence_ms,
         message.slow_commit_ms,
+        message.copied_revision,
     )

@@ -48,6 +48,7 @@ from magnetar.ledger.transport.bookie_wire import (
     lac_results_from_frame,
     read_results_from_frame,
 )
+from magnetar.ledger.transport.copy_rpc import GrpcCopy
 from magnetar.ledger.transport.eager_future import EagerFuture
 from magnetar.ledger.transport.probe import SLOW_WRITES_S
 from magnetar.rpc.channel import Channel, open_channel
@@ -210,6 +211,7 @@ class GrpcBookie(BatchingBookieRpc):
         self._loop = asyncio.get_running_loop()
         self._bookie_id = bookie_id
         self._channel = connect(address)
+        self.metadata_copy = GrpcCopy(self._channel)
         check = partial(_check_handshake, bookie_id, cluster)
         self._adds = _Pipe(_ADDS, self._channel, check, timeout_s, held_bytes_max)
         self._reads = _Pipe(_READS, self._channel, check, timeout_s, held_bytes_max)

@@ -45,10 +45,12 @@ class WatchPosition:
         self._watch_id: int | None = None
         self._held: list[Change] = []
         self._held_bytes = 0
+        self._has_begun = self._has_reconnected = False
 
     def begin(self) -> pb.WatchRequest:
         """Returns the first request for a new stream."""
         self._watch_id = None
+        self._has_reconnected, self._has_begun = self._has_begun, True
         self._drop_held()
         key, range_end = prefix_range(self._prefix)
         return pb.WatchRequest(
@@ -93,7 +95,8 @@ class WatchPosition:
         changes = tuple(self._held)
         self._drop_held()
         self.next_revision = changes[-1].revision + 1
-        return Changes(changes, changes[-1].revision)
+        after_reconnect, self._has_reconnected = self._has_reconnected, False
+        return Changes(changes, changes[-1].revision, after_reconnect)
 
     def _hold(self, response: pb.WatchResponse) -> None:
         for event in response.events:

@@ -133,6 +133,9 @@ LEASE_RETURNS = "lease-returns"
 UNDO = "undo"
 """Topics can be restored to an earlier time or erased, and a backup says how long bookies keep deleted ledgers."""
 
+METADATA_COPY = "metadata-copy"
+"""Bookies keep a copy of the metadata, and brokers wait until enough copies have a change before they rely on it."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -168,6 +171,7 @@ FEATURE_LEVELS = {
     FILTERS: 9,
     KAFKA_KEY_SLOTS: 9,
     PULSAR: 9,
+    METADATA_COPY: 10,
     GENERATIONS: 10,
     LEASE_RETURNS: 10,
     FILTER_CHANGES: 10,
@@ -177,7 +181,7 @@ FEATURE_LEVELS = {
 """The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)
-BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE, GENERATIONS, UNDO)
+BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE, METADATA_COPY, GENERATIONS, UNDO)
 """The features that bookies must support, too.
 
 Bookies rewrite ledger records during repair, and an older bookie would drop the fields that it does not know.

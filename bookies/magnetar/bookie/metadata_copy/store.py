@@ -1,0 +1,74 @@
+"""The interface of the ordered table that holds a copy of the metadata, and its implementation in memory."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Callable, Iterator, Mapping
+from typing import Protocol, TypeVar
+
+T = TypeVar("T")
+
+
+class CopyFailed(Exception):
+    """The copy cannot be read or written. It may be damaged, so nothing that was read from it may be used."""
+
+
+class Table(Protocol):
+    """An ordered table. Every method raises CopyFailed."""
+
+    def get(self, key: bytes) -> bytes | None: ...
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the rows from `start` up to, but not including, `end`. Do not write during a scan."""
+        ...
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Stores the rows atomically and durably. A value of None deletes its row."""
+        ...
+
+
+class CopyStore(Protocol):
+    """Gives one function at a time access to the table, in the order of the calls."""
+
+    async def run(self, work: Callable[[Table], T]) -> T:
+        """Returns the result of `work`, which may run in another thread. Raises CopyFailed."""
+        ...
+
+    async def clear(self) -> None:
+        """Deletes all rows, even if they are damaged. Raises CopyFailed."""
+        ...
+
+    async def close(self) -> None: ...
+
+
+class MemoryCopyStore:
+    """A `CopyStore` that lasts as long as the object does. It is its own table."""
+
+    def __init__(self) -> None:
+        self._rows: dict[bytes, bytes] = {}
+        self._keys: list[bytes] = []
+
+    async def run(self, work: Callable[[Table], T]) -> T:
+        return work(self)
+
+    async def clear(self) -> None:
+        self._rows, self._keys = {}, []
+
+    async def close(self) -> None:
+        pass
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._rows.get(key)
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        for index in range(bisect_left(self._keys, start), bisect_left(self._keys, end)):
+            yield self._keys[index], self._rows[self._keys[index]]
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        for key, value in rows.items():
+            if value is not None:
+                if key not in self._rows:
+                    insort(self._keys, key)
+                self._rows[key] = value
+            elif self._rows.pop(key, None) is not None:
+                del self._keys[bisect_left(self._keys, key)]
