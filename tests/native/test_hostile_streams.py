@@ -186,6 +186,8 @@ class SlowLog:
     keeping = DEFAULT_RULES
     record = ShardRecord(1, TOPIC, ShardState.OPEN, 1, None, 0, 65_535)
 
+    is_cache_crowded = False
+
     def __init__(self) -> None:
         self.on_end: list[Callable[[], None]] = []
         self.reading = asyncio.Event()

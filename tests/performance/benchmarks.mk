@@ -103,6 +103,9 @@ bench-sinks: $(VENV)/.dev ## Compare the speed of writes to plain PostgreSQL and
 bench-backlog: $(VENV)/.dev ## Measure the CPU time that a pipeline needs to process a backlog; AGAINST=path compares with another checkout
 	$(BIN)/python tests/performance/backlog.py $(if $(AGAINST),--against $(AGAINST))
 
+bench-catch-up: $(VENV)/.dev ## Check that consumers of a backlog in 100 and 1,000 partitions make the bookies read little more than they get; ONLY='kafka converted native pulsar' selects consumers
+	$(BIN)/python tests/performance/catch_up.py $(if $(ONLY),--only $(ONLY)) --data-dir $(or $(DATA_DIR),.)
+
 bench-filters: $(VENV)/.dev ## Compare a subscription's filter with discarding messages in the consumer
 	$(BIN)/python tests/performance/filters.py --data-dir $(or $(DATA_DIR),.)
 

@@ -19,6 +19,8 @@ class LogView(NamedTuple):
         log = self.shard.log
         return log.end_offset if self.uncommitted else max(log.kept_from, log.stable_offset)
 
-    async def read(self, offset: int, max_bytes: int = 1 << 20) -> list[StoredEntry]:
+    async def read(self, offset: int, max_bytes: int = 1 << 20, *, reads_ahead: bool = True) -> list[StoredEntry]:
         """Returns entries, starting with the one that holds the offset, or [] at the end. Raises LogError."""
-        return await self.shard.log.read(offset, max_bytes=max_bytes, uncommitted=self.uncommitted)
+        return await self.shard.log.read(
+            offset, max_bytes=max_bytes, tail=not reads_ahead, uncommitted=self.uncommitted
+        )

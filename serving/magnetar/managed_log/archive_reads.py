@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from itertools import chain, islice
 from typing import NamedTuple
+from weakref import ref
 
 from magnetar.managed_log.errors import ArchiveDamaged, OffsetTrimmed, Released, TierUnavailable
 from magnetar.managed_log.offloading import BLOCK_LEVELS
@@ -112,29 +113,35 @@ class ArchiveReads:
                 return
             offset = known.end_offset
 
-    def fetch(self, offset: int) -> Entries:
+    def has_fetch(self, offset: int) -> bool:
+        """Returns whether a `fetch` of the offset has begun, and no caller has taken its result."""
+        return offset in self._fetched
+
+    def fetch(self, offset: int, max_bytes: int | None = None) -> Entries:
         """Starts a read into the cache for a caller that cannot wait and calls again later.
 
-        The future's result is the first entry that was read. The future is kept for FETCHED_KEPT_S, so that the caller
-        makes progress even if the cache has dropped that entry again.
+        The future's result is the first entry that was read, or with `max_bytes` all of them. The future is kept for
+        FETCHED_KEPT_S, so that the caller makes progress even if the cache has dropped the entries again.
         """
 
-        async def first_entry() -> list[StoredEntry]:
-            return (await self.read(offset))[:1]
+        async def kept_entries() -> list[StoredEntry]:
+            entries = await self.read(offset, max_bytes=max_bytes)
+            return entries if max_bytes else entries[:1]
 
-        def forget(fetched: Entries) -> None:
-            if self._fetched.get(offset) is fetched:
+        def forget(fetched: Callable[[], Entries | None]) -> None:
+            if offset in self._fetched and self._fetched[offset] is fetched():
                 del self._fetched[offset]
 
         def done(fetched: Entries) -> None:
             if not fetched.cancelled():
                 fetched.exception()
-            fetched.get_loop().call_later(FETCHED_KEPT_S, forget, fetched)
+            # The timer must not keep the entries in memory after a caller has taken them.
+            fetched.get_loop().call_later(FETCHED_KEPT_S, forget, ref(fetched))
 
         if offset not in self._fetched:
             if len(self._fetched) >= READS_MAX:
                 del self._fetched[next(iter(self._fetched))]
-            self._fetched[offset] = asyncio.ensure_future(first_entry())
+            self._fetched[offset] = asyncio.ensure_future(kept_entries())
             self._fetched[offset].add_done_callback(done)
         return self._fetched.pop(offset) if self._fetched[offset].done() else self._fetched[offset]
 
@@ -142,7 +149,7 @@ class ArchiveReads:
         if len(self._reading) >= READS_MAX:
             raise TierUnavailable("too many reads of this shard are waiting for the object store")
         size_bytes = max_bytes or min(READ_BYTES_MAX, self._cache.ahead_bytes // (READS_AHEAD + 1))
-        reading = self._reading[offset] = asyncio.ensure_future(self._read(offset, size_bytes))
+        reading = self._reading[offset] = asyncio.ensure_future(self._read(offset, size_bytes, bool(max_bytes)))
 
         def done(_: Entries) -> None:
             del self._reading[offset]
@@ -152,12 +159,16 @@ class ArchiveReads:
         reading.add_done_callback(done)
         return reading
 
-    async def _read(self, offset: int, size_bytes: int) -> list[StoredEntry]:
+    async def _read(self, offset: int, size_bytes: int, is_limit: bool) -> list[StoredEntry]:
+        """Reads at least one block. The number of blocks is rounded down if the size is a limit, and otherwise up."""
         head = await self.head_at(offset)
         rows = head.header.index
         first = bisect_right(rows, offset, key=lambda row: row.offset) - 1
-        costs = [row.position + row.entry_id * ENTRY_BYTES_OVERHEAD for row in rows]
-        end = bisect_left(costs, costs[first] + size_bytes, lo=first + 1)
+        costs = [row.position + row.entry_id * ENTRY_BYTES_OVERHEAD for row in (*rows, head.row(len(rows)))]
+        if is_limit:
+            end = max(first + 1, bisect_right(costs, costs[first] + size_bytes) - 1)
+        else:
+            end = bisect_left(costs, costs[first] + size_bytes, first + 1, len(rows))
         end_offset = head.row(end).offset
         following = head.header.number + (end_offset == head.header.end_offset)
         self._ranges.appendleft(_Range(rows[first].offset, end_offset, rows[first].time_us, following))

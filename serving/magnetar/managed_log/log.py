@@ -387,7 +387,7 @@ class ManagedLog:
         OffsetTrimmed, ReadFailed (retriable) or LogReleased.
 
         Args:
-            tail: If false, the entries that follow are read ahead.
+            tail: If false, the entries that follow are read ahead, provided that the cache can keep them.
             uncommitted: Whether to read up to the end of the log, and to include the aborted batches.
         """
         self._shard.check_served()
@@ -397,10 +397,21 @@ class ManagedLog:
             raise OffsetTrimmed(offset, self.start_offset)
         entries = self._cache.get(self.shard_id, offset, max_bytes)
         if not entries:
-            entries = _first_bytes(await self._source.read(offset), max_bytes)
-        if not tail:
+            size_bytes = min(max_bytes, self._shard.settings.read_bytes) if tail or self.is_cache_crowded else None
+            entries = _first_bytes(await self._source.read(offset, max_bytes=size_bytes), max_bytes)
+        if not tail and not self.is_cache_crowded:
             self._source.read_ahead(entries[-1].end_offset)
         return self._committed(entries, offset) if self.transactions.covered_offset and not uncommitted else entries
+
+    @property
+    def is_cache_crowded(self) -> bool:
+        """Whether so many shards are catching up that entries which are not used at once would be read in vain."""
+        return self._cache.ahead_bytes < self._shard.settings.read_bytes
+
+    @property
+    def cache_share_bytes(self) -> int:
+        """The part of the cache for catch-up reads that each shard gets if they share it evenly."""
+        return 2 * self._cache.ahead_bytes
 
     def is_cached(self, offset: int) -> bool:
         """Returns whether a `read` at this offset would be served from the cache."""

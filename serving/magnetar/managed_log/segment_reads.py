@@ -46,6 +46,11 @@ A bookie can then serve one read while the broker parses the result of another.
 """
 PREFETCHED_MAX = 8
 """The number of finished reads ahead that a log remembers. Each sequential reader needs up to two."""
+INDEXED_BYTES = 32 << 10
+"""The distance between the entries of a read that are indexed.
+
+A reader that has used only a part of a read would otherwise search for its next entry, by reading other entries.
+"""
 FILLED = 0.9
 """The fraction of `read_bytes` to aim for when estimating how many entries to request."""
 CATCH_UP_FACTOR = 2
@@ -243,15 +248,17 @@ class SegmentReads:
         source = await self._source_at(offset)
         entry_id = await self._find_offset(source, offset)
         entries: list[StoredEntry] = []
-        following = entry_id
+        following, unindexed_bytes = entry_id, INDEXED_BYTES
         while not entries and entry_id < source.end_entry:
             for entry in await fetch(source, entry_id):
                 parts = self._store(entry)
                 entry_id = entry.entry_id + 1
                 for stored in parts:
                     if max(offset, stored.first_offset) < stored.end_offset <= self._end_offset():
-                        if not entries:
+                        if unindexed_bytes >= INDEXED_BYTES:
+                            unindexed_bytes = 0
                             source.index.add(entry.entry_id, parts[0].first_offset, parts[-1].publish_time_us)
+                        unindexed_bytes += stored.size
                         entries.append(stored)
                         following = entry_id
         if not entries or entries[0].first_offset > offset:

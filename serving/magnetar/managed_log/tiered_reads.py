@@ -147,12 +147,16 @@ class LogArchive:
         is_archived = self.has_evicted and archive.start_time_us < time_us <= archive.end_time_us
         return is_archived and not isinstance(self._chain.segment_before(time_us), Segment)
 
-    def fetch(self, offset: int) -> asyncio.Future[list[StoredEntry]]:
+    def has_fetch(self, offset: int) -> bool:
+        """Returns whether a `fetch` of the offset has begun, and no caller has taken its result."""
+        return self._is_evicted(offset) and self.offloader().reads.has_fetch(offset)
+
+    def fetch(self, offset: int, max_bytes: int | None = None) -> asyncio.Future[list[StoredEntry]]:
         """Starts a background read of an offset that is only in the object store.
 
         Call this again for the result once the future is done.
         """
-        return self.offloader().reads.fetch(offset)
+        return self.offloader().reads.fetch(offset, max_bytes)
 
     async def skip_older(self, offset: int, timestamp_ms: int) -> int:
         """Skips the evicted messages whose timestamps are known to be too small, and returns the next offset.

@@ -12,7 +12,7 @@ from magnetar.catalog.errors import not_owner
 from magnetar.catalog.partitions import Partitions
 from magnetar.kafka.handlers import fetch, list_offsets
 from magnetar.kafka.network.response_memory import RESPONSE_BYTES_LEAST, UNREAD_BYTES_MAX
-from magnetar.kafka.partitions import lookup, time_index, time_search
+from magnetar.kafka.partitions import filling, lookup, time_index, time_search
 from magnetar.kafka.partitions import reader as partition_read
 from magnetar.kafka.partitions.conversion import BATCH_BYTES
 from magnetar.kafka.protocol.apis import ApiKey
@@ -219,9 +219,9 @@ async def test_a_request_is_answered_in_time_although_many_partitions_cannot_be_
     for partition in (0, 1):
         await reader.publish(record_batch([b"a"]), partition)
     monkeypatch.setattr(ManagedLog, "read", lambda *_, **__: asyncio.Event().wait())
-    monkeypatch.setattr(fetch, "READ_AT_ONCE", 1)
-    monkeypatch.setattr(fetch, "READ_S", 0.0)
-    monkeypatch.setattr(fetch, "READ_ALL_S", 0.0)
+    monkeypatch.setattr(filling, "READ_AT_ONCE", 1)
+    monkeypatch.setattr(filling, "READ_S", 0.0)
+    monkeypatch.setattr(filling, "READ_ALL_S", 0.0)
     responses = await reader.fetch(0, 0, max_wait_ms=LONG_MS)
     assert [response.get("error_code", 0) for response in responses] == [ErrorCode.NOT_LEADER_OR_FOLLOWER, 0]
 

@@ -57,8 +57,7 @@ class Consumer:
 
 @pytest.fixture(autouse=True)
 async def shards(broker, monkeypatch):
-    for module in (fetched, fetch_sessions):
-        monkeypatch.setattr(module, "PARKED_MIN", 2)
+    monkeypatch.setattr(fetched, "PARKED_MIN", 2)
     await broker.topics.create(TOPIC, COUNT, Partitions())
     return [await partition_at(broker, number) for number in range(COUNT)]
 

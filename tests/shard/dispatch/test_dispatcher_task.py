@@ -21,6 +21,8 @@ class TrimmedLog:
     shard_id = 5
     end_offset = stable_offset = 200
 
+    is_cache_crowded = False
+
     def __init__(self) -> None:
         self.on_end: list[object] = []
         self.reads = 0

@@ -40,6 +40,8 @@ class ScriptedLog:
     keeping = DEFAULT_RULES
     stable_offset = property(lambda self: self.end_offset)
 
+    is_cache_crowded = False
+
     def __init__(self, batches: int, kind: SubscriptionType) -> None:
         self.table = CursorTable()
         self.table.create("s", 1, kind, 0)

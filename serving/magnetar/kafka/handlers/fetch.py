@@ -7,7 +7,7 @@
    contain errors and no messages.
 3. If a shard moves to another broker, the wait ends, so that clients look for the new owner immediately.
 4. A response contains at least one available batch, however large. Beyond that, `network/response_memory.py` limits its
-   size, and clients fetch the rest with further requests.
+   size, and clients fetch the rest with further requests. `partitions/filling.py` decides what fits before it reads.
 5. Under a rate limit, the response contains no records until the limit allows their delivery, and tells the client how
    long to wait.
 6. A partition whose messages are only in the object store is read in the background, and never delays the other
@@ -33,6 +33,7 @@ from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.epochs import problem_of_epoch
 from magnetar.kafka.partitions.fetch_sessions import Fetch, FetchSessions
 from magnetar.kafka.partitions.fetched import FetchedPartition, FetchedPartitions, TopicKey
+from magnetar.kafka.partitions.filling import fill
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.partitions.reader import PartitionRead
 from magnetar.kafka.partitions.topic_ids import TopicIds
@@ -56,10 +57,6 @@ OPEN_ALL_S = 2.0
 After that, the shards continue to open concurrently in the background, and the client gets the data of the other
 partitions.
 """
-READ_S = 5.0
-"""The timeout for reading one partition from bookies."""
-READ_ALL_S = 10.0
-"""After this time a request reads no further partitions. Clients start with other partitions in the next request."""
 SLICE = 100
 """The number of due partitions handled between yields, which takes about 1 ms."""
 OPENED_AT_ONCE = 32
@@ -69,17 +66,6 @@ GATHER_S = 0.02
 """The pause between reads for a client that waits for more than one message, to avoid one read per message."""
 ERROR_PAUSE_S = 0.1
 """The minimum interval between two responses to a client that contain errors and no messages."""
-READ_AT_ONCE = 8
-"""The number of partitions that are read concurrently.
-
-A higher number would read data that does not fit into the response.
-"""
-TAIL_READS_MAX = 32
-"""Up to this many partitions are read one after another if the client has nearly caught up with each of them.
-
-Such reads do not wait for bookies. Concurrent reads would take several iterations of the event loop, each of which may
-be long on a busy broker.
-"""
 
 Reads: TypeAlias = dict[FetchedPartition, PartitionRead]
 
@@ -148,7 +134,7 @@ class FetchRequests:
         capacity_bytes = _limit_to_portion(reservations, taken, capacity_bytes)
         errors_from_s = self._failed_s.get(request.connection, -inf) + ERROR_PAUSE_S
         while True:
-            await self._read(taken, capacity_bytes)
+            await fill(taken, capacity_bytes, self._converted)
             size_bytes = sum(read.size_bytes for read in taken)
             has_errors = any(read.error is not ErrorCode.NONE for read in taken)
             is_ready = (
@@ -157,7 +143,7 @@ class FetchRequests:
                 or (has_errors and loop.time() >= errors_from_s)
             )
             due_s = min(until_s, errors_from_s) if has_errors else until_s
-            if is_ready or not await _changed(taken, partitions, due_s):
+            if is_ready or loop.time() >= due_s or not await _changed(taken, partitions, due_s):
                 break
             if body["min_bytes"] > 1:
                 await asyncio.sleep(GATHER_S)
@@ -237,34 +223,6 @@ class FetchRequests:
         except (MetadataError, TimeoutError):
             return ErrorCode.NOT_LEADER_OR_FOLLOWER
 
-    async def _read(self, reads: list[PartitionRead], capacity_bytes: int) -> None:
-        waiting = [read for read in reads if read.has_more]
-        left_bytes = capacity_bytes - sum(read.size_bytes for read in reads)
-        loop = asyncio.get_running_loop()
-        until_s = loop.time() + READ_ALL_S
-        at_once = 1 if len(waiting) <= TAIL_READS_MAX and all(read.is_at_tail for read in waiting) else READ_AT_ONCE
-        for start in range(0, len(waiting), at_once):
-            if left_bytes <= 0 or (start and loop.time() >= until_s):
-                return
-            needs_one = left_bytes == capacity_bytes
-            together = waiting[start : start + at_once]
-            before_bytes = sum(read.size_bytes for read in together)
-            first, *others = together
-            share_bytes = left_bytes // (len(others) + 1)
-            reading = self._read_one(first, share_bytes, needs_one)
-            if others:
-                await asyncio.gather(reading, *(self._read_one(read, share_bytes, False) for read in others))
-            else:
-                await reading
-            left_bytes -= sum(read.size_bytes for read in together) - before_bytes
-
-    async def _read_one(self, read: PartitionRead, capacity_bytes: int, needs_one: bool) -> None:
-        try:
-            async with asyncio.timeout(READ_S):
-                await read.read(capacity_bytes, self._converted, needs_one=needs_one)
-        except TimeoutError:
-            read.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
-
     def _count(self, reads: list[PartitionRead]) -> None:
         for read in reads:
             if read.shard is not None and read.size_bytes:
@@ -275,8 +233,7 @@ async def _responses(fetch: Fetch, reads: Reads, version: int) -> list[Message]:
     """Builds the topics of the response. An incremental response has only the partitions with news."""
     settled: dict[FetchedPartition, Message] = {}
     news: dict[TopicKey, list[Message | None]] = {}
-    # A session reads its partitions in this order next time, so a full response does not starve the others.
-    async for one in in_slices(sorted(reads, key=lambda one: reads[one].size_bytes > 0), SLICE):
+    async for one in in_slices(reads, SLICE):
         settled[one], is_news = fetch.partitions.settle(one, reads[one], version)
         if is_news:
             news.setdefault(one.key, []).append(settled[one])
@@ -329,7 +286,7 @@ def _pay(reservations: Reservations, reads: list[PartitionRead]) -> float:
 async def _changed(reads: list[PartitionRead], partitions: FetchedPartitions, until_s: float) -> bool:
     """Waits until a shard has data to read or is released, or a parked partition is due. Returns False on timeout."""
     changed = partitions.changed
-    cold_reads = [read.cold_read for read in reads if read.cold_read is not None]
+    cold_reads = {read.cold_read for read in reads if read.cold_read is not None}
 
     def wake(_: object) -> None:
         changed.set()

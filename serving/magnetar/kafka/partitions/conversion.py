@@ -25,6 +25,8 @@ BATCH_BYTES = 230
 
 For a batch with one message, this often exceeds the size of the records.
 """
+TOPICS_MAX = 10_000
+"""The number of topics whose growth is remembered."""
 
 _Key = tuple[int, int, int, bytes, int, int]
 """The shard, and a batch's first offset, count and present messages. Compaction changes at least one of these.
@@ -41,6 +43,18 @@ class ConvertedBatches:
         self._kept_bytes_max = kept_bytes_max
         self._kept: OrderedDict[_Key, bytes] = OrderedDict()
         self._converting: dict[_Key, asyncio.Task[bytes]] = {}
+        self._growth: dict[str, float] = {}
+
+    def growth(self, topic: str) -> float:
+        """Returns the factor, at least 1, by which the topic's last delivered batches were larger than stored."""
+        return self._growth.get(topic, 1.0)
+
+    def note_growth(self, topic: str, stored_bytes: int, sent_bytes: int) -> None:
+        self._growth.pop(topic, None)
+        if sent_bytes > stored_bytes > 0:
+            self._growth[topic] = sent_bytes / stored_bytes
+            if len(self._growth) > TOPICS_MAX:
+                del self._growth[next(iter(self._growth))]
 
     async def records(self, shard_id: int, batch: EntryBatch, publish_time_us: int, epoch: int = NO_EPOCH) -> bytes:
         """Returns a stored batch's messages as Kafka record batches with their offsets. Raises MalformedBatch."""

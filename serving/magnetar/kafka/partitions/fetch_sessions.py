@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from magnetar.kafka.partitions.fetched import PARKED_MIN, FetchedPartition, FetchedPartitions, TopicKey, key_of
+from magnetar.kafka.partitions.fetched import FetchedPartition, FetchedPartitions, TopicKey, key_of
 from magnetar.kafka.protocol.apis import KafkaConnection, KafkaRequest
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.wire.names import NAME_LENGTH_MAX
@@ -81,7 +81,7 @@ class FetchSessions:
     def _begin_full(self, request: KafkaRequest, known: _Remembered | None, *, wants_session: bool) -> Fetch:
         topics = request.body["topics"]
         size, before = sum([len(topic["partitions"]) for topic in topics]), known.partitions.size if known else 0
-        is_worthwhile = size >= (1 if wants_session else PARKED_MIN)
+        is_worthwhile = size >= (1 if wants_session else 2)  # Two partitions have a reading order to remember.
         if not is_worthwhile or self._size - before + size > PARTITIONS_MAX or not _has_valid_names(request):
             if known is not None:
                 self._forget(known)

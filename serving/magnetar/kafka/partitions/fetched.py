@@ -5,6 +5,9 @@ parked once a response finds its client at the end. A parked partition keeps tha
 the client asks for something else, when its log grows, or when its shard is released. No event reports the remaining
 changes, such as permissions and the start of the log, so `wake_outdated` looks for them once a second.
 
+Due partitions are read in the order in which they were last served, so a full response starves none of them. The order
+of the request would not do: librdkafka rotates it with each request, even if a rate limit has emptied the response.
+
 Records are never delivered from a parked partition, so a delivery is always checked against the current state.
 """
 
@@ -13,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from math import inf
+from operator import attrgetter
 from typing import TypeAlias
 
 from magnetar.kafka.partitions.reader import PartitionRead
@@ -41,9 +45,10 @@ class FetchedPartition:
         shard: The shard at which the partition was last parked.
         idle_response: The response with which it was parked.
         reported: The offsets in the last response. None before the first response, and after an error.
+        turn: Rises whenever the partition gets records or an error, above that of all other partitions.
     """
 
-    __slots__ = ("_woken", "asked", "idle_response", "is_parked", "key", "listed_in", "reported", "shard")
+    __slots__ = ("_woken", "asked", "idle_response", "is_parked", "key", "listed_in", "reported", "shard", "turn")
 
     def __init__(self, key: TopicKey, asked: Message, woken: Callable[[FetchedPartition], None]) -> None:
         self.key, self.asked, self._woken = key, asked, woken
@@ -52,6 +57,7 @@ class FetchedPartition:
         self.reported: tuple[int, int, int] | None = None
         self.is_parked = False
         self.listed_in = 0
+        self.turn = 0
 
     def park(self, shard: ServedShard, response: Message) -> None:
         self.shard, self.idle_response, self.is_parked = shard, response, True
@@ -82,8 +88,8 @@ class FetchedPartitions:
         self._may_park = may_park
         self._topics: dict[TopicKey, dict[int, FetchedPartition]] = {}
         self._due: dict[FetchedPartition, None] = {}
-        """The due partitions that the current request has not taken, in the order in which to read them."""
-        self._listings = 0
+        """The due partitions that the current request has not taken."""
+        self._listings = self._turns = 0
         self._checked_s = -inf
 
     def __iter__(self) -> Iterator[FetchedPartition]:
@@ -131,14 +137,16 @@ class FetchedPartitions:
                 self._remove(key_of(topic), number)
 
     def take_due(self) -> list[FetchedPartition]:
-        """Returns the due partitions. Pass each of them to `settle` before the next request."""
+        """Returns the due partitions in reading order. Pass each of them to `settle` before the next request."""
         due, self._due = self._due, {}
-        return list(due)
+        return sorted(due, key=_TURN)
 
     def settle(self, one: FetchedPartition, read: PartitionRead, version: int) -> tuple[Message, bool]:
         """Returns the response for a partition, and whether it has news for a session. Parks it if it is idle."""
         response, before = read.build_response(), one.reported
         one.reported = None if "error_code" in response else _offsets(response)
+        if read.size_bytes or one.reported is None:
+            one.turn = self._turns = self._turns + 1
         if self._topics.get(one.key, _NONE).get(read.number) is one:
             is_idle = read.is_idle_at(one.asked["fetch_offset"])
             if is_idle and read.shard is not None and self._may_park and self.size >= PARKED_MIN:
@@ -190,6 +198,7 @@ class FetchedPartitions:
 
 
 _NONE: dict[int, FetchedPartition] = {}
+_TURN = attrgetter("turn")
 
 
 def _offsets(response: Message) -> tuple[int, int, int]:

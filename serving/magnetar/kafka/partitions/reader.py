@@ -51,7 +51,9 @@ class PartitionRead:
         error: The error to return instead of records.
         is_full: Whether more data is available than fits into the response.
         messages_max: No further batch is added once this many messages have been read.
-        cold_read: The read from the object store that this partition waits for. It outlives the request.
+        cold_read: The read from the object store that this partition waits for. It outlives the request. It can be
+            the read of another partition, if this one waits for its turn.
+        reads_ahead: Whether to read more than fits into the response, for the client's next request.
     """
 
     def __init__(
@@ -85,7 +87,9 @@ class PartitionRead:
             self._view, self.shard = LogView(shard, uncommitted), shard
         self.is_full = False
         self.cold_read: asyncio.Future[list[StoredEntry]] | None = None
+        self.reads_ahead = True
         self._size_bytes_max = size_bytes_max
+        self._stored_bytes = 0
         self._limit_bytes = 0
         self._batches = self._joined = 0
         self._pieces: list[bytes | memoryview] = []
@@ -110,6 +114,29 @@ class PartitionRead:
         shard_log = self.shard.log
         return shard_log.end_offset - self.next_offset < BATCHES_AT_ONCE and shard_log.is_cached(self.next_offset)
 
+    @property
+    def is_cold(self) -> bool:
+        """Whether a read would start another read from the object store."""
+        if self.shard is None or self.shard.released.is_set():
+            return False
+        archive = self.shard.log.archive
+        return archive.is_cold(self.next_offset) and not archive.has_fetch(self.next_offset)
+
+    @property
+    def room_bytes(self) -> int:
+        """How much more the client accepts from this partition."""
+        return self._size_bytes_max - self.size_bytes
+
+    def expected_bytes(self, converted: ConvertedBatches) -> int:
+        """Estimates, without reading, the size of the remaining messages that the rate limits allow."""
+        assert self.shard is not None
+        shard_log = self.shard.log
+        messages = shard_log.end_offset - self.next_offset
+        if messages <= 0 or self.next_offset < shard_log.kept_from:
+            return 0
+        allowed = min(max(self.messages_max - self.messages, 1) / messages, 1)
+        return int(allowed * shard_log.backlog_bytes(self.next_offset) * converted.growth(self.shard.topic))
+
     def is_idle_at(self, offset: int) -> bool:
         """Returns whether a request for this offset finds nothing until the log grows or the shard is released."""
         is_unread = self.next_offset == offset and not self.is_full and self.cold_read is None
@@ -129,9 +156,13 @@ class PartitionRead:
             if self.next_offset < shard.log.kept_from:
                 self.fail(ErrorCode.OFFSET_OUT_OF_RANGE)
                 return
-            capacity_bytes = min(capacity_bytes, self._size_bytes_max - self.size_bytes)
+            capacity_bytes = min(capacity_bytes, self.room_bytes)
             self._limit_bytes, self._needs_one = self.size_bytes + capacity_bytes, needs_one
-            await self._add_batches(shard, max(capacity_bytes, 1), converted)
+            if self.messages_max < shard.log.end_offset - self.next_offset:
+                capacity_bytes = min(capacity_bytes, self.expected_bytes(converted))
+            await self._add_batches(shard, max(int(capacity_bytes / converted.growth(shard.topic)), 1), converted)
+            if self._stored_bytes:
+                converted.note_growth(shard.topic, self._stored_bytes, self.size_bytes)
             if self._sent_to < self.next_offset and not self.is_full:
                 await self._pass_gap(converted)
         except OffsetTrimmed:
@@ -167,11 +198,7 @@ class PartitionRead:
         loop = asyncio.get_running_loop()
         due_s = loop.time() + GAP_S
         for _ in range(GAP_READS_MAX):
-            if shard.log.archive.is_cold(self.next_offset):
-                self.cold_read = shard.log.archive.fetch(self.next_offset)
-                entries = self.cold_read.result() if self.cold_read.done() else []
-            else:
-                entries = await self._view.read(self.next_offset, read_bytes)
+            entries = await self._entries(shard, read_bytes)
             for entry in entries:
                 if not await self._add_entry(shard, entry, converted):
                     self.is_full = True
@@ -180,6 +207,14 @@ class PartitionRead:
                 return
             self.next_offset = Gaps(self._view).note(self._sent_to, self.next_offset).stop
             read_bytes = max(read_bytes, GAP_READ_BYTES)
+
+    async def _entries(self, shard: ServedShard, read_bytes: int) -> list[StoredEntry]:
+        """Returns the next entries, or [] while they are being read from the object store."""
+        archive, offset = shard.log.archive, self.next_offset
+        if archive.is_cold(offset) or (not self.reads_ahead and archive.has_fetch(offset)):
+            self.cold_read = archive.fetch(offset, None if self.reads_ahead else read_bytes)
+            return self.cold_read.result() if self.cold_read.done() else []
+        return await self._view.read(offset, read_bytes, reads_ahead=self.reads_ahead)
 
     async def _add_entry(self, shard: ServedShard, entry: StoredEntry, converted: ConvertedBatches) -> bool:
         """Adds the batches of the entry. Returns False if a batch did not fit."""
@@ -194,11 +229,14 @@ class PartitionRead:
             epoch = self._epochs.at(end_offset - 1)
             if (records := _stored_records(batch)) is not None:
                 pieces = placed(records, batch.first_offset, epoch)
+            elif self._is_too_large(batch, converted.growth(shard.topic)):
+                return False
             else:
                 pieces = (await converted.records(shard.shard_id, batch, entry.publish_time_us, epoch),)
             if not self._add(pieces, end_offset):
                 return False
             self.messages += batch.count
+            self._stored_bytes += len(batch.batch)
             self._batches += 1
             if self._batches % BATCHES_AT_ONCE == 0:
                 self._pieces[self._joined :] = [b"".join(self._pieces[self._joined :])]
@@ -207,6 +245,11 @@ class PartitionRead:
         if self.next_offset < entry.end_offset:
             self.next_offset, self._gap_time_us = entry.end_offset, entry.publish_time_us
         return True
+
+    def _is_too_large(self, batch: EntryBatch, growth: float) -> bool:
+        """Returns whether a further batch of this partition is unlikely to fit once it has been converted."""
+        is_whole = not batch.selection and not batch.present
+        return is_whole and self.size_bytes > 0 and self.size_bytes + growth * len(batch.batch) > self._limit_bytes
 
     async def _pass_gap(self, converted: ConvertedBatches) -> None:
         """Moves the client past the gap at which the read has ended, unless its next request can do that better."""

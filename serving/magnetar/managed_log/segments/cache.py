@@ -19,6 +19,12 @@ CATCH_UP_PART = 0.25
 ENTRY_BYTES_OVERHEAD = 512
 """The approximate memory cost of an entry in addition to its batches."""
 
+READERS_WINDOW = 2
+"""A shard counts as catching up until this many times the size of the catch-up region has been read after it.
+
+The shards that have entries in the region would be too few, because many readers evict each other's entries.
+"""
+
 _TRIM_HEAD_AT = 256
 
 
@@ -134,6 +140,9 @@ class ReadCache:
         catch_up_bytes = int(capacity_bytes * catch_up_part)
         self._tail = _Region(capacity_bytes - catch_up_bytes)
         self._catch_up = _Region(catch_up_bytes)
+        self._read_bytes = 0
+        self._catching_up: OrderedDict[int, int] = OrderedDict()
+        """The value of `_read_bytes` at each shard's last catch-up read, in ascending order."""
         self.hits = 0
         self.misses = 0
 
@@ -147,13 +156,23 @@ class ReadCache:
 
         Entries read further ahead would be evicted before they are used.
         """
-        return self._catch_up.capacity_bytes // 2 // max(1, len(self._catch_up.runs))
+        return self._catch_up.capacity_bytes // 2 // max(1, len(self._catching_up))
 
     def put_appended(self, shard_id: int, entry: StoredEntry) -> None:
         self._tail.put(shard_id, entry)
 
     def put_read(self, shard_id: int, entry: StoredEntry) -> None:
         self._catch_up.put(shard_id, entry)
+        self._read_bytes += entry.size + ENTRY_BYTES_OVERHEAD
+        self._note_catching_up(shard_id)
+
+    def _note_catching_up(self, shard_id: int) -> None:
+        shards = self._catching_up
+        shards[shard_id] = self._read_bytes
+        shards.move_to_end(shard_id)
+        since_bytes = self._read_bytes - READERS_WINDOW * self._catch_up.capacity_bytes
+        while next(iter(shards.values())) < since_bytes:
+            shards.popitem(last=False)
 
     def get(self, shard_id: int, offset: int, max_bytes: int) -> list[StoredEntry]:
         """Returns consecutive entries, starting with the entry that holds the offset, until `max_bytes` is reached.
@@ -174,6 +193,7 @@ class ReadCache:
             self.hits += 1
         else:
             self.misses += 1
+            self._note_catching_up(shard_id)
         return found
 
     def has(self, shard_id: int, offset: int) -> bool:
@@ -183,6 +203,7 @@ class ReadCache:
     def forget(self, shard_id: int) -> None:
         self._tail.forget(shard_id)
         self._catch_up.forget(shard_id)
+        self._catching_up.pop(shard_id, None)
 
     @staticmethod
     def _following(region: _Region, shard_id: int, offset: int, max_bytes: int) -> list[StoredEntry]:

@@ -71,7 +71,8 @@ class EntryIndex:
         low = self._ids[at - 1]
         if self._offsets[at - 1] == offset:
             return Bracket(low, low + 1)
-        return Bracket(low, self._ids[at] if at < len(self._ids) else end_entry)
+        high = self._ids[at] if at < len(self._ids) else end_entry
+        return Bracket(low, min([high, *(one for first, one in self._recent.items() if first > offset and one > low)]))
 
     def since(self, time_us: int, end_entry: int) -> Bracket:
         """Returns the range that contains the first entry published at or after the time.

@@ -18,10 +18,13 @@ from magnetar.managed_log.segments.gaps import CompactedEntry, gaps_in
 from magnetar.metadata.model.records import ShardState
 from magnetar.node.rpc import RpcError
 from magnetar.shard.dispatch.dispatcher import Deliver, Dispatch, LoadedBatch, Notice, Read
+from magnetar.tier.objects import BLOCK_BYTES
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import only_subscription
 
 READ_BYTES_MAX = 1 << 20
+READ_BYTES_MIN = 128 << 10
+"""The size to which reads shrink while many shards are catching up, because each dispatcher keeps its last read."""
 RETRY_FIRST_S = 0.05
 RETRY_MAX_S = 2.0
 
@@ -133,9 +136,14 @@ class DispatchTask:
         return delivered, read
 
     async def _read(self, read: Read, *, is_last_try: bool, yields: bool) -> None:
-        core = self.core
+        core, size_bytes = self.core, READ_BYTES_MAX
+        # A crowded cache would evict the entries before a consumer that has no capacity now asks for them again.
+        is_costly = self._log.is_cache_crowded and not self._log.is_cached(read.offset)
+        if is_costly:
+            least_bytes = BLOCK_BYTES if self._log.archive.is_cold(read.offset) else READ_BYTES_MIN
+            size_bytes = min(max(self._log.cache_share_bytes, least_bytes), READ_BYTES_MAX)
         try:
-            entries = await self._log.read(read.offset, max_bytes=READ_BYTES_MAX, tail=read.tail)
+            entries = await self._log.read(read.offset, max_bytes=size_bytes, tail=read.tail)
             if not entries or not entries[0].first_offset <= read.offset < entries[-1].end_offset:
                 raise ReadFailed(f"the log returned no entry for the requested offset (offset=`{read.offset}`)")
         except OffsetTrimmed as trimmed:
@@ -164,7 +172,7 @@ class DispatchTask:
                 core.read_failed(read)
                 log.warning("skipping messages that no bookie has", shard=self._log.shard_id, entry=repr(entries[0]))
                 self._passed([(entries[0].first_offset, entries[0].end_offset)])
-            elif core.has_capacity:
+            elif core.has_capacity or is_costly:
                 batches = loaded_batches(entries)
                 if gaps := gaps_in(entries):
                     self._passed(gaps)
