@@ -213,7 +213,8 @@ def decode_pulsar(data: bytes) -> None:
     extensions = [*incoming.extensions, (batch.PULSAR, encode_details(incoming.details))]
     stored = batch.encode_batch(incoming.columns, **SENDER | {"last": 1 << 20}, extensions=extensions)
     content = Outgoing(stored, 0, 1 << 30).whole()
-    assert envelope.encryption_keys or [value for _, value in messages_in(content)] == incoming.columns.payloads
+    is_opaque = envelope.encryption_keys or incoming.chunk
+    assert is_opaque or [value for _, value in messages_in(content)] == incoming.columns.payloads
 
 
 def pulsar_seeds() -> Iterator[bytes]:

@@ -114,11 +114,11 @@ async def test_only_a_small_and_supported_hello_opens_a_connection(broker, dial,
     for reason, fields in (
         ("too old", {"protocol_version": 6}),
         ("proxy", {"proxied_principal": "someone"}),
-        ("use a token", {"method": "basic"}),
-        ("use a token", {"method": "tls"}),
     ):
         with pytest.raises(Refused, match=reason):
             await dial(broker, **fields)
+    for method in "basic", "tls":  # Without access control, credentials are ignored.
+        await dial(broker, method=method, credential=b"admin:123456")
     for data, login_s in (command("open_producer", topic="orders"), 100), (b"\0\x10\0\0", 100), (b"\0", 0.01):
         monkeypatch.setattr(connection, "LOGIN_S", login_s)
         with closing(await RawClient.open(address_of(broker))) as client:

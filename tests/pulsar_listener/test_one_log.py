@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from magnetar.client import LATEST
+from magnetar.pulsar.translation.inward import PLAIN_BYTES_MAX
 
 TOPIC = "orders"
 TIME_MS = 1_700_000_000_000
@@ -116,13 +117,21 @@ async def test_the_largest_message_of_either_protocol_reaches_the_other(native, 
     assert await read(2) == await read_natively(native) == [(value, None, {}), (value + bytes(100), None, {})]
 
 
-@pytest.mark.parametrize("cause", ["chunks", "too large before compression"])
-async def test_a_refused_send_fails_at_once_and_leaves_nothing_behind(native, pulsar, pulsar_client, cause):
+async def test_a_compressed_message_may_exceed_the_size_limit_before_compression(native, pulsar, pulsar_client, read):
+    value = b"0123456789" * 700_000
+    producer = await asyncio.to_thread(
+        pulsar_client.create_producer, TOPIC, compression_type=pulsar.CompressionType.LZ4
+    )
+    await asyncio.to_thread(producer.send, value, event_timestamp=TIME_MS)
+    assert await read_natively(native) == [(value, None, {})]
+    assert [one[0] for one in await read(1)] == [value]
+
+
+async def test_a_refused_send_fails_at_once_and_leaves_nothing_behind(native, pulsar, pulsar_client):
     def run():
-        options = {"chunking_enabled": True} if cause == "chunks" else {"compression_type": pulsar.CompressionType.ZSTD}
-        producer = pulsar_client.create_producer(TOPIC, **options)
+        producer = pulsar_client.create_producer(TOPIC, compression_type=pulsar.CompressionType.ZSTD)
         with pytest.raises(pulsar.ChecksumError):
-            producer.send(bytes(6 << 20))
+            producer.send(bytes(PLAIN_BYTES_MAX + 1))
         producer.send(b"next")
         producer.close()
 

@@ -59,8 +59,9 @@ async def test_a_name_is_busy_until_its_connection_ends(broker, raw, dial, regis
     other = await dial(broker)
     await raw.producer(TOPIC, name="any name: é")
     await raw.producer(TOPIC, name="any name: é")  # A client repeats a request that has timed out.
-    with pytest.raises(Refused) as refused:
-        await other.producer(TOPIC, name="any name: é", attempt=1)
+    async with raw.answering_pings():
+        with pytest.raises(Refused) as refused:
+            await other.producer(TOPIC, name="any name: é", attempt=1)
     assert refused.value.code == ErrorCode.PRODUCER_BUSY
     raw.close()
     await eventually(lambda: not registry.get_sample_value("magnetar_pulsar_producers"))

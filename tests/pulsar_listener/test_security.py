@@ -140,3 +140,27 @@ async def test_pulsars_client_uses_tls_and_renews_its_token(cluster, broker, acc
         assert not served.is_closed
     finally:
         await asyncio.to_thread(client.close)
+
+
+async def test_a_grant_applies_to_the_escaped_name_and_a_password_may_be_a_token(broker, access, dial):
+    secret = (await access.tokens.create("odd", expires=HOUR)).secret
+    await access.grant("token:odd", "a%3Ab", ["produce"])
+    await access.grant("token:odd", "a%3Ab", ["consume"], subscriptions="s%230")
+    raw = await dial(broker, method="basic", credential=f"anyone:{secret}".encode())
+    await raw.producer("a:b")
+    await raw.ask("subscribe", topic="a:b", subscription="s#0", type="SHARED", durable=False)
+    assert (await raw.ask("find_owner", topic="persistent://public/default/a.*")).url  # Java's pattern consumer
+    for kind, fields in [
+        ("open_producer", {"topic": "a%3Ab"}),
+        ("open_producer", {"topic": "non-persistent://public/default/a:b"}),
+        ("subscribe", {"topic": "a:b", "subscription": "s%230"}),
+    ]:
+        with pytest.raises(Refused) as refused:
+            await raw.ask(kind, **fields)
+        assert refused.value.code == ErrorCode.NOT_AUTHORIZED
+    assert list((await raw.ask("watch_topics", namespace="public/default", pattern=".*")).topics) == [
+        "persistent://public/default/a:b"
+    ]
+    for method in "basic", "tls":
+        with pytest.raises(Refused):
+            await dial(broker, method=method, credential=b"admin:123456")

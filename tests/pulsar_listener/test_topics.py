@@ -24,7 +24,7 @@ def test_only_a_canonical_number_makes_a_name_that_of_a_partition():
     assert parse_name("persistent://t/n/x-partition-30") == Name("t/n/x", 30)
     for topic in "t/n/x", "t/n/x-partition-03", "t/n/x-partition-0-mail-DLQ":
         assert parse_name(str(Name(topic))) == Name(topic)
-    for text in "non-persistent://t/n/x", "persistent://t/c/n/x", "a:b", "", "x-partition-1-partition-2":
+    for text in "t/x", "persistent://t//x", ":" * 400, "", "x-partition-1-partition-2":
         with pytest.raises(Refusal):
             parse_name(text)
 
@@ -86,18 +86,16 @@ async def test_unsupported_requests_are_refused_without_closing_the_connection(r
     for reason, kind, fields in (
         ("Pulsar clients cannot use a topic whose shards split", "open_producer", {"topic": "elastic"}),
         ("topics share", "open_producer", {"topic": "reserved"}),
-        ("access modes", "open_producer", {"topic": TOPIC, "exclusivity": 1}),
-        ("non-persistent", "count_partitions", {"topic": f"non-persistent://{TOPIC}"}),
         ("listener names", "find_owner", {"topic": TOPIC, "listener": "inner"}),
         ("transactions", "open_coordinator", {}),
         ("transactions", "begin_transaction", {}),
         ("transactions", "count_partitions", {"topic": "persistent://pulsar/system/transaction_coordinator_assign"}),
-        ("poll", "watch_topics", {}),
+        ("poll", "watch_topics", {"namespace": "public/default", "pattern": "(?!x).*"}),
     ):
         with pytest.raises(Refused, match=reason) as refused:
             await raw.ask(kind, **fields)
         assert refused.value.code == ErrorCode.NOT_ALLOWED
-    assert registry.get_sample_value("magnetar_pulsar_refusals_total", {"command": "open_producer"}) == 3
+    assert registry.get_sample_value("magnetar_pulsar_refusals_total", {"command": "open_producer"}) == 2
 
 
 async def test_nothing_is_stored_below_the_feature_level(cluster, dial):
@@ -109,7 +107,7 @@ async def test_nothing_is_stored_below_the_feature_level(cluster, dial):
     assert await broker.topics.find(TOPIC) is None
 
 
-@pytest.mark.parametrize("name", ["orders:eu", "persistent://t/cluster/n/x", "x-partition-1-partition-2"])
+@pytest.mark.parametrize("name", ["x" * 1001, "x-partition-1-partition-2"], ids=["long", "nested"])
 async def test_the_python_client_does_not_retry_an_invalid_name(pulsar_client, name):
     import pulsar
 

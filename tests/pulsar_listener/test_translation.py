@@ -13,7 +13,7 @@ from magnetar.broker.compaction import partitioners
 from magnetar.pulsar.producers.producer import table_id
 from magnetar.pulsar.protocol.errors import Refusal
 from magnetar.pulsar.protocol.frames import parse_content
-from magnetar.pulsar.translation.inward import MESSAGES_MAX, translate
+from magnetar.pulsar.translation.inward import MESSAGES_MAX, PLAIN_BYTES_MAX, translate
 from magnetar.pulsar.translation.outward import Outgoing
 from magnetar.shard.geo import pieces
 from magnetar.shard.producers.frontier import Frontiers
@@ -114,7 +114,8 @@ def test_the_stored_format_is_fixed():
 
 def test_an_empty_message_is_a_batch_of_one_so_that_go_does_not_discard_it():
     for batch in stored(send_content(b"")), encode_batch(Columns([b""]), **SENDER):
-        assert parse_content(memoryview(outgoing(batch).lone(0)))[0].batch_size == 1
+        assert parse_content(memoryview(Outgoing(batch, 0, BYTES_MAX, "Pulsar Go").lone(0)))[0].batch_size == 1
+        assert not parse_content(memoryview(outgoing(batch).lone(0)))[0].HasField("batch_size")
     assert outgoing(stored(send_content(b"x"))).batch_size == 0
 
 
@@ -164,7 +165,7 @@ def test_a_codec_yields_exactly_the_declared_size_and_allocates_no_more(name):
     with pytest.raises(Refusal, match="declared size"):
         stored(send_content(compress(b"abc"), codec=codec, plain_bytes=4))
     inflating = compress(bytes(8 << 20))
-    contents = [send_content(inflating, codec=codec, plain_bytes=size) for size in (0, 100, 8 << 20)]
+    contents = [send_content(inflating, codec=codec, plain_bytes=size) for size in (0, 100, PLAIN_BYTES_MAX + 1)]
     tracemalloc.start()
     try:
         for content in contents:
@@ -178,7 +179,8 @@ def test_a_codec_yields_exactly_the_declared_size_and_allocates_no_more(name):
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ({"chunk_count": 2}, "chunked"),
+        ({"chunk_count": 2, "chunk_index": 2}, "invalid index"),
+        ({"chunk_count": 2, "chunked_bytes": 1 << 30}, "send less"),
         ({"transaction_low": 0}, "transactions"),
         ({"source_cluster": b"east"}, "geo-replication"),
         ({"codec": 9}, "compression type"),

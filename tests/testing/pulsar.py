@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
 from magnetar.pulsar.protocol.frames import content_of, frame, parse_content, parse_frame
@@ -113,6 +114,18 @@ class RawClient:
         """Waits until the broker has handled, or has started to handle, all earlier commands."""
         self.tell("ping")
         await self.receive("pong")
+
+    @asynccontextmanager
+    async def answering_pings(self) -> AsyncIterator[None]:
+        """Reads in the background, as a real client does. Otherwise the broker may take this client for frozen."""
+        reading = asyncio.create_task(self.receive("nothing"))
+        try:
+            yield
+            await asyncio.sleep(0)
+        finally:
+            reading.cancel()
+            with suppress(asyncio.CancelledError):
+                await reading
 
     async def producer(self, topic: str, producer_id: int = 0, **fields: Any) -> pb.ProducerOpened:
         return await self.ask("open_producer", topic=topic, producer_id=producer_id, **fields)

@@ -15,7 +15,7 @@ from enum import Enum
 from typing import Any, Protocol, TypeAlias
 
 from magnetar.metadata.model.access_records import Action
-from magnetar.wire.names import NAME_LENGTH_MAX, SCHEDULE_SUFFIX, InvalidName, TopicName
+from magnetar.wire.names import ESCAPED_LENGTH_MAX, SCHEDULE_SUFFIX, InvalidName, TopicName
 
 ANONYMOUS = "anonymous"
 SERVER_ROLES = frozenset({"broker", "bookie", "metadata"})
@@ -266,7 +266,7 @@ def _full_name(topic: str) -> str:
         return topic  # No grant covers an invalid name, and the handler rejects it.
 
 
-_SHOWN_MAX = 3 * NAME_LENGTH_MAX + 2
+_SHOWN_MAX = 3 * ESCAPED_LENGTH_MAX + 2
 
 _SERVERS_ONLY = "only servers of the cluster may make this call: connect to internal_listen with a server certificate"
 

@@ -909,7 +909,7 @@ class RecommendedCommand(_message.Message):
     def __init__(self, arguments: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeShardRequest(_message.Message):
-    __slots__ = ("topic", "shard_id", "segments", "subscriptions", "ages", "causes", "positions", "open_only")
+    __slots__ = ("topic", "shard_id", "segments", "subscriptions", "ages", "causes", "positions", "open_only", "traffic", "last_batch")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     SEGMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -918,6 +918,8 @@ class DescribeShardRequest(_message.Message):
     CAUSES_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     OPEN_ONLY_FIELD_NUMBER: _ClassVar[int]
+    TRAFFIC_FIELD_NUMBER: _ClassVar[int]
+    LAST_BATCH_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_id: int
     segments: bool
@@ -926,23 +928,67 @@ class DescribeShardRequest(_message.Message):
     causes: bool
     positions: _containers.RepeatedScalarFieldContainer[int]
     open_only: bool
-    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., segments: bool = ..., subscriptions: _Optional[_Iterable[str]] = ..., ages: bool = ..., causes: bool = ..., positions: _Optional[_Iterable[int]] = ..., open_only: bool = ...) -> None: ...
+    traffic: bool
+    last_batch: bool
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., segments: bool = ..., subscriptions: _Optional[_Iterable[str]] = ..., ages: bool = ..., causes: bool = ..., positions: _Optional[_Iterable[int]] = ..., open_only: bool = ..., traffic: bool = ..., last_batch: bool = ...) -> None: ...
 
 class DescribeShardResponse(_message.Message):
-    __slots__ = ("shard", "subscriptions", "causes", "positions", "ages_s", "idle")
+    __slots__ = ("shard", "subscriptions", "causes", "positions", "ages_s", "idle", "traffic", "last_batch")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     CAUSES_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     AGES_S_FIELD_NUMBER: _ClassVar[int]
     IDLE_FIELD_NUMBER: _ClassVar[int]
+    TRAFFIC_FIELD_NUMBER: _ClassVar[int]
+    LAST_BATCH_FIELD_NUMBER: _ClassVar[int]
     shard: ShardDescription
     subscriptions: _containers.RepeatedCompositeFieldContainer[SubscriptionDescription]
     causes: _containers.RepeatedCompositeFieldContainer[Cause]
     positions: _containers.RepeatedCompositeFieldContainer[CursorDescription]
     ages_s: _containers.RepeatedScalarFieldContainer[float]
     idle: bool
-    def __init__(self, shard: _Optional[_Union[ShardDescription, _Mapping]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., ages_s: _Optional[_Iterable[float]] = ..., idle: bool = ...) -> None: ...
+    traffic: ShardTraffic
+    last_batch: PeekedBatch
+    def __init__(self, shard: _Optional[_Union[ShardDescription, _Mapping]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., ages_s: _Optional[_Iterable[float]] = ..., idle: bool = ..., traffic: _Optional[_Union[ShardTraffic, _Mapping]] = ..., last_batch: _Optional[_Union[PeekedBatch, _Mapping]] = ...) -> None: ...
+
+class ShardTraffic(_message.Message):
+    __slots__ = ("published", "producers", "subscriptions", "created_us", "lost_ends")
+    PUBLISHED_FIELD_NUMBER: _ClassVar[int]
+    PRODUCERS_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
+    CREATED_US_FIELD_NUMBER: _ClassVar[int]
+    LOST_ENDS_FIELD_NUMBER: _ClassVar[int]
+    published: Throughput
+    producers: _containers.RepeatedScalarFieldContainer[str]
+    subscriptions: _containers.RepeatedCompositeFieldContainer[SubscriptionTraffic]
+    created_us: int
+    lost_ends: int
+    def __init__(self, published: _Optional[_Union[Throughput, _Mapping]] = ..., producers: _Optional[_Iterable[str]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionTraffic, _Mapping]]] = ..., created_us: _Optional[int] = ..., lost_ends: _Optional[int] = ...) -> None: ...
+
+class SubscriptionTraffic(_message.Message):
+    __slots__ = ("delivered", "delayed_messages", "delivered_us", "acknowledged_us")
+    DELIVERED_FIELD_NUMBER: _ClassVar[int]
+    DELAYED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    DELIVERED_US_FIELD_NUMBER: _ClassVar[int]
+    ACKNOWLEDGED_US_FIELD_NUMBER: _ClassVar[int]
+    delivered: Throughput
+    delayed_messages: int
+    delivered_us: int
+    acknowledged_us: int
+    def __init__(self, delivered: _Optional[_Union[Throughput, _Mapping]] = ..., delayed_messages: _Optional[int] = ..., delivered_us: _Optional[int] = ..., acknowledged_us: _Optional[int] = ...) -> None: ...
+
+class Throughput(_message.Message):
+    __slots__ = ("messages", "bytes", "messages_per_s", "bytes_per_s")
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    messages: int
+    bytes: int
+    messages_per_s: float
+    bytes_per_s: float
+    def __init__(self, messages: _Optional[int] = ..., bytes: _Optional[int] = ..., messages_per_s: _Optional[float] = ..., bytes_per_s: _Optional[float] = ...) -> None: ...
 
 class SettleSubscriptionRequest(_message.Message):
     __slots__ = ("topic", "shard_id", "subscription", "consumer")

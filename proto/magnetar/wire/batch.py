@@ -117,7 +117,6 @@ KEYED = 1
 DELIVER_AT = 1
 """Extension with the time before which queues do not deliver the messages (see `pulsar/extension.py`)."""
 SEQUENCES = 2
-CHUNK = 3
 SCHEMA_ID = 4
 TRANSACTION = 5
 ENCRYPTION_KEY = 6
@@ -138,6 +137,8 @@ IDEMPOTENCY = 14
 PULSAR = 15
 """Extension with what only Pulsar's clients read (see `pulsar/extension.py`)."""
 MUST_UNDERSTAND = 0x8000
+CHUNK = 3 | MUST_UNDERSTAND
+"""Extension that marks the only payload as a part of a larger message (see `pulsar/extension.py`)."""
 KAFKA_RECORDS = 9 | MUST_UNDERSTAND
 """Extension that marks the body as a Kafka record batch. Only brokers create such batches."""
 
@@ -432,13 +433,17 @@ class BatchBody:
         *,
         selection: bytes = selection.ALL,
         max_body_bytes: int = BODY_BYTES_MAX,
+        may_be_chunk: bool = False,
     ) -> None:
         """Validates the body and locates its columns, decompressing it if necessary.
 
         Args:
             header: The result of `parse_header` for these bytes, or None to parse and verify them here.
+            may_be_chunk: Whether the caller knows that a payload may be only a part of a message.
         """
-        self.header = parse_header(data) if header is None else header
+        self.header = header = parse_header(data) if header is None else header
+        if header.count == 1 and not may_be_chunk and _slots_end(header) < header.body_offset:
+            _check_no_chunk(data, header)
         self._block = _parse_body(bytes(data), self.header, max_body_bytes)
         self._narrow(selection)
 
@@ -602,10 +607,15 @@ def _check_extensions(data: bytes | memoryview, header: BatchHeader) -> None:
     if _slots_end(header) == header.body_offset or kafka_records_of(data) is not None:
         return
     for kind, _ in extensions(data, header):
-        if kind & MUST_UNDERSTAND:
+        if kind & MUST_UNDERSTAND and kind != CHUNK:
             raise UnknownExtension(
                 f"the batch requires an extension that this version does not support (type=`{kind & ~MUST_UNDERSTAND}`)"
             )
+
+
+def _check_no_chunk(data: bytes | memoryview, header: BatchHeader) -> None:
+    if kafka_records_of(data) is None and CHUNK in dict(extensions(data, header)):
+        raise MalformedBatch("the batch is a chunk of a large message, which only Pulsar's clients can put together")
 
 
 def _check_selection(chosen: bytes, count: int) -> None:

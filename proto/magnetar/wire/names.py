@@ -1,15 +1,20 @@
 """The rules for the names of topics, subscriptions and producers, and for IDs.
 
 Names are used unchanged in metadata store keys, file names and messages. A name therefore contains no separator, no
-whitespace and no character that needs escaping, and never starts with a dot.
+whitespace and no quotes, and never starts with a dot.
+
+Pulsar's clients may use any text as a name. `escaped` turns such a text into a name, in which `%` and two hexadecimal
+digits stand for each byte that a name cannot have. A text that is a plain name stays as it is.
 """
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from urllib.parse import unquote
 
 NAME_LENGTH_MAX = 249
+ESCAPED_LENGTH_MAX = 1_000
 DEFAULT_TENANT = "public"
 DEFAULT_NAMESPACE = "default"
 SCHEDULE_SUFFIX = ".later"
@@ -30,17 +35,44 @@ SHADOW_PREFIX = "~geo."
 GROUP_PREFIX = "~kafka."
 """Begins the name of a hidden subscription that mirrors the committed offsets of a Kafka group."""
 
+NON_PERSISTENT = "%non-persistent"
+"""Ends the name of a non-persistent topic of Pulsar's clients. No escaped text ends like this."""
+NON_DURABLE = "%non-durable"
+"""Ends the name of a subscription that is deleted when its last Pulsar consumer has left."""
+
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,248}", re.ASCII)
+_NOT_IN_NAMES = re.compile(r"^[.-]|[^A-Za-z0-9_.-]")
 _SHOWN_LENGTH_MAX = 64
 
 
 class InvalidName(ValueError):
-    """A name that does not match `[A-Za-z0-9_][A-Za-z0-9_.-]{0,248}`, or a topic that is not made of such names."""
+    """A name that neither matches `[A-Za-z0-9_][A-Za-z0-9_.-]{0,248}` nor is escaped, or a topic with such a part."""
 
 
 def is_name(value: str) -> bool:
     """Returns whether this is a valid topic or subscription name. Kafka consumer groups may have other names too."""
+    if _NAME.fullmatch(value) is not None:
+        return True
+    if "%" not in value or len(value) > ESCAPED_LENGTH_MAX:
+        return False
+    name = value.removesuffix(NON_PERSISTENT if value.endswith(NON_PERSISTENT) else NON_DURABLE)
+    return bool(name) and escaped(unquote(name)) == name  # Each text has only one name.
+
+
+def is_plain_name(value: str) -> bool:
+    """Returns whether this is a valid name without escaped characters."""
     return _NAME.fullmatch(value) is not None
+
+
+def escaped(text: str) -> str:
+    """Returns the name for a text, which `urllib.parse.unquote` restores. The name may be too long to be valid."""
+    name = _NOT_IN_NAMES.sub(lambda found: _escape(found[0]), text)
+    is_too_long = len(name) > NAME_LENGTH_MAX and name == text  # Only escaped names may be longer.
+    return name[:-1] + _escape(name[-1]) if is_too_long else name
+
+
+def _escape(character: str) -> str:
+    return "".join(f"%{byte:02X}" for byte in character.encode(errors="replace"))
 
 
 def is_hidden(subscription: str) -> bool:

@@ -15,7 +15,7 @@ from magnetar.wire.names import NAME_LENGTH_MAX, InvalidName, TopicName
 
 WILDCARDS = frozenset("*?")
 
-_PATTERN = re.compile(rf"[A-Za-z0-9_.*?-]{{1,{NAME_LENGTH_MAX}}}", re.ASCII)
+_PATTERN = re.compile(rf"[A-Za-z0-9_.%*?-]{{1,{NAME_LENGTH_MAX}}}", re.ASCII)
 
 
 def is_pattern(text: str) -> bool:

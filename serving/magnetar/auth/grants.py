@@ -14,12 +14,11 @@ from functools import lru_cache
 from magnetar.metadata.model.access_records import OF_THE_CLUSTER, Action, GrantRecord
 from magnetar.metadata.model.records import BrokerRegistration
 from magnetar.node.authorization import ANONYMOUS, SUFFICIENT, Resource, Rule
-from magnetar.wire.names import NAME_LENGTH_MAX, SCHEDULE_SUFFIX, InvalidName
+from magnetar.wire.names import NAME_LENGTH_MAX, NON_DURABLE, SCHEDULE_SUFFIX, InvalidName, is_name
 
 PRINCIPAL_CHARACTERS_MAX = 300
 ALL_TOPICS = "*/*/*"
 
-_PART = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.-]{{0,{NAME_LENGTH_MAX - 1}}}\*?|\*", re.ASCII)
 _PRINCIPAL = re.compile(r"(user|token):.+")
 
 
@@ -31,7 +30,7 @@ def allowing(grants: Iterable[GrantRecord], rule: Rule, resource: Resource | Non
     sufficient = SUFFICIENT[rule]
     # Messages in a schedule topic later enter its source topic, so the same permissions apply to both.
     topic = "" if resource is None else resource.topic.removesuffix(SCHEDULE_SUFFIX)
-    subscription = "" if resource is None else resource.subscription
+    subscription = "" if resource is None else resource.subscription.removesuffix(NON_DURABLE)
     for grant in grants:
         if topic and not topics_cover(grant.topics, topic):
             continue
@@ -70,6 +69,10 @@ def part_covers(pattern: str, part: str) -> bool:
     return part.startswith(pattern[:-1]) if pattern.endswith("*") else part == pattern
 
 
+def _is_part(pattern: str) -> bool:
+    return pattern == "*" or is_name(pattern.removesuffix("*"))
+
+
 def checked_topics(text: str) -> str:
     """Validates and normalizes the topic pattern of a grant. Raises InvalidName.
 
@@ -78,7 +81,7 @@ def checked_topics(text: str) -> str:
     parts = text.split("/")
     if len(parts) == 1:
         parts = ["public", "default", *parts]
-    if len(parts) != 3 or not all(map(_PART.fullmatch, parts)):
+    if len(parts) != 3 or not all(map(_is_part, parts)):
         raise InvalidName(
             "invalid topic pattern in the grant: use a name or tenant/namespace/topic, where each part may end in * "
             f"(topics=`{ascii(text[:NAME_LENGTH_MAX])[1:-1]}`)"
@@ -88,7 +91,7 @@ def checked_topics(text: str) -> str:
 
 def checked_subscriptions(text: str) -> str:
     """Validates the subscription pattern of a grant. An empty pattern becomes `*`. Raises InvalidName."""
-    if not _PART.fullmatch(text or "*"):
+    if not _is_part(text or "*"):
         raise InvalidName(
             "invalid subscription pattern in the grant: use a name, a name that ends in *, or * alone "
             f"(subscriptions=`{ascii(text[:NAME_LENGTH_MAX])[1:-1]}`)"

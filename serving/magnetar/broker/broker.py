@@ -518,7 +518,13 @@ class Broker:
                 geo.subscriptions.is_exchanged,
             ),
             admin=Administration(
-                self.partitions, self.delete_topic, limits.configure, self.access_admin, self.tier, self._local_calls
+                self.partitions,
+                self.delete_topic,
+                limits.configure,
+                self.access_admin,
+                self.tier,
+                self._local_calls,
+                self._owners.describe,
             ),
             schemas=TopicSchemas(self.registries),
             topics=self.topics,

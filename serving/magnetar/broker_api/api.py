@@ -31,7 +31,7 @@ from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.limits.accounts import Accounts
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.transactions.service import Transactions
-from magnetar.v1 import access_pb2, limits_pb2
+from magnetar.v1 import access_pb2, admin_pb2, limits_pb2
 
 M = TypeVar("M", bound=Message)
 
@@ -52,7 +52,11 @@ class Tier(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Administration:
-    """The changes that a protocol's admin requests can make, beyond those of the catalog."""
+    """The changes that a protocol's admin requests can make, beyond those of the catalog.
+
+    Attributes:
+        describe_shard: Asks a shard's owner, and returns None if none responds. The caller checks permissions.
+    """
 
     partitions: PartitionRecords
     delete_topic: Callable[[str], Awaitable[None]]
@@ -60,6 +64,7 @@ class Administration:
     grants: Grants
     tier: Tier
     call: AdminCall
+    describe_shard: Callable[[admin_pb2.DescribeShardRequest], Awaitable[admin_pb2.DescribeShardResponse | None]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from magnetar.catalog.errors import operation_refused
 from magnetar.metadata.model.records import SubscriptionRecord
 from magnetar.transactions.id_shard import IdShard
 from magnetar.v1 import admin_pb2, geo_groups_pb2, transactions_pb2
-from magnetar.wire.names import GROUP_PREFIX, is_name
+from magnetar.wire.names import GROUP_PREFIX, is_plain_name
 
 READABLE_LENGTH_MAX = 200
 
@@ -73,7 +73,7 @@ class GroupServices:
 
 def subscription_of(group: str) -> str:
     """Returns the name of a group's hidden subscription. A group id can be any text, so unusual ids are hashed."""
-    if is_name(group) and len(group) <= READABLE_LENGTH_MAX:
+    if is_plain_name(group) and len(group) <= READABLE_LENGTH_MAX:
         return GROUP_PREFIX + group
     return f"{GROUP_PREFIX}-{hashlib.sha256(group.encode()).hexdigest()}"
 
@@ -81,4 +81,4 @@ def subscription_of(group: str) -> str:
 def group_of(subscription: str) -> str | None:
     """Returns the group that a subscription follows. None means that it follows no group, or that the id is hashed."""
     group = subscription.removeprefix(GROUP_PREFIX)
-    return group if group != subscription and is_name(group) else None
+    return group if group != subscription and is_plain_name(group) else None

@@ -52,6 +52,10 @@ class Lookup:
         self._topics, self._shards, self._view, self._ownership, self._peers = topics, shards, view, ownership, peers
         self.served, self.brokers, self.own_address, self.is_cut_off = shards.get, view.brokers, own_address, is_cut_off
 
+    def all_served(self) -> list[ServedShard]:
+        """Returns the shards that are open on this broker."""
+        return list(self._shards)
+
     async def shard(self, topic: str, shard_id: int, *, may_wait: bool = False) -> ServedShard:
         """Returns a shard of the topic, opening it on this broker if necessary.
 

@@ -25,7 +25,15 @@ from magnetar.shard.producers.dedup import PRODUCER_ID_BYTES
 from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, SchedulerTask
 from magnetar.shard.shard import ServedShard, check_tag, fenced
 from magnetar.v1 import broker_pb2, common_pb2
-from magnetar.wire.batch import BODY_BYTES_MAX, BatchBody, BatchHeader, MalformedBatch, only_subscription
+from magnetar.wire.batch import (
+    BODY_BYTES_MAX,
+    PULSAR,
+    BatchBody,
+    BatchHeader,
+    MalformedBatch,
+    extension_of,
+    only_subscription,
+)
 
 QUOTA_RETRY_MS = 1_000
 
@@ -152,6 +160,8 @@ class Publishing:
                 f"the batch is too large: send smaller messages (bytes=`{header.length}` "
                 f"uncompressed=`{header.body_size}` messages=`{header.count}` max=`{limit}`)",
             )
+        if not shard.has_native_keys and header.keyed and not extension_of(data, PULSAR):
+            shard.has_native_keys = True
         return None if shard.log.keeping.compaction is None else _check_keys(shard.topic, header, data)
 
     def admit(self, shard: ServedShard, producer_id: bytes, tag: bytes) -> RpcError | None:

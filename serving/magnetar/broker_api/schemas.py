@@ -51,6 +51,11 @@ class TopicSchemas:
             await registry.check_kind(subject_of(topic), for_pulsar=True)
             return await registry.compare(context, subject_of(topic), schema, mode)
 
+    async def avro_problems(self, new: str, old: str, mode: Compatibility) -> list[str]:
+        """Returns why one Avro definition is incompatible with another."""
+        with self._registry() as registry:
+            return await registry.compare_avro(new, old, mode)
+
     async def add(self, context: Context, topic: str, schema: SchemaRecord, number: int) -> int:
         """Durably adds a version without comparing it, and returns its number. Returns 0 if `number` is taken."""
         with self._registry() as registry:

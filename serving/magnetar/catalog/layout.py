@@ -285,7 +285,8 @@ def _open_shard(record: TopicRecord, shard_id: int) -> LayoutShard:
     """Returns the shard if it may be split or merged, and raises CannotReshard otherwise."""
     if record.partitions:
         raise CannotReshard(
-            "the topic has partitions, which Kafka clients know by their numbers, so its shards never split or merge: "
+            "the topic has partitions, which Kafka and Pulsar clients know by their numbers, so its shards never split "
+            "or merge: "
             f"add partitions with `magnetar topics partitions`, or copy it to another topic (topic=`{record.topic}`)"
         )
     shard = shard_of(record, shard_id)

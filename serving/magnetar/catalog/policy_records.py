@@ -1,4 +1,4 @@
-"""The policies of namespaces and of the cluster in the metadata store, changed by compare-and-set."""
+"""The records of tenants, namespaces and the cluster's policy in the metadata store, changed by compare-and-set."""
 
 from __future__ import annotations
 
@@ -68,3 +68,24 @@ class PolicyRecords:
         Raises RpcError, MetadataUnavailable, or any exception raised by `change`.
         """
         await self._updater.update(self._keyspace.policy(namespace), namespace or "cluster", change)
+
+
+class DeclaredNames:
+    """The tenants and namespaces that were created through Pulsar's admin API. Topics need no such record.
+
+    A name is `tenant/namespace`, or `tenant/*` for a tenant. Methods raise MetadataUnavailable or RpcError.
+    """
+
+    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+        self._store, self._keyspace = store, keyspace
+        self._updater = RecordUpdater(store, keyspace, "namespace", bytes.decode, str.encode, None)
+
+    async def all(self, tenant: str = "") -> dict[str, str]:
+        """Returns the settings by name, for one tenant or for all."""
+        prefix = self._keyspace.declared_prefix()
+        found = listing.items(self._store, self._keyspace.declared_prefix(tenant))
+        return {item.key.removeprefix(prefix): item.value.decode() async for item in found}
+
+    async def set(self, name: str, settings: str | None) -> None:
+        """Stores the settings, or deletes the record if they are None. The change is durable on return."""
+        await self._updater.update(self._keyspace.declared(name), name, lambda _: settings)

@@ -6,7 +6,13 @@ import asyncio
 from collections.abc import Callable, Collection, Container
 from dataclasses import replace
 
-from magnetar.catalog.errors import already_exists, operation_refused, subscription_not_found, too_many_changes
+from magnetar.catalog.errors import (
+    already_exists,
+    check_storable,
+    operation_refused,
+    subscription_not_found,
+    too_many_changes,
+)
 from magnetar.catalog.geo_records import GeoRecords
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.catalog.shadow_records import ShadowRecords, seek_refusal
@@ -158,6 +164,7 @@ class SubscriptionRecords:
         `check_free`.
         """
         await self.check_free(topic)
+        await check_storable(self._store, self._keyspace, name)
         key = self._keyspace.subscription(topic, name)
         number = await self._ids.next_id(COUNTER_SUBSCRIPTION)
         marks = (mark,) if mark else ()

@@ -17,6 +17,7 @@ from magnetar.catalog.drained_records import AncestorState, AskOwner, DrainedRec
 from magnetar.catalog.errors import (
     RETRY_AFTER_MS,
     already_exists,
+    check_storable,
     operation_refused,
     too_many_changes,
     topic_being_restored,
@@ -30,7 +31,7 @@ from magnetar.catalog.layout import SHARDS_MAX, shard_of
 from magnetar.catalog.limit_records import LimitRecords
 from magnetar.catalog.partitions import CannotPartition, Partitions, used_by_kafka, with_partitions
 from magnetar.catalog.policy import rules_of
-from magnetar.catalog.policy_records import PolicyRecords
+from magnetar.catalog.policy_records import DeclaredNames, PolicyRecords
 from magnetar.catalog.producer_names import ProducerNames
 from magnetar.catalog.subscription_records import FIRST_EPOCH, SubscriptionRecords
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic, TopicCache, usable
@@ -118,6 +119,7 @@ class TopicCatalog:
         self.exclusivity = ExclusivityRecords(store, keyspace, self._cache, now_us)
         self.drained = DrainedRecords(store, keyspace)
         self.policies = PolicyRecords(store, keyspace)
+        self.declared = DeclaredNames(store, keyspace)
         self.geo = GeoRecords(store, keyspace)
         self.subscriptions = SubscriptionRecords(store, keyspace, ids, self._cache, now_us, self.geo, self.policies)
         self.limits = LimitRecords(store, keyspace)
@@ -342,6 +344,7 @@ class TopicCatalog:
             raise invalid_argument(f"a new topic must have 1 to {SHARDS_MAX} shards (shards=`{shards}`)")
         if await self._cache.read(topic) is not None:
             raise already_exists("topic", topic)
+        await check_storable(self._store, self._keyspace, topic)
         if partitions is not None:
             await self.check_kafka_allowed(topic)
         async with self._topic_limits.admit(topic, caller):
@@ -399,6 +402,7 @@ class TopicCatalog:
         caller: Caller | None = None,
     ) -> StoredTopic | None:
         """Creates the topic and its shards. Returns None if another broker created the topic first."""
+        await check_storable(self._store, self._keyspace, topic)
         namespace = namespace_of(topic)
         for _ in range(CAS_ATTEMPTS):
             async with self._topic_limits.admit(topic, caller) as admission:

@@ -34,7 +34,7 @@ async def respond(broker: Broker | None, received: Request, request: HttpRequest
 
 async def _outcome(broker: Broker, received: Request, request: HttpRequest) -> Response:
     # Imported here to save memory in brokers that do not serve Pulsar's clients.
-    from magnetar.pulsar.admin.call import AdminRequest
+    from magnetar.pulsar.admin.call import AdminRequest, Binary
     from magnetar.pulsar.admin.routes import handle, problem_of
 
     if "origin" in received.headers:
@@ -55,6 +55,8 @@ async def _outcome(broker: Broker, received: Request, request: HttpRequest) -> R
         return refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error: the server's log has the details")
     if result is None:
         return Response(status_code=HTTPStatus.NO_CONTENT)
+    if isinstance(result, Binary):
+        return Response(result.body, headers=result.headers, media_type="application/octet-stream")
     return PlainTextResponse(result) if isinstance(result, bytes) else JSONResponse(result)
 
 

@@ -69,9 +69,13 @@ def floor_after(entry: int) -> int | None:
 
 def ledger_id(shard: ShardRecord) -> int:
     """Returns the ledger id of all the shard's messages. It does not change while the shard is open."""
-    restores, losses = divmod(shard.lost_ends, EPOCHS_SKIPPED)
-    own = shard.shard_id % (1 << _SHARD_BITS)
-    return (shard.created_us // 1000 + restores << _TIME_SHIFT) + (own << _LOSS_BITS) + losses
+    return ledger_id_of(shard.shard_id, shard.created_us, shard.lost_ends)
+
+
+def ledger_id_of(shard_id: int, created_us: int, lost_ends: int) -> int:
+    restores, losses = divmod(lost_ends, EPOCHS_SKIPPED)
+    own = shard_id % (1 << _SHARD_BITS)
+    return (created_us // 1000 + restores << _TIME_SHIFT) + (own << _LOSS_BITS) + losses
 
 
 def predates(ledger: int, shard: ShardRecord) -> bool:

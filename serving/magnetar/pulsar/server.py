@@ -21,16 +21,17 @@ from magnetar.metadata.model.records import BrokerRegistration
 from magnetar.pulsar.consumers.session import Consumers
 from magnetar.pulsar.network.connection import Connection, Shared
 from magnetar.pulsar.network.metrics import PulsarMetrics
+from magnetar.pulsar.producers.mixed_keys import key_notices
 from magnetar.pulsar.producers.session import Producers
 from magnetar.pulsar.protocol.client import Handlers, PulsarClient
 from magnetar.pulsar.protocol.errors import NO_TRANSACTIONS, Refusal
 from magnetar.pulsar.schemas.service import Schemas
 from magnetar.pulsar.topics import Topics
+from magnetar.pulsar.watches import Watches
 
 _REFUSED = {
     "open_coordinator": NO_TRANSACTIONS,
     "begin_transaction": NO_TRANSACTIONS,
-    "watch_topics": "watching a namespace is not supported: let the client poll for new topics",
 }
 
 log = structlog.get_logger("magnetar.pulsar")
@@ -56,6 +57,7 @@ class PulsarServer:
         self._metrics.connections.set_function(lambda: len(self._connections))
         self._parts: list[Callable[[PulsarClient], Handlers]] = []
         self._port: ClientPort | None = None
+        self._key_notices: Callable[[], list[str]] = list
 
     async def listen(self, broker: BrokerApi, registration: BrokerRegistration) -> BrokerRegistration:
         """Binds the port, and adds the advertised address to the registration. Raises ListenError."""
@@ -87,9 +89,11 @@ class PulsarServer:
     def _assemble(self, broker: BrokerApi) -> None:
         topics, schemas = Topics(broker), Schemas(broker)
         producers = Producers(broker, topics, schemas)
+        self._key_notices = partial(key_notices, broker)
         self._metrics.producers.set_function(lambda: len(producers.live))
         self._parts = [
             topics.handlers,
+            Watches(broker, topics).handlers,
             schemas.handlers,
             producers.handlers,
             Consumers(broker, topics, schemas).handlers,
@@ -107,7 +111,7 @@ class PulsarServer:
         log.info("serving Pulsar clients", port=self.port)
 
     def notices(self) -> list[str]:
-        return [] if self._port is None else self._port.notices()
+        return [] if self._port is None else [*self._port.notices(), *self._key_notices()]
 
     async def stop(self) -> None:
         if self._port is not None:

@@ -126,6 +126,11 @@ class SchemaChecker:
                 return [*found, f"compared with version {version} ({compatibility.value.lower()})"]
         return []
 
+    async def avro_problems(self, new: str, old: str, compatibility: Compatibility) -> list[str]:
+        """Like `problems`, for two Avro definitions that need not be stored. Records may be renamed."""
+        texts = SchemaText(SchemaType.AVRO, new, may_rename=True), SchemaText(SchemaType.AVRO, old)
+        return await self._in_thread(problems, compatibility, *texts)
+
     async def unread_fields(self, reader_id: int, writer_id: int, *, is_earlier: bool) -> list[str]:
         """Returns some of the fields of one Avro schema that a reader with another would skip or change."""
         return await self._in_thread(unread_fields, await self.text(reader_id), await self.text(writer_id), is_earlier)

@@ -256,6 +256,10 @@ class SchemaRegistry:
         versions = active(await self.history(context, subject))
         return await self._checker.problems(await self._checked(context, schema), versions, mode, may_rename=True)
 
+    async def compare_avro(self, new: str, old: str, mode: Compatibility) -> list[str]:
+        """Like `compare`, for two Avro definitions."""
+        return await self._checker.avro_problems(new, old, mode)
+
     async def lookup(
         self,
         context: Context,

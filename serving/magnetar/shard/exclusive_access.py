@@ -10,6 +10,9 @@ enforces. If the shard's epoch does not admit a producer that is being opened, t
 
 No producer opens between steps 2 and 3. An exclusive producer opens every shard before it publishes, and a split or
 merge passes the topic's epoch on to the new shards. From then on, no shard stores a batch of an earlier producer.
+
+Pulsar's producers take single shards, and only for as long as they stay open. `next_epoch` takes steps 2 and 3 for them
+without the topic's record, so that later owners can recognize a producer that has been replaced.
 """
 
 from __future__ import annotations
@@ -71,6 +74,11 @@ class ExclusiveAccess:
         self._newest = shard_log.record.exclusivity
         self._changing = asyncio.Lock()
 
+    @property
+    def epoch(self) -> int:
+        """The newest epoch, which may not be stored yet."""
+        return self._newest.epoch
+
     def check(self, producer_epoch: int) -> None:
         """Raises RpcError unless the producer may open now."""
         if not self._newest.admits(producer_epoch):
@@ -88,10 +96,21 @@ class ExclusiveAccess:
                 self._newest = found
                 self._fail_producers(ProducerExcluded(self._log.record.topic, found, had_access=True))
             if self._newest != self._log.record.exclusivity:
-                stored = asyncio.Event()
-                self._pending.when_released(stored.set)
-                await stored.wait()
-                await self._log.store_exclusivity(self._newest)
+                await self._store_newest()
+
+    async def next_epoch(self, now_us: int) -> int:
+        """Gives a shard of a shared topic a higher epoch, and returns it. Raises RpcError or LogReleased."""
+        async with self._changing:
+            self.check(0)
+            self._newest = taken = Exclusivity(max(self._newest.epoch + 1, now_us), is_exclusive=False)
+            await self._store_newest()
+        return taken.epoch
+
+    async def _store_newest(self) -> None:
+        stored = asyncio.Event()
+        self._pending.when_released(stored.set)
+        await stored.wait()
+        await self._log.store_exclusivity(self._newest)
 
     def _is_ready(self, producer_epoch: int) -> bool:
         return self._newest.admits(producer_epoch) and self._newest == self._log.record.exclusivity

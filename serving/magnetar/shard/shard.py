@@ -144,6 +144,8 @@ class ServedShard(SubscribedShard):
             the shard and only reopened it after an idle period.
         work: What features have attached to the shard.
         incoming: The replicated batches that are being stored.
+        sole_producer: The producer that keeps all others from opening the shard, until it closes.
+        has_native_keys: Whether a native producer has published keys since the shard was opened.
         on_settle: Callbacks that are called with a transaction's tag before its outcome is stored.
     """
 
@@ -169,9 +171,11 @@ class ServedShard(SubscribedShard):
         self.published_batches = 0
         self.delivered_bytes = 0
         self.slot_sample = SlotSample()
+        self.sole_producer: ProducerPort | None = None
+        self.has_native_keys = False
         self.readers = 0
         self.reader_tasks: dict[DispatchTask, None] = {}
-        self.used_at = self.taken_at = self._opened_at = asyncio.get_running_loop().time()
+        self.used_at = self.taken_at = self.opened_at = asyncio.get_running_loop().time()
         self.released = asyncio.Event()
         self.on_released: list[Callable[[], None]] = []
         self.release_reason = ""
@@ -222,6 +226,8 @@ class ServedShard(SubscribedShard):
         if (wrong_role := self.gate.refusal(is_scheduler=producer.is_scheduler)) is not None:
             raise wrong_role
         self._access.check(exclusive_epoch)
+        if self.sole_producer not in (None, producer):
+            raise self._taken_error()
         self._follow_layout()
         if (rules := self._topics.known_retention(self.topic)) is not None:
             # Apply the backlog quota now, without waiting for the periodic check. It may have changed, or the shard may
@@ -249,6 +255,29 @@ class ServedShard(SubscribedShard):
             producer.opened(self.producers.last_stored(producer.producer_id))
         else:
             self._waiting_openings[producer.opening] = producer
+
+    @property
+    def open_producers(self) -> Collection[ProducerPort]:
+        return self._open_producers.keys()
+
+    @property
+    def exclusive_epoch(self) -> int:
+        return self._access.epoch
+
+    async def reserve_for(self, producer: ProducerPort, *, keeps_epoch: bool) -> int:
+        """Closes all producers, and lets only this one open until `close_producer` is called for it.
+
+        Returns the shard's epoch of exclusive access, which is a new and durable one unless `keeps_epoch` is true.
+        Raises RpcError or LogReleased.
+        """
+        self.check_served()
+        self._access.check(0)
+        self.sole_producer = producer
+        self._fail_producers(self._taken_error())
+        return self._access.epoch if keeps_epoch else await self._access.next_epoch(self._now_us())
+
+    def _taken_error(self) -> RpcError:
+        return fenced(f"a Pulsar producer has exclusive access to the topic: close it first (topic=`{self.topic}`)")
 
     def older_client(self, within_s: float = 0.0) -> str:
         """Returns the address of a producing client that does not support splits and merges, or an empty string.
@@ -291,6 +320,8 @@ class ServedShard(SubscribedShard):
 
     def close_producer(self, producer: ProducerPort) -> None:
         """Closes a producer. Its batches in flight are still stored, but the producer is not notified."""
+        if self.sole_producer is producer:
+            self.sole_producer = None
         if producer not in self._open_producers:
             return
         del self._open_producers[producer]
@@ -349,7 +380,7 @@ class ServedShard(SubscribedShard):
 
         Shortly after the shard is opened, only producers in excess of the table's limit are forgotten.
         """
-        is_new = asyncio.get_running_loop().time() - self._opened_at < RETURN_S
+        is_new = asyncio.get_running_loop().time() - self.opened_at < RETURN_S
         self._metrics.forgotten_producers.inc(self.producers.forget(0 if is_new else self.log.age_time_us()))
 
     def _batches_stored(self, group: list[PendingBatch]) -> None:

@@ -25,6 +25,7 @@ KINDS: dict[KeyKind, tuple[str, tuple[st.SearchStrategy[Any], ...]]] = {
     KeyKind.SUBSCRIPTION: ("subscription", (TOPICS, NAMES)),
     KeyKind.PRODUCER: ("producer", (TOPICS, NAMES)),
     KeyKind.POLICY: ("policy", (st.tuples(NAMES, NAMES).map("/".join),)),
+    KeyKind.DECLARED: ("declared", (st.tuples(NAMES, NAMES).map("/".join),)),
     KeyKind.LIMITS: ("limits", (NAMES, NAMES)),
     KeyKind.CREATED_TOPIC: ("created_topic", (NAMES, TOPICS)),
     KeyKind.TOKEN: ("token", (NAMES,)),

@@ -84,7 +84,7 @@ async def test_topics_are_created_listed_grown_and_deleted(ask, native):
     assert await ask(f"GET {TOPICS}/partitioned") == [NAME]
     assert await ask(f"POST {TOPICS}/plain/partitions", 2) == 409
     endings = ("-partition-0", "%2Fpartitions", "", "/partitions", "/partitions")
-    assert [await ask(f"DELETE {ORDERS}{one}") for one in endings] == [501, 412, 409, 204, 404]
+    assert [await ask(f"DELETE {ORDERS}{one}") for one in endings] == [501, 404, 409, 204, 404]
     assert await native.admin.topics.list() == ["public/default/plain"]
 
 
@@ -92,8 +92,8 @@ async def test_namespaces_exist_once_they_have_a_topic_or_a_policy(ask, broker, 
     assert await ask("GET /admin/v2/clusters") == [broker.settings.cluster]
     assert (await http.get("/admin/v2/brokers/health")).text == "ok"
     assert await ask("PUT /admin/v2/tenants/shop", {}) == await ask("PUT /admin/v2/namespaces/shop/eu") == 204
-    for policies in ({"message_ttl_in_seconds": 5}, {"replication_clusters": ["a", "b"]}):
-        assert await ask("PUT /admin/v2/namespaces/shop/eu", policies) == 501
+    assert await ask("PUT /admin/v2/namespaces/shop/eu", {"message_ttl_in_seconds": 5}) == 409
+    assert await ask("PUT /admin/v2/namespaces/shop/eu", {"replication_clusters": ["a", "b"]}) == 501
     await ask("PUT /admin/v2/persistent/shop/eu/orders")
     await ask("POST /admin/v2/namespaces/shop/us/messageTTL", 5)
     assert await ask("GET /admin/v2/tenants") == ["public", "shop"]
@@ -200,7 +200,10 @@ async def test_unloading_moves_the_topic_and_a_lookup_follows(ask, raw, cluster,
         return (await ask(f"GET /lookup/v2/topic/persistent/{TOPIC}"))["brokerUrl"] == f"pulsar://{address_of(other)}"
 
     await raw.producer(NAME)
-    assert await ask(f"PUT {ORDERS}/unload") == 412
+    await raw.ask("subscribe", topic=NAME, subscription="reader", durable=False)
+    assert await ask(f"PUT {ORDERS}/unload") == 204  # There is no other broker yet.
+    assert {(await raw.receive()).name for _ in range(2)} == {"close_producer", "close_consumer"}
+    await raw.producer(NAME)
     other = await cluster.start_broker("other", pulsar_listen="127.0.0.1:0")
     await eventually(lambda: len(broker.view.brokers()) == 2)
     assert not await names_other()
@@ -209,12 +212,107 @@ async def test_unloading_moves_the_topic_and_a_lookup_follows(ask, raw, cluster,
     await until(names_other)
 
 
+async def test_a_fixture_creates_reads_and_removes_a_tenant_and_a_namespace(ask, native):
+    tenant, space = "/admin/v2/tenants/a:b", "/admin/v2/namespaces/a:b/c=d"
+    assert "bundles" in await ask(f"GET {NAMESPACE}")
+    assert await ask(f"GET {tenant}") == await ask(f"GET {space}") == await ask(f"DELETE {space}") == 404
+    assert await ask(f"PUT {tenant}", {"allowedClusters": ["x"]}) == 204
+    assert (await ask(f"GET {tenant}"))["allowedClusters"] == ["x"]
+    assert (await ask("GET /admin/v2/tenants"), await ask("GET /admin/v2/namespaces/a:b")) == (["a:b", "public"], [])
+    policies = {"retention_policies": retention(60, -1), "deduplicationEnabled": True}
+    assert await ask(f"PUT {space}", policies) == await ask(f"PUT {space}2") == 204
+    assert await ask("GET /admin/v2/namespaces/a:b") == ["a:b/c=d", "a:b/c=d2"]
+    assert policies.items() <= (await ask(f"GET {space}")).items()
+    await ask("PUT /admin/v2/persistent/a:b/c=d/e+f")
+    assert await ask(f"GET {space}/topics") == ["persistent://a:b/c=d/e f"]
+    assert await ask(f"DELETE {space}") == await ask(f"DELETE {tenant}") == 409
+    assert (
+        await ask(f"DELETE {space}?force=true") == await ask(f"DELETE {space}2") == await ask(f"DELETE {tenant}") == 204
+    )
+    assert (await ask("GET /admin/v2/tenants"), await native.admin.topics.list()) == (["public"], [])
+    assert set((await native.admin.namespaces.policy("a%3Ab/c%3Dd")).sources.values()) == {"default"}
+
+
+async def test_a_topic_has_its_own_policies_and_one_that_is_not_honoured_is_refused(ask, native):
+    await ask(f"PUT {ORDERS}")
+    await ask(f"POST {NAMESPACE}/messageTTL", 9)
+    assert [await ask(f"GET {ORDERS}/messageTTL{end}") for end in ("", "?applied=true")] == [204, 9]
+    quota = {"limitSize": 1 << 30, "policy": "consumer_backlog_eviction"}
+    for path, body in ("messageTTL?messageTTL=7", None), ("deduplicationEnabled", True), ("backlogQuota", quota):
+        assert await ask(f"POST {ORDERS}/{path}", body) == 204
+    policy = await native.admin.topics.policy(TOPIC)
+    assert (policy.ttl.seconds, policy.pulsar_deduplication, policy.quota_bytes) == (7, "on", 1 << 30)
+    assert quota.items() <= (await ask(f"GET {ORDERS}/backlogQuotaMap"))["destination_storage"].items()
+    for path, body in [
+        (f"{ORDERS}/backlogQuota", quota | {"policy": "producer_exception"}),
+        (f"{ORDERS}/backlogQuota?backlogQuotaType=message_age", quota),
+        (f"{NAMESPACE}/autoTopicCreation", {"allowAutoTopicCreation": False}),
+        (f"{NAMESPACE}/schemaValidationEnforced", True),
+    ]:
+        assert await ask(f"POST {path}", body) == 501
+    assert await ask(f"DELETE {ORDERS}/messageTTL") == await ask(f"GET {ORDERS}/messageTTL") == 204
+
+
+async def test_an_uploaded_schema_is_the_one_that_producers_get(ask, raw):
+    path = f"/admin/v2/schemas/{TOPIC}/schema"
+    assert await ask(f"POST {path}", {"type": "STRING", "schema": ""}) == {"version": {"version": 0}}
+    assert await ask(f"POST {path}", {"type": "INT32"}) == 409
+    assert (await raw.producer(NAME, schema=pb.Schema(type=1, name="s", definition=b""))).schema_version == bytes(8)
+    await ask(f"DELETE {path}")
+    assert await ask(f"GET {path}") == 404
+
+
+async def test_messages_are_peeked_at_and_skipped_in_one_partition(ask, http, raw):
+    await ask(f"PUT {ORDERS}/partitions", 2)
+    await ask(f"PUT {BILLING}")
+    second = f"{ORDERS}-partition-1"
+    assert (await ask(f"GET {second}/lastMessageId"))["entryId"] == -1
+    for number in range(2):
+        await raw.producer(f"{NAME}-partition-{number}", number)
+        sent = await raw.publish([b"a", {"value": b"b", "key": "é".encode()}, b"c"], producer_id=number)
+    last = {"ledgerId": sent.ledger, "entryId": sent.entry, "partitionIndex": 1, "batchIndex": 2, "batchSize": 3}
+    assert await ask(f"GET {second}/lastMessageId") == last
+    assert await ask(f"POST {BILLING}/skip/1") == await ask(f"GET {BILLING}/position/1") == 405
+    assert await ask(f"POST {second}/subscription/billing/skip/1") == 204
+    found = await http.get(f"{second}/subscription/billing/position/1")
+    assert (found.content, found.headers["X-Pulsar-partition-key"]) == (b"b", "w6k=")
+    assert await ask(f"GET {second}/subscription/billing/position/3") == 404
+    assert (await http.get(f"{ORDERS}-partition-0/subscription/billing/position/1")).content == b"a"
+
+
+async def test_stats_have_the_figures_of_monitors_also_for_a_caller_that_may_only_view(ask, http, raw, native):
+    await raw.producer(NAME, name="shop")
+    await raw.ask("subscribe", topic=NAME, subscription="a#0", type="SHARED", consumer_name="ann")
+    raw.tell("permits", count=9)
+    await raw.publish(b"later", deliver_at_ms=1 << 45)
+    await raw.publish([b"x", b"y"])
+    await raw.receive("delivery")
+    monitor = await native.admin.access.tokens.create("monitor", expires=timedelta(hours=1))
+    await native.admin.access.grant("token:monitor", "*/*/*", ["view"])
+    await native.admin.access.grant("token:operator", "*/*/*", ["operate"])
+    await native.admin.access.grant("anonymous", "orders", ["produce", "consume"])
+    await native.admin.access.tokens.create("operator", expires=timedelta(hours=1))
+    assert (await ask(f"GET {ORDERS}/stats"))["publishers"] == [{"producerName": "shop"}]
+    await native.admin.access.mode("enforce")
+    http.headers["authorization"] = f"Bearer {monitor.secret}"
+    stats = await ask(f"GET {ORDERS}/stats")
+    found = stats["subscriptions"]["a#0"]
+    expected = {"msgBacklog": 3, "msgBacklogNoDelayed": 2, "msgDelayed": 1, "msgOutCounter": 2, "durable": True}
+    assert expected.items() <= found.items()
+    assert stats["msgInCounter"] == 3
+    assert min(stats["msgRateIn"], stats["bytesInCounter"], found["msgRateOut"], found["lastConsumedTimestamp"]) > 0
+    assert not any(one["consumerName"] for one in found["consumers"])
+    assert (await ask(f"GET {TOPICS}"), await ask(f"GET {ORDERS}/partitions")) == ([NAME], {"partitions": 0})
+
+
 def requests(topic):
     """Yields a valid request for each route."""
     bodies = {"retention": retention(1, 1), "messageTTL": 1, "deduplication": True, "partitions": 2}
-    bodies |= {"schemaCompatibilityStrategy": "FULL", "resetcursor": {"ledgerId": -1}}
+    bodies |= {"schemaCompatibilityStrategy": "FULL", "resetcursor": {"ledgerId": -1}, "schema": {"type": "STRING"}}
+    bodies |= {"deduplicationEnabled": True, "backlogQuota": {"limitSize": 9, "policy": "producer_request_hold"}}
     for template, handlers in ROUTES.items():
-        path = template.format(tenant="public", namespace="default", topic=topic, subscription="s", time=1, version=0)
+        names = {"domain": "persistent", "tenant": "public", "namespace": "default", "subscription": "s"}
+        path = template.format(**names, topic=topic, time=1, version=0, position=1, count=1, age=1)
         for method in handlers:
             yield f"{method} {path}", bodies.get(path.rpartition("/")[2])
 
@@ -240,7 +338,7 @@ async def test_every_route_needs_a_permission_and_changes_are_audited(ask, http,
     assert await ask(f"GET {TOPICS}") == 401
     http.headers["authorization"] = f"Bearer {token}"
     for request, body in requests("secret"):
-        if "secret" in request or not request.startswith("GET"):
+        if "secret" in request or not request.startswith("GET") or request.endswith((NAMESPACE, "tenants/public")):
             assert await ask(request, body) == 403, request
     assert await ask(f"PUT {TOPICS}/app-1") == 204
     assert await ask(f"GET {TOPICS}") == ["persistent://public/default/app-1"]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from magnetar.pulsar.protocol.frames import parse_content
 from magnetar.shard.dispatch import redelivery
 from magnetar.shard.subscriptions import queue_subscription
 from magnetar.wire.pulsar import commands_pb2 as pb
 from testing.broker_world import eventually
-from testing.pulsar_consumers import EXCLUSIVE, KEY_SHARED, SHARED, TOPIC
+from testing.pulsar_consumers import EXCLUSIVE, KEY_SHARED, SHARED, TOPIC, RawConsumer
 
 
 async def test_an_individual_acknowledgement_on_a_stream_leaves_earlier_messages(producer, consume):
@@ -83,11 +85,14 @@ async def test_a_batch_overdraws_the_permits_and_the_consumer_continues_when_it_
         assert await consumer.values(1) == [b"b"] * 10
 
 
-async def test_native_messages_arrive_alone_within_the_permits_and_an_empty_one_as_a_batch(native, consume):
-    consumer = await consume(permits=2)
+@pytest.mark.parametrize(("software", "size"), [("Pulsar Go 0.20.0", 1), ("Pulsar-Java-v4.2.4", 0)])
+async def test_native_messages_arrive_alone_within_the_permits_and_an_empty_one_as_a_batch_for_go(
+    native, broker, dial, software, size
+):
+    consumer = await RawConsumer(await dial(broker, client_version=software)).open(2)
     async with native.producer("t") as producer:
         await producer.send_many([b"a", b"", b"c"])
-    assert [parse_content(one.content)[0].batch_size for one in await consumer.take(2)] == [0, 1]
+    assert [parse_content(one.content)[0].batch_size for one in await consumer.take(2)] == [0, size]
     await consumer.last_id()
     assert not consumer.client.unread
     for _ in range(2):

@@ -18,8 +18,9 @@ async def test_an_unused_subscription_changes_its_type_and_keeps_its_position(pr
     for number, kind in enumerate(kinds):
         consumer = await consume(kind)
         for other in {*kinds} - {kind} | {EXCLUSIVE}:
-            with pytest.raises(Refused) as refused:
-                await consume(other)
+            async with consumer.client.answering_pings():
+                with pytest.raises(Refused) as refused:
+                    await consume(other)
             assert refused.value.code == ErrorCode.CONSUMER_BUSY
         assert await consumer.values(1) == [b"%d" % number]
         await consumer.ack(sent[number])
@@ -28,7 +29,6 @@ async def test_an_unused_subscription_changes_its_type_and_keeps_its_position(pr
 
 async def test_unsupported_options_are_refused_before_anything_is_created(native, consume):
     for fields, reason in [
-        ({"durable": False}, "non-durable"),
         ({"key_sharing": {"has_fixed_ranges": True}}, "sticky"),
         ({"replicated": True}, "replicated"),
         ({"subscription": ""}, "subscription"),

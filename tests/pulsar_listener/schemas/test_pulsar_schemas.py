@@ -158,3 +158,24 @@ async def test_names_that_avro_forbids_are_accepted_and_compared(raw, namespace)
     schemas = order("a"), order("a", "b"), order("a", optional="b")
     assert [await version_of(raw, one) for one in schemas] == [0, None, 1]
     assert (await raw.ask("get_schema", topic=TOPIC)).schema == schemas[2]
+
+
+async def test_a_protobuf_message_may_change_while_its_name_stays(raw):
+    def native(root, fields):
+        text = json.dumps({"fileDescriptorSet": fields, "rootMessageTypeName": root})
+        return pb.Schema(type=20, name="", definition=text.encode())
+
+    schemas = native("shop.Order", "AA"), native("shop.Order", "AB"), native("shop.Invoice", "AB")
+    assert [await version_of(raw, one) for one in schemas] == [0, 1, None]
+
+
+async def test_the_halves_of_a_pair_are_compared_separately(raw):
+    def pair(key, value, encoding="INLINE"):
+        definition = b"".join(len(one.definition).to_bytes(4) + one.definition for one in (key, value))
+        kinds = {"key.schema.type": stored.TYPE_NAMES[key.type], "value.schema.type": stored.TYPE_NAMES[value.type]}
+        properties = [pb.Property(name=k, value=v) for k, v in {**kinds, "kv.encoding.type": encoding}.items()]
+        return pb.Schema(type=15, name="", definition=definition, properties=properties)
+
+    grown = avro("a", optional=["b"])
+    assert [await version_of(raw, pair(STRING, value)) for value in (avro("a"), grown, avro("c"))] == [0, 1, None]
+    assert await version_of(raw, pair(grown, grown)) is await version_of(raw, pair(STRING, grown, "SEPARATED")) is None

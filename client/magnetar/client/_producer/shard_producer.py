@@ -193,6 +193,8 @@ class ShardProducer(ShardLink[ProduceStream]):
 
     def _encode(self, batch: Batch, previous: int) -> None:
         producer = self._producer
+        if batch.keys:
+            producer.sends_keys()
         batch.encode(
             producer_id=producer.producer_id,
             epoch=producer.epoch,

@@ -86,6 +86,7 @@ class Layout:
     batch_bytes_max: int = 0
     message_bytes_max: int = 0
     has_partitions: bool = False
+    has_pulsar_keys: bool = False
     is_stale: bool = False
 
     @classmethod
@@ -103,7 +104,8 @@ class Layout:
         )
         by_slot = tuple(sorted(shards, key=lambda shard: shard.first_slot))
         rules = layout.requires_keys, layout.batch_bytes_max, layout.message_bytes_max
-        return cls(layout.topic, layout.epoch, by_slot, layout.created_us, *rules, layout.has_partitions)
+        partitioning = layout.has_partitions, layout.has_pulsar_keys
+        return cls(layout.topic, layout.epoch, by_slot, layout.created_us, *rules, *partitioning)
 
     def shard(self, shard_id: int) -> ShardLocation | None:
         return self._by_id.get(shard_id)

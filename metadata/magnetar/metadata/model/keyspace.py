@@ -26,6 +26,7 @@ access/tokens/<id>                  Token                       any broker, for 
 access/grants/<p>/<t>/<n>/<t>/<s>   Grant to a principal        any broker, CAS                     revoked
 policies/<t>/<n>                    Policy                      any broker, for an operator, CAS    when it is empty
 policies/cluster                    Policy                      any broker, for an operator, CAS    when it is empty
+declared/<t>/<n or *>               settings, JSON text         any broker, for Pulsar's admin API  by that API
 limits/<kind>/<name>                LimitPolicy                 any broker, for an operator, CAS    when it is empty
 created/<principal>/<t>/<n>/<topic> empty: counts for a limit   the broker that creates the topic   with its topic
 drained/<shard>/<subscription id>   Drained                     the owner of the sealed shard, CAS  with the shard
@@ -110,6 +111,7 @@ class KeyKind(Enum):
     PRODUCER = ("producers", NAME, NAME, NAME, NAME)
     POLICY = ("policies", NAME, NAME)
     CLUSTER_POLICY = ("policies", "cluster")
+    DECLARED = ("declared", NAME, NAME)
     LIMITS = ("limits", NAME, NAME)
     CREATED_TOPIC = ("created", NAME, NAME, NAME, NAME)
     ACCESS_MODE = ("access", "mode")
@@ -381,6 +383,13 @@ class Keyspace:
     def policies_prefix(self) -> str:
         """Returns the prefix of all namespace policies and the cluster policy."""
         return self._prefix(KeyKind.POLICY)
+
+    def declared(self, name: str) -> str:
+        """Returns the key of a namespace, given as `tenant/namespace`, or of a tenant, given as `tenant/*`."""
+        return self._key(KeyKind.DECLARED, *name.split("/"))
+
+    def declared_prefix(self, tenant: str = "") -> str:
+        return self._prefix(KeyKind.DECLARED, *_given(tenant))
 
     # Limits. The names of namespaces and principals are percent-encoded.
 

@@ -136,6 +136,12 @@ UNDO = "undo"
 METADATA_COPY = "metadata-copy"
 """Bookies keep a copy of the metadata, and brokers wait until enough copies have a change before they rely on it."""
 
+ESCAPED_NAMES = "escaped-names"
+"""The names of topics and subscriptions can have escaped characters, such as `%3A`."""
+
+PULSAR_EXTRAS = "pulsar-extras"
+"""Pulsar's clients publish chunks, and the metadata records their tenants, their namespaces and their use of keys."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -177,6 +183,8 @@ FEATURE_LEVELS = {
     FILTER_CHANGES: 10,
     UNDO: 10,
     PAYLOAD_CHECKSUMS: 10,
+    ESCAPED_NAMES: 10,
+    PULSAR_EXTRAS: 10,
 }
 """The minimum feature level of each feature."""
 

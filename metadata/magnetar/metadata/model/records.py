@@ -718,6 +718,7 @@ class TopicRecord:
         created_by: The principal that created the topic, if that principal had a topic limit at the time.
         lost_tails: The accepted losses in the topic's partitions, oldest first (see `restored_ends.py`).
         used_by_pulsar: Whether Pulsar's clients have published or subscribed, which rules out geo-replication.
+        has_pulsar_keys: Whether Pulsar's producers have divided keys among the partitions, by their own hashes.
         is_partitioned: Whether Pulsar's clients see partitions even while the topic has only one.
         restoring: While the topic is being restored from an archive, the name of the archive object that describes the
             topic.
@@ -744,6 +745,7 @@ class TopicRecord:
     lost_tails: tuple[LostTail, ...] = ()
     used_by_pulsar: bool = False
     is_partitioned: bool = False
+    has_pulsar_keys: bool = False
 
     @property
     def restore_skips(self) -> int:

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Command(_message.Message):
-    __slots__ = ("kind", "hello", "welcome", "ping", "pong", "challenge", "challenge_answer", "done", "failed", "count_partitions", "partition_count", "find_owner", "owner", "list_topics", "topic_list", "open_producer", "producer_opened", "send", "receipt", "send_failed", "close_producer", "subscribe", "permits", "delivery", "ack", "ack_result", "redeliver", "seek", "get_last_id", "last_id", "activity", "get_consumer_stats", "consumer_stats", "unsubscribe", "close_consumer", "get_schema", "schema_found", "register_schema", "schema_registered", "open_coordinator", "coordinator_refused", "begin_transaction", "transaction_refused", "watch_topics")
+    __slots__ = ("kind", "hello", "welcome", "ping", "pong", "challenge", "challenge_answer", "done", "failed", "count_partitions", "partition_count", "find_owner", "owner", "list_topics", "topic_list", "watch_topics", "watch_opened", "watch_update", "close_watch", "open_producer", "producer_opened", "send", "receipt", "send_failed", "close_producer", "subscribe", "permits", "delivery", "ack", "ack_result", "redeliver", "seek", "get_last_id", "last_id", "activity", "get_consumer_stats", "consumer_stats", "unsubscribe", "close_consumer", "get_schema", "schema_found", "register_schema", "schema_registered", "open_coordinator", "coordinator_refused", "begin_transaction", "transaction_refused")
     KIND_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
@@ -24,6 +24,10 @@ class Command(_message.Message):
     OWNER_FIELD_NUMBER: _ClassVar[int]
     LIST_TOPICS_FIELD_NUMBER: _ClassVar[int]
     TOPIC_LIST_FIELD_NUMBER: _ClassVar[int]
+    WATCH_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    WATCH_OPENED_FIELD_NUMBER: _ClassVar[int]
+    WATCH_UPDATE_FIELD_NUMBER: _ClassVar[int]
+    CLOSE_WATCH_FIELD_NUMBER: _ClassVar[int]
     OPEN_PRODUCER_FIELD_NUMBER: _ClassVar[int]
     PRODUCER_OPENED_FIELD_NUMBER: _ClassVar[int]
     SEND_FIELD_NUMBER: _ClassVar[int]
@@ -52,7 +56,6 @@ class Command(_message.Message):
     COORDINATOR_REFUSED_FIELD_NUMBER: _ClassVar[int]
     BEGIN_TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_REFUSED_FIELD_NUMBER: _ClassVar[int]
-    WATCH_TOPICS_FIELD_NUMBER: _ClassVar[int]
     kind: int
     hello: Hello
     welcome: Welcome
@@ -68,6 +71,10 @@ class Command(_message.Message):
     owner: Owner
     list_topics: ListTopics
     topic_list: TopicList
+    watch_topics: WatchTopics
+    watch_opened: WatchOpened
+    watch_update: WatchUpdate
+    close_watch: CloseWatch
     open_producer: OpenProducer
     producer_opened: ProducerOpened
     send: Send
@@ -96,8 +103,7 @@ class Command(_message.Message):
     coordinator_refused: Failed
     begin_transaction: Done
     transaction_refused: TransactionRefused
-    watch_topics: Done
-    def __init__(self, kind: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., ping: _Optional[_Union[Empty, _Mapping]] = ..., pong: _Optional[_Union[Empty, _Mapping]] = ..., challenge: _Optional[_Union[Reauthentication, _Mapping]] = ..., challenge_answer: _Optional[_Union[Reauthentication, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., failed: _Optional[_Union[Failed, _Mapping]] = ..., count_partitions: _Optional[_Union[CountPartitions, _Mapping]] = ..., partition_count: _Optional[_Union[PartitionCount, _Mapping]] = ..., find_owner: _Optional[_Union[FindOwner, _Mapping]] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ..., list_topics: _Optional[_Union[ListTopics, _Mapping]] = ..., topic_list: _Optional[_Union[TopicList, _Mapping]] = ..., open_producer: _Optional[_Union[OpenProducer, _Mapping]] = ..., producer_opened: _Optional[_Union[ProducerOpened, _Mapping]] = ..., send: _Optional[_Union[Send, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., send_failed: _Optional[_Union[SendFailed, _Mapping]] = ..., close_producer: _Optional[_Union[ProducerRequest, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., permits: _Optional[_Union[Permits, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., ack_result: _Optional[_Union[AckResult, _Mapping]] = ..., redeliver: _Optional[_Union[Redeliver, _Mapping]] = ..., seek: _Optional[_Union[Seek, _Mapping]] = ..., get_last_id: _Optional[_Union[ConsumerRequest, _Mapping]] = ..., last_id: _Optional[_Union[LastId, _Mapping]] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., get_consumer_stats: _Optional[_Union[GetConsumerStats, _Mapping]] = ..., consumer_stats: _Optional[_Union[ConsumerStats, _Mapping]] = ..., unsubscribe: _Optional[_Union[Unsubscribe, _Mapping]] = ..., close_consumer: _Optional[_Union[ConsumerRequest, _Mapping]] = ..., get_schema: _Optional[_Union[GetSchema, _Mapping]] = ..., schema_found: _Optional[_Union[SchemaFound, _Mapping]] = ..., register_schema: _Optional[_Union[RegisterSchema, _Mapping]] = ..., schema_registered: _Optional[_Union[SchemaRegistered, _Mapping]] = ..., open_coordinator: _Optional[_Union[Done, _Mapping]] = ..., coordinator_refused: _Optional[_Union[Failed, _Mapping]] = ..., begin_transaction: _Optional[_Union[Done, _Mapping]] = ..., transaction_refused: _Optional[_Union[TransactionRefused, _Mapping]] = ..., watch_topics: _Optional[_Union[Done, _Mapping]] = ...) -> None: ...
+    def __init__(self, kind: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., ping: _Optional[_Union[Empty, _Mapping]] = ..., pong: _Optional[_Union[Empty, _Mapping]] = ..., challenge: _Optional[_Union[Reauthentication, _Mapping]] = ..., challenge_answer: _Optional[_Union[Reauthentication, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., failed: _Optional[_Union[Failed, _Mapping]] = ..., count_partitions: _Optional[_Union[CountPartitions, _Mapping]] = ..., partition_count: _Optional[_Union[PartitionCount, _Mapping]] = ..., find_owner: _Optional[_Union[FindOwner, _Mapping]] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ..., list_topics: _Optional[_Union[ListTopics, _Mapping]] = ..., topic_list: _Optional[_Union[TopicList, _Mapping]] = ..., watch_topics: _Optional[_Union[WatchTopics, _Mapping]] = ..., watch_opened: _Optional[_Union[WatchOpened, _Mapping]] = ..., watch_update: _Optional[_Union[WatchUpdate, _Mapping]] = ..., close_watch: _Optional[_Union[CloseWatch, _Mapping]] = ..., open_producer: _Optional[_Union[OpenProducer, _Mapping]] = ..., producer_opened: _Optional[_Union[ProducerOpened, _Mapping]] = ..., send: _Optional[_Union[Send, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., send_failed: _Optional[_Union[SendFailed, _Mapping]] = ..., close_producer: _Optional[_Union[ProducerRequest, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., permits: _Optional[_Union[Permits, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., ack_result: _Optional[_Union[AckResult, _Mapping]] = ..., redeliver: _Optional[_Union[Redeliver, _Mapping]] = ..., seek: _Optional[_Union[Seek, _Mapping]] = ..., get_last_id: _Optional[_Union[ConsumerRequest, _Mapping]] = ..., last_id: _Optional[_Union[LastId, _Mapping]] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., get_consumer_stats: _Optional[_Union[GetConsumerStats, _Mapping]] = ..., consumer_stats: _Optional[_Union[ConsumerStats, _Mapping]] = ..., unsubscribe: _Optional[_Union[Unsubscribe, _Mapping]] = ..., close_consumer: _Optional[_Union[ConsumerRequest, _Mapping]] = ..., get_schema: _Optional[_Union[GetSchema, _Mapping]] = ..., schema_found: _Optional[_Union[SchemaFound, _Mapping]] = ..., register_schema: _Optional[_Union[RegisterSchema, _Mapping]] = ..., schema_registered: _Optional[_Union[SchemaRegistered, _Mapping]] = ..., open_coordinator: _Optional[_Union[Done, _Mapping]] = ..., coordinator_refused: _Optional[_Union[Failed, _Mapping]] = ..., begin_transaction: _Optional[_Union[Done, _Mapping]] = ..., transaction_refused: _Optional[_Union[TransactionRefused, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("client_version", "protocol_version", "abilities", "method", "credential", "proxy_target", "proxied_principal")
@@ -125,10 +131,12 @@ class Hello(_message.Message):
 class Welcome(_message.Message):
     __slots__ = ("server_version", "protocol_version", "message_bytes_max", "abilities")
     class Abilities(_message.Message):
-        __slots__ = ("counts_without_creating",)
+        __slots__ = ("watches_topics", "counts_without_creating")
+        WATCHES_TOPICS_FIELD_NUMBER: _ClassVar[int]
         COUNTS_WITHOUT_CREATING_FIELD_NUMBER: _ClassVar[int]
+        watches_topics: bool
         counts_without_creating: bool
-        def __init__(self, counts_without_creating: bool = ...) -> None: ...
+        def __init__(self, watches_topics: bool = ..., counts_without_creating: bool = ...) -> None: ...
     SERVER_VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
@@ -270,6 +278,50 @@ class TopicList(_message.Message):
     topics: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, request_id: _Optional[int] = ..., topics: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class WatchTopics(_message.Message):
+    __slots__ = ("request_id", "watch_id", "namespace", "pattern")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    PATTERN_FIELD_NUMBER: _ClassVar[int]
+    request_id: int
+    watch_id: int
+    namespace: str
+    pattern: str
+    def __init__(self, request_id: _Optional[int] = ..., watch_id: _Optional[int] = ..., namespace: _Optional[str] = ..., pattern: _Optional[str] = ...) -> None: ...
+
+class WatchOpened(_message.Message):
+    __slots__ = ("request_id", "watch_id", "topics", "digest")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    request_id: int
+    watch_id: int
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    digest: str
+    def __init__(self, request_id: _Optional[int] = ..., watch_id: _Optional[int] = ..., topics: _Optional[_Iterable[str]] = ..., digest: _Optional[str] = ...) -> None: ...
+
+class WatchUpdate(_message.Message):
+    __slots__ = ("watch_id", "created", "deleted", "digest")
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    CREATED_FIELD_NUMBER: _ClassVar[int]
+    DELETED_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    watch_id: int
+    created: _containers.RepeatedScalarFieldContainer[str]
+    deleted: _containers.RepeatedScalarFieldContainer[str]
+    digest: str
+    def __init__(self, watch_id: _Optional[int] = ..., created: _Optional[_Iterable[str]] = ..., deleted: _Optional[_Iterable[str]] = ..., digest: _Optional[str] = ...) -> None: ...
+
+class CloseWatch(_message.Message):
+    __slots__ = ("request_id", "watch_id")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    request_id: int
+    watch_id: int
+    def __init__(self, request_id: _Optional[int] = ..., watch_id: _Optional[int] = ...) -> None: ...
+
 class MessageId(_message.Message):
     __slots__ = ("ledger", "entry", "partition", "batch_index", "batch_size", "unacked_bits")
     LEDGER_FIELD_NUMBER: _ClassVar[int]
@@ -303,7 +355,7 @@ class MessageProperty(_message.Message):
     def __init__(self, name: _Optional[bytes] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class Envelope(_message.Message):
-    __slots__ = ("producer", "sequence", "highest_sequence", "publish_time_ms", "deliver_at_ms", "schema_version", "external_schema", "batch_size", "codec", "plain_bytes", "properties", "key", "key_is_base64", "key_is_null", "ordering_key", "event_time_ms", "value_is_null", "encryption_keys", "source_cluster", "marker", "transaction_low", "transaction_high", "chunk_count")
+    __slots__ = ("producer", "sequence", "highest_sequence", "publish_time_ms", "deliver_at_ms", "schema_version", "external_schema", "batch_size", "codec", "plain_bytes", "properties", "key", "key_is_base64", "key_is_null", "ordering_key", "event_time_ms", "value_is_null", "encryption_keys", "source_cluster", "marker", "transaction_low", "transaction_high", "chunked_id", "chunk_count", "chunked_bytes", "chunk_index")
     class Codec(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         PLAIN: _ClassVar[Envelope.Codec]
@@ -338,7 +390,10 @@ class Envelope(_message.Message):
     MARKER_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_LOW_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_HIGH_FIELD_NUMBER: _ClassVar[int]
+    CHUNKED_ID_FIELD_NUMBER: _ClassVar[int]
     CHUNK_COUNT_FIELD_NUMBER: _ClassVar[int]
+    CHUNKED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    CHUNK_INDEX_FIELD_NUMBER: _ClassVar[int]
     producer: str
     sequence: int
     highest_sequence: int
@@ -361,8 +416,11 @@ class Envelope(_message.Message):
     marker: int
     transaction_low: int
     transaction_high: int
+    chunked_id: str
     chunk_count: int
-    def __init__(self, producer: _Optional[str] = ..., sequence: _Optional[int] = ..., highest_sequence: _Optional[int] = ..., publish_time_ms: _Optional[int] = ..., deliver_at_ms: _Optional[int] = ..., schema_version: _Optional[bytes] = ..., external_schema: _Optional[bytes] = ..., batch_size: _Optional[int] = ..., codec: _Optional[_Union[Envelope.Codec, str]] = ..., plain_bytes: _Optional[int] = ..., properties: _Optional[_Iterable[bytes]] = ..., key: _Optional[bytes] = ..., key_is_base64: bool = ..., key_is_null: bool = ..., ordering_key: _Optional[bytes] = ..., event_time_ms: _Optional[int] = ..., value_is_null: bool = ..., encryption_keys: _Optional[_Iterable[bytes]] = ..., source_cluster: _Optional[bytes] = ..., marker: _Optional[int] = ..., transaction_low: _Optional[int] = ..., transaction_high: _Optional[int] = ..., chunk_count: _Optional[int] = ...) -> None: ...
+    chunked_bytes: int
+    chunk_index: int
+    def __init__(self, producer: _Optional[str] = ..., sequence: _Optional[int] = ..., highest_sequence: _Optional[int] = ..., publish_time_ms: _Optional[int] = ..., deliver_at_ms: _Optional[int] = ..., schema_version: _Optional[bytes] = ..., external_schema: _Optional[bytes] = ..., batch_size: _Optional[int] = ..., codec: _Optional[_Union[Envelope.Codec, str]] = ..., plain_bytes: _Optional[int] = ..., properties: _Optional[_Iterable[bytes]] = ..., key: _Optional[bytes] = ..., key_is_base64: bool = ..., key_is_null: bool = ..., ordering_key: _Optional[bytes] = ..., event_time_ms: _Optional[int] = ..., value_is_null: bool = ..., encryption_keys: _Optional[_Iterable[bytes]] = ..., source_cluster: _Optional[bytes] = ..., marker: _Optional[int] = ..., transaction_low: _Optional[int] = ..., transaction_high: _Optional[int] = ..., chunked_id: _Optional[str] = ..., chunk_count: _Optional[int] = ..., chunked_bytes: _Optional[int] = ..., chunk_index: _Optional[int] = ...) -> None: ...
 
 class Item(_message.Message):
     __slots__ = ("value_bytes", "sequence", "properties", "key", "key_is_base64", "key_is_null", "ordering_key", "event_time_ms", "value_is_null")
@@ -387,7 +445,17 @@ class Item(_message.Message):
     def __init__(self, value_bytes: _Optional[int] = ..., sequence: _Optional[int] = ..., properties: _Optional[_Iterable[bytes]] = ..., key: _Optional[bytes] = ..., key_is_base64: bool = ..., key_is_null: bool = ..., ordering_key: _Optional[bytes] = ..., event_time_ms: _Optional[int] = ..., value_is_null: bool = ...) -> None: ...
 
 class OpenProducer(_message.Message):
-    __slots__ = ("request_id", "producer_id", "topic", "name", "named_by_user", "attempt", "schema", "initial_subscription", "encrypts", "exclusivity")
+    __slots__ = ("request_id", "producer_id", "topic", "name", "named_by_user", "attempt", "schema", "initial_subscription", "encrypts", "access", "access_epoch")
+    class Access(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        SHARED: _ClassVar[OpenProducer.Access]
+        EXCLUSIVE: _ClassVar[OpenProducer.Access]
+        WAIT: _ClassVar[OpenProducer.Access]
+        FENCE: _ClassVar[OpenProducer.Access]
+    SHARED: OpenProducer.Access
+    EXCLUSIVE: OpenProducer.Access
+    WAIT: OpenProducer.Access
+    FENCE: OpenProducer.Access
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     PRODUCER_ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
@@ -397,7 +465,8 @@ class OpenProducer(_message.Message):
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
     INITIAL_SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     ENCRYPTS_FIELD_NUMBER: _ClassVar[int]
-    EXCLUSIVITY_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_EPOCH_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     producer_id: int
     topic: str
@@ -407,20 +476,25 @@ class OpenProducer(_message.Message):
     schema: Schema
     initial_subscription: str
     encrypts: bool
-    exclusivity: int
-    def __init__(self, request_id: _Optional[int] = ..., producer_id: _Optional[int] = ..., topic: _Optional[str] = ..., name: _Optional[str] = ..., named_by_user: bool = ..., attempt: _Optional[int] = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., initial_subscription: _Optional[str] = ..., encrypts: bool = ..., exclusivity: _Optional[int] = ...) -> None: ...
+    access: OpenProducer.Access
+    access_epoch: int
+    def __init__(self, request_id: _Optional[int] = ..., producer_id: _Optional[int] = ..., topic: _Optional[str] = ..., name: _Optional[str] = ..., named_by_user: bool = ..., attempt: _Optional[int] = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., initial_subscription: _Optional[str] = ..., encrypts: bool = ..., access: _Optional[_Union[OpenProducer.Access, str]] = ..., access_epoch: _Optional[int] = ...) -> None: ...
 
 class ProducerOpened(_message.Message):
-    __slots__ = ("request_id", "name", "last_sequence", "schema_version")
+    __slots__ = ("request_id", "name", "last_sequence", "schema_version", "access_epoch", "is_ready")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     LAST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_VERSION_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    IS_READY_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     name: str
     last_sequence: int
     schema_version: bytes
-    def __init__(self, request_id: _Optional[int] = ..., name: _Optional[str] = ..., last_sequence: _Optional[int] = ..., schema_version: _Optional[bytes] = ...) -> None: ...
+    access_epoch: int
+    is_ready: bool
+    def __init__(self, request_id: _Optional[int] = ..., name: _Optional[str] = ..., last_sequence: _Optional[int] = ..., schema_version: _Optional[bytes] = ..., access_epoch: _Optional[int] = ..., is_ready: bool = ...) -> None: ...
 
 class Send(_message.Message):
     __slots__ = ("producer_id", "sequence", "highest_sequence")

@@ -17,10 +17,13 @@ from hashlib import blake2b
 from io import BytesIO
 from typing import NamedTuple
 
-from magnetar.wire.batch import DELIVER_AT, PRODUCER_ID_SIZE, PULSAR, MalformedBatch, extension_of
+from magnetar.wire.batch import CHUNK, DELIVER_AT, PRODUCER_ID_SIZE, PULSAR, MalformedBatch, extension_of
 
 DUE_TIME = struct.Struct(">q")
 """The content of the extension DELIVER_AT, in microseconds since the epoch."""
+
+CHUNK_PLACE = struct.Struct(">II")
+"""The content of the extension CHUNK: the index of the chunk, and the number of chunks in its message."""
 
 _HEAD = struct.Struct(">BqqI")
 _COMPLETE, _DEDUPLICATED, _SEQUENCES, _EXTRAS = 1, 2, 4, 8
@@ -99,6 +102,12 @@ def is_send(batch: bytes | memoryview) -> bool:
     """Returns whether a validated batch has all the messages of one Send."""
     data = extension_of(batch, PULSAR)
     return len(data) >= _HEAD.size and bool(data[0] & _COMPLETE)
+
+
+def chunk_place(batch: bytes | memoryview) -> tuple[int, int]:
+    """Returns the content of a validated batch's extension CHUNK, or (0, 0) if the batch is not a chunk."""
+    data = extension_of(batch, CHUNK)
+    return CHUNK_PLACE.unpack(data) if len(data) == CHUNK_PLACE.size else (0, 0)
 
 
 def deliver_at_us(batch: bytes | memoryview) -> int:

@@ -235,6 +235,8 @@ class MessageAdmin:
             found.ranges.extend(one for one in request.ranges if one.shard_id == shard_id)
             return found
 
+        if request.shard_id in shards and request.WhichOneof("what") in ("count", "before_us"):
+            shards = [request.shard_id]
         match request.WhichOneof("what"):
             case "count":
                 parts = []

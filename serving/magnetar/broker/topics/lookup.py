@@ -404,6 +404,7 @@ class Resolver:
             created_us=record.created_us,
             requires_keys=rules_of(record, self._topics.policies.known).compaction is not None,
             has_partitions=bool(record.partitions),
+            has_pulsar_keys=record.has_pulsar_keys,
             batch_bytes_max=self._max_message_bytes,
             message_bytes_max=self._max_message_bytes + COLUMN_BYTES_MAX,
             shards=[

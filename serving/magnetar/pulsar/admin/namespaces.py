@@ -1,38 +1,51 @@
-"""The routes for the cluster, tenants, namespaces and their policies.
+"""The routes for the cluster, tenants and namespaces.
 
-Tenants and namespaces are implicit. They are listed once they have a topic or a policy, and creating one stores
-nothing.
+Topics need no tenant or namespace to exist. These routes show one if it was created here, or has a topic or a policy.
 """
 
 from __future__ import annotations
 
+import json
+from dataclasses import replace
+from http import HTTPStatus
 from typing import Any
 
-from magnetar.catalog.errors import checked_name
-from magnetar.catalog.policy import TIME_MAX_US
+from magnetar.catalog.policy import FIELDS
+from magnetar.metadata.model.levels import PULSAR_EXTRAS
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import unavailable
-from magnetar.pulsar.admin.call import Call, HttpProblem, number_from, unsupported
+from magnetar.pulsar.admin import policies, topics
+from magnetar.pulsar.admin.call import Call, HttpProblem, unsupported
+from magnetar.pulsar.protocol.names import shown
 from magnetar.v1 import admin_pb2 as pb
-from magnetar.v1.metadata_pb2 import KeepingPolicy
-from magnetar.wire.pulsar.policy import SCHEMA_RULE_DEFAULT, SCHEMA_RULES
 
 DEFAULT_NAMESPACE = "public/default"
 PAGES_MAX = 1000
 """The maximum number of pages of topics that are searched for namespaces."""
 
-_SECOND_US, _MINUTE_US, _MEGABYTE = 1_000_000, 60_000_000, 1 << 20
-_UNLIMITED = -1
-_STRATEGIES = {rule: rule.upper().replace("-", "_") for rule in SCHEMA_RULES} | {
-    "none": "ALWAYS_COMPATIBLE",
-    "identical": "ALWAYS_INCOMPATIBLE",
+_POLICIES = {
+    "retention_policies": policies.RETENTION,
+    "message_ttl_in_seconds": policies.TTL,
+    "deduplicationEnabled": policies.DEDUPLICATION,
+    "schema_compatibility_strategy": policies.SCHEMAS,
 }
-_POLICIES = ("retention_policies", "message_ttl_in_seconds", "deduplicationEnabled", "schema_compatibility_strategy")
+_WITHOUT_EFFECT = ("bundles", "replication_clusters", "is_allow_auto_update_schema", "properties")
+"""The fields of a new namespace that are set by default, or that change nothing for clients."""
 
 
 async def clusters(call: Call) -> list[str]:
     call.context.check(Rule.DESCRIBE, Resource())
     return [call.broker.settings.cluster]
+
+
+async def set_clusters(call: Call) -> None:
+    call.context.check(Rule.ADMIN, Resource(f"{call.namespace}/*"))
+    _check_clusters(call.body(list))
+
+
+def _check_clusters(names: object) -> None:
+    if isinstance(names, list) and len(names) > 1:
+        raise unsupported("the topics of Pulsar's clients cannot be geo-replicated: name only one cluster")
 
 
 async def health(call: Call) -> bytes:
@@ -42,18 +55,22 @@ async def health(call: Call) -> bytes:
     return b"ok"
 
 
+# --- tenants ---
+
+
 async def tenants(call: Call) -> list[str]:
-    return sorted({name.partition("/")[0] for name in await _namespaces(call, "")})
+    return sorted({shown(name.partition("/")[0]) for name in await _names(call, "")})
 
 
 async def of_tenant(call: Call) -> list[str]:
-    return sorted(await _namespaces(call, checked_name("tenant", call.variables["tenant"])))
+    return sorted(shown(name) for name in await _names(call, call.tenant) if not name.endswith("/*"))
 
 
-async def _namespaces(call: Call, tenant: str) -> set[str]:
-    has_default = tenant in ("", "public") and call.context.allows(Rule.DESCRIBE, Resource(f"{DEFAULT_NAMESPACE}/*"))
-    found = {DEFAULT_NAMESPACE} if has_default else set()
+async def _names(call: Call, tenant: str) -> set[str]:
+    """Returns the namespaces that the caller may see, and `tenant/*` for each tenant that was created here."""
     request = pb.ListTopicsRequest(prefix=tenant, with_namespaces=True)
+    found = {*await call.broker.topics.declared.all(tenant), *[DEFAULT_NAMESPACE] * (tenant in ("", "public"))}
+    found = {name for name in found if call.context.allows(Rule.DESCRIBE, Resource(f"{name}/*"))}
     for _ in range(PAGES_MAX):
         page = await call.native(request, pb.ListTopicsResponse)
         found.update(page.namespaces_with_policy, (topic.rpartition("/")[0] for topic in page.topics))
@@ -63,78 +80,123 @@ async def _namespaces(call: Call, tenant: str) -> set[str]:
     raise HttpProblem("there are too many topics to search for namespaces: use `magnetar topics list`")
 
 
+async def tenant(call: Call) -> dict[str, object]:
+    await _existing_tenant(call)
+    given = json.loads((await call.broker.topics.declared.all(call.tenant)).get(f"{call.tenant}/*", "{}"))
+    return {"adminRoles": [], "allowedClusters": given.get("allowedClusters") or [call.broker.settings.cluster]}
+
+
 async def create_tenant(call: Call) -> None:
-    call.context.check(Rule.ADMIN, Resource(f"{checked_name('tenant', call.variables['tenant'])}/*/*"))
+    name = f"{call.tenant}/*"
+    call.context.check(Rule.ADMIN, Resource(f"{name}/*"))
+    try:
+        given = call.body(dict, {})
+    except HttpProblem as problem:
+        call.warn(str(problem))
+        given = {}
+    if given.get("adminRoles"):
+        call.warn("adminRoles has no effect: use `magnetar access grant`")
+    if name in await call.broker.topics.declared.all(call.tenant):
+        call.warn("the tenant exists already")
+    else:
+        await _declare(call, "CreateTenant", name, {"allowedClusters": given.get("allowedClusters")})
+
+
+async def update_tenant(call: Call) -> None:
+    await _existing_tenant(call)
+    if (given := call.body(dict)).get("adminRoles"):
+        raise unsupported("a tenant cannot have admin roles: use `magnetar access grant`")
+    _check_clusters(given.get("allowedClusters"))
+    await _declare(call, "UpdateTenant", f"{call.tenant}/*", {"allowedClusters": given.get("allowedClusters")})
+
+
+async def delete_tenant(call: Call) -> None:
+    namespaces = sorted(await _existing_tenant(call) - {f"{call.tenant}/*"})
+    if namespaces and not call.flag("force"):
+        raise HttpProblem("the tenant has namespaces: delete them first", HTTPStatus.CONFLICT)
+    for name in namespaces:
+        await delete(replace(call, variables={**call.variables, "namespace": shown(name.partition("/")[2])}))
+    await _declare(call, "DeleteTenant", f"{call.tenant}/*", None)
+
+
+async def _existing_tenant(call: Call) -> set[str]:
+    call.context.check(Rule.ADMIN, Resource(f"{call.tenant}/*/*"))
+    if not (found := await _names(call, call.tenant)):
+        raise HttpProblem(f"the tenant does not exist (tenant=`{call.tenant}`)", HTTPStatus.NOT_FOUND)
+    return found
+
+
+async def _declare(call: Call, method: str, name: str, settings: dict[str, object] | None) -> None:
+    if PULSAR_EXTRAS in call.broker.features:
+        with call.context.for_method(method).auditing({"namespace": name}):
+            await call.broker.topics.declared.set(name, None if settings is None else json.dumps(settings))
+
+
+# --- namespaces ---
+
+
+async def namespace(call: Call) -> dict[str, object]:
+    found = await _existing(call)
+    named = {**_POLICIES, "backlog_quota_map": policies.QUOTA}
+    return {
+        "replication_clusters": [call.broker.settings.cluster],
+        "bundles": {"boundaries": ["0x00000000", "0xffffffff"], "numBundles": 1},
+        **{
+            name: policy.shown(found.keeping)
+            for name, policy in named.items()
+            if any(found.sources[field] != "default" for field in policy.fields)
+        },
+    }
 
 
 async def create(call: Call) -> None:
     call.context.check(Rule.ADMIN, Resource(f"{call.namespace}/*"))
-    policies = call.body(dict, {})
-    if isinstance(peers := policies.get("replication_clusters"), list) and len(peers) > 1:
-        raise unsupported("the topics of Pulsar's clients cannot be geo-replicated: name only one cluster")
-    if given := [name for name in _POLICIES if policies.get(name) not in (None, "UNDEFINED")]:
-        raise unsupported(f"a namespace cannot be created with {given[0]}: set the policy afterwards")
+    given, values = call.body(dict, {}), dict[str, Any]()
+    _check_clusters(given.get("replication_clusters"))
+    for name, policy in _POLICIES.items():
+        if given.get(name) is not None:
+            if type(given[name]) is not policy.kind:
+                raise HttpProblem(f"{name} has the wrong type", HTTPStatus.BAD_REQUEST)
+            values |= policy.values(given[name])
+    if ignored := [name for name in given if name not in (*_POLICIES, *_WITHOUT_EFFECT) and _is_set(given[name])]:
+        call.warn(f"these policies have no effect: {ascii(ignored)[:500]}")
+    if call.namespace in (DEFAULT_NAMESPACE, *await call.broker.topics.declared.all(call.tenant)):
+        if values:
+            raise HttpProblem("the namespace exists already: set its policies one by one", HTTPStatus.CONFLICT)
+        call.warn("the namespace exists already")
+        return
+    if values:
+        await policies.configure(call, values)
+    await _declare(call, "CreateNamespace", call.namespace, {})
 
 
-async def retention(call: Call) -> dict[str, int]:
-    policy = await _configure(call)
-    if not (policy.retention_us or policy.retention_bytes):
-        return {"retentionTimeInMinutes": 0, "retentionSizeInMB": 0}
-    has_age = 0 < policy.retention_us < TIME_MAX_US
-    return {
-        "retentionTimeInMinutes": _rounded_up(policy.retention_us, _MINUTE_US) if has_age else _UNLIMITED,
-        "retentionSizeInMB": _rounded_up(policy.retention_bytes, _MEGABYTE) or _UNLIMITED,
-    }
+def _is_set(value: object) -> bool:
+    if isinstance(value, dict):
+        return any(one not in (None, {}, []) for one in value.values())
+    return value not in (None, 0, -1, "", [], "UNDEFINED")
 
 
-async def set_retention(call: Call) -> None:
-    body = call.body(dict)
-    minutes, size = (number_from(-1, body.get(name), name) for name in ("retentionTimeInMinutes", "retentionSizeInMB"))
-    if (minutes == 0) != (size == 0):
-        raise HttpProblem("only one of the limits is 0: use -1 for no limit, or set both to 0 to retain nothing")
-    age_us = TIME_MAX_US if minutes == _UNLIMITED else min(minutes * _MINUTE_US, TIME_MAX_US)
-    await _configure(call, retention_us=age_us, retention_bytes=max(size, 0) * _MEGABYTE)
+async def delete(call: Call) -> None:
+    """Deletes the namespace's policy and record. With `force=true`, it first deletes its topics."""
+    found, request = await _existing(call), pb.ListTopicsRequest(prefix=call.namespace)
+    for _ in range(PAGES_MAX):
+        if not (page := await call.native(request, pb.ListTopicsResponse)).topics:
+            await policies.configure(call, unset=tuple(one for one in FIELDS if found.sources.get(one) == "namespace"))
+            await _declare(call, "DeleteNamespace", call.namespace, None)
+            return
+        if not call.flag("force"):
+            break
+        await topics.delete_with_schemas(call, page.topics)
+    raise HttpProblem("the namespace has topics: delete them, or pass force=true", HTTPStatus.CONFLICT)
 
 
-async def ttl(call: Call) -> int:
-    return _rounded_up((await _configure(call)).ttl_us, _SECOND_US)
-
-
-async def set_ttl(call: Call) -> None:
-    await _configure(call, ttl_us=number_from(0, call.body(int), "the TTL in seconds") * _SECOND_US)
-
-
-async def deduplication(call: Call) -> bool:
-    return (await _configure(call)).pulsar_deduplication
-
-
-async def set_deduplication(call: Call) -> None:
-    await _configure(call, pulsar_deduplication=call.body(bool))
-
-
-async def schema_strategy(call: Call) -> str:
-    return _STRATEGIES[(await _configure(call)).pulsar_schemas or SCHEMA_RULE_DEFAULT]
-
-
-async def set_schema_strategy(call: Call) -> None:
-    strategy, rules = call.body(str), {name: rule for rule, name in _STRATEGIES.items()}
-    if strategy == "UNDEFINED":
-        await unset(("pulsar_schemas",), call)
-    elif strategy in rules:
-        await _configure(call, pulsar_schemas=rules[strategy])
-    else:
-        raise HttpProblem(f"there is no such strategy: use one of {', '.join(rules)}")
-
-
-async def unset(names: tuple[str, ...], call: Call) -> None:
-    await call.native(pb.ConfigurePolicyRequest(namespace=call.namespace, unset=names), pb.ConfigurePolicyResponse)
-
-
-async def _configure(call: Call, **values: Any) -> KeepingPolicy:
-    """Sets the values, if any, and returns the namespace's effective policy."""
-    request = pb.ConfigurePolicyRequest(namespace=call.namespace, keeping=KeepingPolicy(**values) if values else None)
-    return (await call.native(request, pb.ConfigurePolicyResponse)).keeping
-
-
-def _rounded_up(value: int, unit: int) -> int:
-    return -(-value // unit)
+async def _existing(call: Call) -> pb.ConfigurePolicyResponse:
+    """Returns the namespace's effective policy, if the namespace exists."""
+    found, name = await policies.configure(call), call.namespace
+    if name == DEFAULT_NAMESPACE or "namespace" in found.sources.values():
+        return found
+    if name not in await call.broker.topics.declared.all(call.tenant):
+        page = await call.native(pb.ListTopicsRequest(prefix=name, limit=1), pb.ListTopicsResponse)
+        if not page.topics:
+            raise HttpProblem(f"the namespace does not exist (namespace=`{name}`)", HTTPStatus.NOT_FOUND)
+    return found

@@ -1,4 +1,4 @@
-"""The routes that read the schemas of a topic."""
+"""The routes that read, upload and delete the schemas of a topic."""
 
 from __future__ import annotations
 
@@ -6,9 +6,14 @@ import json
 from http import HTTPStatus
 from typing import Any
 
+from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.model.schema_records import SchemaRecord
+from magnetar.node.authorization import Resource, Rule
 from magnetar.pulsar.admin.call import Call, HttpProblem
+from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
 from magnetar.pulsar.schemas import stored
+from magnetar.pulsar.schemas.service import Schemas
+from magnetar.wire.pulsar import commands_pb2 as pb
 
 LISTED_CHARACTERS_MAX = 16 << 20
 
@@ -31,20 +36,61 @@ async def all_versions(call: Call) -> dict[str, Any]:
     return {"getSchemaResponses": found}
 
 
+async def upload(call: Call) -> dict[str, Any]:
+    """Registers a schema as a producer would. As in Pulsar, the topic need not exist, and is not created."""
+    topic, schema = call.name.topic, _uploaded(call.body(dict, size_bytes_max=4 * stored.DEFINITION_BYTES_MAX))
+    call.context.check(Rule.PRODUCE, Resource(topic))
+    if (found := await call.broker.topics.find(topic)) is not None:
+        await call.broker.topics.admit_pulsar(found.record, marks=False)
+    record = TopicRecord(topic, 0, ()) if found is None else found.record
+    try:
+        number = await Schemas(call.broker).register(call.context.for_method("RegisterSchema"), record, schema)
+    except Refusal as refusal:
+        if refusal.code is ErrorCode.INCOMPATIBLE_SCHEMA:
+            raise HttpProblem(refusal.reason, HTTPStatus.CONFLICT) from None
+        raise
+    return {"version": {"version": number - 1}}
+
+
+async def delete(call: Call) -> dict[str, int]:
+    call.context.check(Rule.ADMIN, Resource(call.name.topic))
+    last = await call.broker.schemas.version(call.context, call.name.topic, 0)
+    await call.broker.schemas.delete(call.context.for_method("DeleteSchemas"), call.name.topic)
+    return {"version": -1 if last is None else last.version}
+
+
+def _uploaded(body: dict[str, Any]) -> pb.Schema:
+    try:
+        kind, text = stored.TYPE_NUMBERS[body["type"]], body.get("schema") or ""
+        definition = _joined(json.loads(text)) if body["type"] == "KEY_VALUE" else text.encode()
+        pairs = [pb.Property(name=name, value=value) for name, value in (body.get("properties") or {}).items()]
+    except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
+        raise HttpProblem(
+            f"the body needs the text `schema`, texts in `properties`, and a `type`: {', '.join(stored.TYPE_NUMBERS)}",
+            HTTPStatus.BAD_REQUEST,
+        ) from None
+    return pb.Schema(type=kind, name="", definition=definition, properties=pairs)
+
+
+def _joined(pair: dict[str, object]) -> bytes:
+    """Reverses `_pair`."""
+    halves = [
+        json.dumps(pair[name], separators=(",", ":")).encode() if pair[name] else b"" for name in ("key", "value")
+    ]
+    return b"".join(len(half).to_bytes(4) + half for half in halves)
+
+
 def _shown(number: int, record: SchemaRecord) -> dict[str, Any]:
     schema = stored.from_record(record)
     kind = stored.TYPE_NAMES[schema.type]
     try:
-        data = _pair(schema.definition) if kind == "KEY_VALUE" else schema.definition.decode()
+        data = _pair(schema) if kind == "KEY_VALUE" else schema.definition.decode()
     except (ValueError, RecursionError):
         raise HttpProblem("the schema cannot be shown as text: read it through a pulsar:// address") from None
     return {"version": number - 1, "type": kind, "data": data, "properties": stored.properties_of(schema)}
 
 
-def _pair(definition: bytes) -> str:
-    """Converts the definitions of a key and a value, each after its length in four bytes, to a JSON object."""
-    parts = {}
-    for name in ("key", "value"):
-        end = 4 + max(int.from_bytes(definition[:4], signed=True), 0)
-        parts[name], definition = json.loads(definition[4:end] or b'""'), definition[end:]
+def _pair(schema: pb.Schema) -> str:
+    """Converts the definitions of a key and a value to a JSON object."""
+    parts = {name: json.loads(half.definition or b'""') for name, half in stored.halves(schema).items()}
     return json.dumps(parts, separators=(",", ":"))

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from http import HTTPStatus
 
 from magnetar.catalog.partitions import partition_shards
+from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.authorization import Resource, Rule
+from magnetar.node.rpc import RpcError
 from magnetar.pulsar.admin.call import Call, HttpProblem, number_from, unsupported
 from magnetar.pulsar.protocol.names import Name
 from magnetar.pulsar.topics import names_of, partition_count
+from magnetar.pulsar.unloading import closers_at
+from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
-from magnetar.v1 import compaction_pb2
+from magnetar.v1 import common_pb2, compaction_pb2
 
 
 async def lookup(call: Call) -> dict[str, str]:
@@ -21,27 +26,24 @@ async def lookup(call: Call) -> dict[str, str]:
 
 
 async def listing(call: Call) -> list[str]:
-    call.context.check(Rule.TOPIC, Resource())
-    if call.request.query.get("mode") == "NON_PERSISTENT":
-        return []
-    return [str(name) for one in await call.topics.listing(call.context, call.namespace) for name in names_of(one)]
+    return [str(name) for record in await _listed(call) for name in names_of(record)]
 
 
 async def partitioned(call: Call) -> list[str]:
-    call.context.check(Rule.TOPIC, Resource())
-    records = await call.topics.listing(call.context, call.namespace)
-    return [str(Name(record.topic)) for record in records if partition_count(record)]
+    return [str(Name(record.topic)) for record in await _listed(call) if partition_count(record)]
 
 
-async def non_persistent(call: Call) -> list[str]:
-    """Pulsar's tools ask for both kinds of topics whenever they list a namespace."""
-    call.context.check(Rule.TOPIC, Resource())
-    return []
+async def _listed(call: Call) -> list[TopicRecord]:
+    call.context.check(Rule.DESCRIBE, Resource())
+    mode = call.variables.get("domain", "").upper().replace("-", "_") or call.request.query.get("mode")
+    kinds = mode in ("NON_PERSISTENT", "ALL"), mode != "NON_PERSISTENT"
+    records = await call.topics.listing(call.context, call.namespace, Rule.DESCRIBE)
+    return [record for record in records if kinds[Name(record.topic).is_persistent]]
 
 
 async def partitions(call: Call) -> dict[str, int]:
     may_create = call.flag("checkAllowAutoCreation")
-    return {"partitions": await call.topics.count(call.context, str(call.name), may_create)}
+    return {"partitions": await call.topics.count(call.context, str(call.name), may_create, Rule.DESCRIBE)}
 
 
 async def create(call: Call) -> None:
@@ -80,21 +82,43 @@ async def delete(call: Call, *, is_partitioned: bool = False) -> None:
         found = await call.native(pb.ListSubscriptionsRequest(topic=topic), pb.ListSubscriptionsResponse)
         if any(one.consumers or one.uncounted_shards for one in found.subscriptions):
             raise HttpProblem(f"the topic may have consumers: close them, or pass force=true (topic=`{topic}`)")
-    await call.native(pb.DeleteTopicRequest(topic=topic), pb.DeleteTopicResponse)
-    await call.broker.schemas.delete(call.context.for_method("DeleteSchemas"), topic)
+        shards = await bounded_map(call.ask_owner, partition_shards(await call.record()))
+        if any(one.traffic.producers for one in shards):
+            call.warn("the topic is deleted although it has producers, which may create it again")
+    await delete_with_schemas(call, [topic])
+
+
+async def delete_with_schemas(call: Call, topics: Iterable[str]) -> None:
+    for topic in topics:
+        try:
+            await call.native(pb.DeleteTopicRequest(topic=topic), pb.DeleteTopicResponse)
+        except RpcError as error:  # A schedule topic is deleted together with its source.
+            if error.reason != common_pb2.ERROR_REASON_TOPIC_NOT_FOUND:
+                raise
+        await call.broker.schemas.delete(call.context.for_method("DeleteSchemas"), topic)
 
 
 async def unload(call: Call) -> None:
-    """Moves each shard to another broker, which makes its clients reconnect."""
+    """Moves each shard to another broker, which makes its clients reconnect. Without one, they only reconnect."""
     named = await call.shard_id()
     found = await call.native(pb.ListBrokersRequest(), pb.ListBrokersResponse)
     serving = [one.broker_id for one in found.brokers if one.state == pb.BROKER_STATE_SERVING]
     for shard_id in [named] if named else partition_shards(await call.record()):
         others = [one for one in serving if one != call.broker.lookup.owner(shard_id)]
         if not others:
-            raise HttpProblem("no other broker can take the topic: start one first")
+            _reconnect(call, shard_id)
+            continue
         request = pb.MoveShardRequest(shard_id=shard_id, to_broker_id=others[shard_id % len(others)], reason="unload")
         await call.native(request, pb.MoveShardResponse)
+
+
+def _reconnect(call: Call, shard_id: int) -> None:
+    context = call.context.for_method("MoveShard")
+    context.check(Rule.OPERATE, None)
+    with context.auditing(pb.MoveShardRequest(shard_id=shard_id, reason="unload")):
+        if (shard := call.broker.lookup.served(shard_id)) is not None:
+            for close in list(closers_at(shard).values()):
+                close()
 
 
 async def compact(call: Call) -> None:

@@ -3,6 +3,9 @@
 The id of a whole batch does not say how many messages the batch has, so the caller provides `sizes`, which has that
 number by first offset. An id whose batch is missing there stands for no message.
 
+A chunked message is acknowledged only through its last chunk, whose size is the negated number of chunks. The earlier
+chunks have the size 0, because clients acknowledge those of a message that they have received only in part.
+
 Pure: this module does no I/O.
 """
 
@@ -15,10 +18,17 @@ from collections.abc import Iterable, Mapping
 from magnetar.managed_log.cursors.cursor import joined
 from magnetar.pulsar import ids
 from magnetar.wire.pulsar import commands_pb2 as pb
+from magnetar.wire.pulsar.extension import chunk_place
 
 Range = tuple[int, int]
 
 _ACKED = re.compile("0+")
+
+
+def size_of(batch: bytes | memoryview, count: int) -> int:
+    """Returns the value in `sizes` for a stored batch with `count` messages."""
+    index, chunks = chunk_place(batch)
+    return count if not chunks else -chunks if index == chunks - 1 else 0
 
 
 def individual(named: Iterable[pb.MessageId], sizes: Mapping[int, int]) -> list[Range]:
@@ -38,8 +48,8 @@ def cumulative(last: pb.MessageId, sizes: Mapping[int, int]) -> int:
     if last.unacked_bits:
         first, count = _messages(last.entry, sizes)
         return first + count - len(_digits(last, count).lstrip("0"))
-    floor, first = ids.floor_after(last.entry), ids.offset_of(last.entry)
-    return first + sizes.get(first, 0) if floor is None else floor
+    floor = ids.floor_after(last.entry)
+    return sum(_messages(ids.whole_entry(ids.offset_of(last.entry)), sizes)) if floor is None else floor
 
 
 def entries(named: Iterable[pb.MessageId], sizes: Mapping[int, int]) -> list[Range]:
@@ -51,7 +61,8 @@ def entries(named: Iterable[pb.MessageId], sizes: Mapping[int, int]) -> list[Ran
 def _messages(entry: int, sizes: Mapping[int, int]) -> tuple[int, int]:
     """Returns the first offset of an entry and the number of its messages."""
     first = ids.offset_of(entry)
-    return first, sizes.get(first, 0) if ids.is_whole(entry) else int(ids.is_lone(entry))
+    size = sizes.get(first, 0) if ids.is_whole(entry) else int(ids.is_lone(entry))
+    return (first, size) if size >= 0 else (first + 1 + size, -size)
 
 
 def _digits(one: pb.MessageId, count: int) -> str:

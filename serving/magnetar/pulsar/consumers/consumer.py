@@ -17,14 +17,17 @@ from pyroaring import BitMap64
 
 from magnetar.pulsar import ids
 from magnetar.pulsar.consumers import acks
+from magnetar.pulsar.consumers.bookmarks import Bookmark
 from magnetar.pulsar.consumers.port import PulsarPort
 from magnetar.pulsar.consumers.positions import LastBatch, last_batch
+from magnetar.pulsar.protocol.client import PulsarClient
 from magnetar.pulsar.protocol.errors import Refusal
 from magnetar.pulsar.translation.outward import Outgoing
 from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.subscription import Range
 from magnetar.wire.pulsar import commands_pb2 as pb
+from magnetar.wire.pulsar.extension import chunk_place
 
 
 class OpenConsumer:
@@ -32,10 +35,11 @@ class OpenConsumer:
 
     Attributes:
         follows_seek: Whether the consumer was opened again because of a seek.
+        bookmark: The stored position of a reader.
     """
 
-    def __init__(self, port: PulsarPort, *, follows_seek: bool) -> None:
-        self.port, self.follows_seek = port, follows_seek
+    def __init__(self, port: PulsarPort, *, follows_seek: bool, bookmark: Bookmark | None) -> None:
+        self.port, self.follows_seek, self.bookmark = port, follows_seek, bookmark
         self.shard, self.subscription = port.source.shard, port.source.subscription
         self._cursor = None if self.subscription is None else self.shard.log.cursors[self.subscription.name]
         self._reader_floor = port.source.attached.next_offset
@@ -70,6 +74,8 @@ class OpenConsumer:
             for start, end in [(0, floor), *ranges]:
                 if start <= self._reader_floor < end:
                     self._reader_floor = end
+            if self.bookmark is not None:
+                self.bookmark.advance(self._reader_floor)
         self.port.outbox.forget_below(self.floor)
 
     def _keep(self, ranges: Sequence[Range], why: str) -> Refusal:
@@ -101,10 +107,10 @@ class OpenConsumer:
         elif port.source.reader is not None:
             port.source.reader.rewind(self.floor)
 
-    async def last_id(self, request_id: int, frame_bytes_max: int) -> pb.LastId:
+    async def last_id(self, request_id: int, client: PulsarClient) -> pb.LastId:
         """Returns the id of the last message, in the form in which this consumer gets it, and its own position."""
         found = await last_batch(self.shard, "" if self.subscription is None else self.subscription.name, self.floor)
-        entry, index = (ids.NO_ID, -1) if found is None else self._form(found, frame_bytes_max)
+        entry, index = (ids.NO_ID, -1) if found is None else self._form(found, client)
         ledger, partition = self.port.ledger, self.port.partition
         # Clients expect the two entry ids to be equal if nothing is left to read.
         return pb.LastId(
@@ -113,11 +119,13 @@ class OpenConsumer:
             acked_through=pb.MessageId(ledger=ledger, entry=min(entry, ids.entry_before(self.floor))),
         )
 
-    def _form(self, last: LastBatch, frame_bytes_max: int) -> tuple[int, int]:
+    def _form(self, last: LastBatch, client: PulsarClient) -> tuple[int, int]:
         """Returns the entry id and the batch index of the last message."""
         batch, outbox = last.batch, self.port.outbox
         first, end = batch.first_offset, batch.first_offset + last.bits.bit_length()
-        outgoing = Outgoing(batch.batch, 0, frame_bytes_max)
+        if chunks := chunk_place(batch.batch)[1]:
+            return ids.whole_entry(first + chunks - 1), -1
+        outgoing = Outgoing(batch.batch, 0, client.frame_bytes_max, client.software)
         if outbox.sent_to > first:
             is_divided = ids.is_lone(outbox.last_entry)
         elif self._cursor is not None:

@@ -10,23 +10,30 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from enum import Enum
+from functools import partial
 
 import structlog
 
 from magnetar.broker_api.consuming import NAME_CHARACTERS_MAX, ShardConsumer
+from magnetar.managed_log.cursors.cursor import joined
 from magnetar.node.authorization import Resource
 from magnetar.node.rpc import RpcError
 from magnetar.pulsar import ids
 from magnetar.pulsar.consumers.outbox import Outbox, Translations
 from magnetar.pulsar.protocol.client import PulsarClient
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
+from magnetar.pulsar.protocol.names import Name
+from magnetar.pulsar.unloading import closers_at
 from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.flow import CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX
+from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.stream_subscription import StreamSubscription
 from magnetar.shard.subscriptions.subscription import Range, Subscription
 from magnetar.v1 import common_pb2
+from magnetar.wire import selection
 from magnetar.wire.pulsar import commands_pb2 as pb
 from magnetar.wire.pulsar.extension import is_send
 
@@ -42,7 +49,7 @@ class PortState(Enum):
 
 
 class PulsarPort:
-    """Implements `ConsumerPort`.
+    """Implements `ConsumerPort` and `Recipient`.
 
     Args:
         on_ended: Called with this port when the broker must close the consumer.
@@ -64,18 +71,19 @@ class PulsarPort:
         translations: Translations,
         on_ended: Callable[[PulsarPort], None],
     ) -> None:
-        self._connection, self._on_ended = connection, on_ended
+        self.connection, self._on_ended = connection, on_ended
         self.id, self.type, self.priority, self.opening = request.consumer_id, request.type, request.priority, opening
         self.name = request.consumer_name[: NAME_CHARACTERS_MAX // 2] or "pulsar"
         self.client = f"{connection.software} {connection.peer}".strip()
         self.state = PortState.OPENING
-        self.outbox = Outbox(connection, translations, self._unreadable)
+        self.outbox = Outbox(connection, translations, self)
         self.outbox.template.consumer_id = self.id
         if request.HasField("epoch"):
             self.outbox.template.epoch = request.epoch
         self.ledger = self.partition = self.permits = self._spent_bytes = 0
         self._told_active: bool | None = None
-        self._is_stalled = False
+        self._is_stalled = self._acks_when_sent = False
+        self._finished: list[Range] = []
 
     # --- called by the session ---
 
@@ -95,6 +103,10 @@ class PulsarPort:
         self.state, self.source, self.partition = PortState.OPEN, source, partition
         self.ledger = self.outbox.template.id.ledger = ids.ledger_id(source.shard.log.record)
         self.outbox.template.id.partition = partition
+        self._acks_when_sent = not Name(source.shard.topic).is_persistent  # Clients acknowledge nothing there.
+        closers_at(source.shard)[self] = partial(self._on_ended, self)
+        if source.subscription is not None:
+            source.subscription.prioritize(self, max(0, self.priority))
         source.keep_whole(lambda batch: is_send(batch.data))
         source.credit(self.permits, CREDIT_BYTES_MAX // 2)  # Only the socket limits the bytes.
         self._elect()
@@ -108,7 +120,10 @@ class PulsarPort:
     def permit(self, count: int) -> None:
         used = min(count, self.outbox.extra_permits)
         self.outbox.extra_permits -= used
-        count = min(count - used, CREDIT_MESSAGES_MAX // 2 - self.permits)
+        self._grant(count - used)
+
+    def _grant(self, count: int) -> None:
+        count = min(count, CREDIT_MESSAGES_MAX // 2 - self.permits)
         if count > 0 and not self._is_stalled:
             self.permits += count
             if self.state is PortState.OPEN:
@@ -127,6 +142,8 @@ class PulsarPort:
         was, self.state = self.state, PortState.CLOSED
         if was in (PortState.OPEN, PortState.SOUGHT):
             self.outbox.drop()
+            self._ack_finished()
+            del closers_at(self.shard)[self]
             self.source.close(None if is_lost else ())
             self._elect()
 
@@ -138,7 +155,7 @@ class PulsarPort:
 
     @property
     def full(self) -> bool:
-        return not self._connection.is_writable
+        return not self.connection.is_writable or self.outbox.is_busy
 
     def deliver(self, delivery: Deliver) -> None:
         if self.state is PortState.OPEN and not self._is_stalled:
@@ -163,7 +180,7 @@ class PulsarPort:
         self._tell_activity()
 
     def sought(self, cursor_epoch: int, seeks: int, positions: int) -> None:
-        self.state = PortState.SOUGHT
+        self.state, self._finished = PortState.SOUGHT, []
         asyncio.get_running_loop().call_soon(self._on_ended, self)  # The caller is iterating over the consumers.
 
     def end(self, refused: RpcError) -> None:
@@ -178,12 +195,52 @@ class PulsarPort:
         """Clients ask for the last id instead."""
 
     def end_of_shard(self, offset: int, seeks: int) -> None:
-        """Partitions are never sealed."""
+        """An administrator has split or merged the shard of a reader. Its next request finds the topic's new shards."""
+        asyncio.get_running_loop().call_soon(self._on_ended, self)
 
     def release(self, within_ms: int) -> None:
         """This is never called, because `can_release` is false."""
 
+    # --- called by the outbox ---
+
+    @property
+    def shard(self) -> ServedShard:
+        return self.source.shard
+
+    def sent(self, delivery: Deliver) -> None:
+        if self._acks_when_sent:
+            self._finish(delivery)
+
+    def passed_over(self, delivery: Deliver) -> None:
+        self._finish(delivery)
+        self._grant(delivery.messages)
+
+    def unreadable(self, delivery: Deliver, problem: str) -> None:
+        """Leaves the messages unacknowledged. A queue continues, but a stream must not pass them."""
+        topic, offset = self.source.shard.topic, delivery.batch.first_offset
+        log.error("a batch cannot be sent to a Pulsar consumer", topic=topic, offset=offset, problem=problem)
+        if isinstance(self.source.subscription, QueueSubscription):
+            self.permit(delivery.messages)
+        else:
+            self._is_stalled = True
+            self.outbox.drop()
+            self.source.stop()
+
     # --- parts ---
+
+    def _finish(self, delivery: Deliver) -> None:
+        """Acknowledges messages for the client, after the dispatcher's pass."""
+        if not self._finished:
+            asyncio.get_running_loop().call_soon(self._ack_finished)
+        first = delivery.batch.first_offset
+        chosen = selection.indices(delivery.selection, delivery.batch.count)
+        self._finished += joined((first + at, first + at + 1) for at in chosen)
+
+    def _ack_finished(self) -> None:
+        ranges, self._finished = self._finished, []
+        if ranges and self.source.subscription is not None:
+            with suppress(RpcError):  # The next owner delivers the messages again.
+                self.source.subscription.ack(self, 0, joined(ranges), deferrable=True)
 
     def _elect(self) -> None:
         """Chooses the active consumer of a Failover subscription. All brokers spread the partitions in the same way."""
@@ -203,15 +260,4 @@ class PulsarPort:
             is_active = stream.active_consumer == self.name
             if is_active != self._told_active:
                 self._told_active = is_active
-                self._connection.send("activity", pb.Activity(consumer_id=self.id, is_active=is_active))
-
-    def _unreadable(self, delivery: Deliver, problem: str) -> None:
-        """Leaves the messages unacknowledged. A queue continues, but a stream must not pass them."""
-        topic, offset = self.source.shard.topic, delivery.batch.first_offset
-        log.error("a batch cannot be sent to a Pulsar consumer", topic=topic, offset=offset, problem=problem)
-        if isinstance(self.source.subscription, QueueSubscription):
-            self.permit(delivery.messages)
-        else:
-            self._is_stalled = True
-            self.outbox.drop()
-            self.source.stop()
+                self.connection.send("activity", pb.Activity(consumer_id=self.id, is_active=is_active))

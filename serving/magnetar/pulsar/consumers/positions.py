@@ -10,6 +10,7 @@ from typing import NamedTuple
 from magnetar.managed_log.errors import OffsetTrimmed
 from magnetar.metadata.model.records import Anchor, AtOffset, TopicRecord
 from magnetar.pulsar import ids
+from magnetar.pulsar.consumers import acks
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
 from magnetar.shard.dispatch.dispatcher import LoadedBatch
 from magnetar.shard.dispatch.offset_set import ones
@@ -17,13 +18,17 @@ from magnetar.shard.shard import ServedShard
 from magnetar.wire.batch import only_subscription
 from magnetar.wire.entry import EntryBatch
 from magnetar.wire.pulsar import commands_pb2 as pb
+from magnetar.wire.pulsar.extension import chunk_place
 
 SEARCHED_ENTRIES_MAX = 100_000
 """How many entries without a message for the consumer the search for its last message passes."""
 
 
 class LastBatch(NamedTuple):
-    """The last batch with messages for a consumer. `bits` is the bit set of those messages."""
+    """The last batch with messages for a consumer. `bits` is the bit set of those messages.
+
+    For a chunked message, it is the first chunk.
+    """
 
     batch: EntryBatch
     bits: int
@@ -37,8 +42,8 @@ async def offset_at_id(shard: ServedShard, topic: TopicRecord, named: pb.Message
     if named.ledger < 0:
         return shard.log.kept_from
     if named.entry >= 0 and not ids.is_whole(named.entry) and not ids.is_lone(named.entry):
-        floor = ids.floor_after(named.entry)
-        offset = offset + (await batch_sizes(shard, [offset])).get(offset, 0) if floor is None else floor
+        needs_size = ids.floor_after(named.entry) is None
+        offset = acks.cumulative(pb.MessageId(entry=named.entry), await batch_sizes(shard, [offset] * needs_size))
     found = ids.offset_from_earlier(record, topic.lost_tails, named.ledger, offset)
     if found is None:
         raise Refusal(
@@ -50,14 +55,22 @@ async def offset_at_id(shard: ServedShard, topic: TopicRecord, named: pb.Message
     return await shard.position(AtOffset(max(found, shard.log.kept_from)))
 
 
+async def offset_in_batch(shard: ServedShard, first: int, named: pb.MessageId) -> int:
+    """Returns the offset of the message that an id's bits name within its batch, which begins at `first`."""
+    if not named.unacked_bits or named.entry != ids.whole_entry(first):
+        return first
+    return max(first, acks.cumulative(named, await batch_sizes(shard, [first])))
+
+
 async def batch_sizes(shard: ServedShard, firsts: Iterable[int]) -> dict[int, int]:
-    """Returns the number of messages in the stored batches that begin at these offsets."""
+    """Returns the sizes of the stored batches that begin at these offsets, as `acks.py` describes them."""
     wanted, sizes, read_to = set(firsts), {}, 0
     for first in sorted(wanted):
         if read_to <= first < shard.log.stable_offset:
             with suppress(OffsetTrimmed):
                 entry = await shard.log.read_entry(first)
-                sizes.update({one.first_offset: one.count for one in entry.batches if one.first_offset in wanted})
+                found = [one for one in entry.batches if one.first_offset in wanted]
+                sizes.update({one.first_offset: acks.size_of(one.batch, one.count) for one in found})
                 read_to = entry.end_offset
     return sizes
 
@@ -71,6 +84,7 @@ async def last_batch(shard: ServedShard, subscription: str, floor: int) -> LastB
     await shard.check_end()
     log, end = shard.log, shard.log.stable_offset
     lowest = floor if subscription in shard.filtering.filters.by_subscription else min(floor, log.kept_from)
+    later_chunks = 0
     for _ in range(SEARCHED_ENTRIES_MAX):
         if end <= lowest:
             return None
@@ -79,8 +93,11 @@ async def last_batch(shard: ServedShard, subscription: str, floor: int) -> LastB
         except OffsetTrimmed:
             return None
         for batch in reversed(entry.batches):
-            if bits := _receivable(shard, subscription, batch):
+            index, chunks = chunk_place(batch.batch)
+            is_whole_message = not chunks or (index == 0 and later_chunks == chunks - 1)
+            if is_whole_message and (bits := _receivable(shard, subscription, batch)):
                 return LastBatch(batch, bits)
+            later_chunks = later_chunks + 1 if index else 0
         end = entry.first_offset
         await asyncio.sleep(0)
     raise Refusal("the topic ends with too many messages that this consumer skips: try again", ErrorCode.NOT_READY)

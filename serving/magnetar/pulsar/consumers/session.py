@@ -1,20 +1,19 @@
 """The consumers and readers of one connection, and the handlers of their commands.
 
 A seek moves the position in one partition, closes the consumers there, and then responds. The client subscribes again
-under the same consumer id. A reader has no stored position, and its client does not know where a seek to a time has
-led, so the connection remembers that until the reader returns.
+under the same consumer id. A reader's client does not know where a seek to a time has led, so the connection remembers
+that until the reader returns. `bookmarks.py` covers a reader that returns on another connection.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 from magnetar.broker_api.api import BrokerApi
-from magnetar.catalog.errors import checked_name
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.records import AtOffset, AtTime
 from magnetar.node.authorization import Rule
@@ -22,9 +21,10 @@ from magnetar.node.rpc import RpcError
 from magnetar.pulsar import ids
 from magnetar.pulsar.consumers import opening
 from magnetar.pulsar.consumers.consumer import OpenConsumer
+from magnetar.pulsar.consumers.non_durable import SWEEP_S, NonDurableSubscriptions
 from magnetar.pulsar.consumers.outbox import Translations
 from magnetar.pulsar.consumers.port import PortState, PulsarPort
-from magnetar.pulsar.consumers.positions import batch_sizes, offset_at_id
+from magnetar.pulsar.consumers.positions import batch_sizes, offset_at_id, offset_in_batch
 from magnetar.pulsar.protocol.client import NO_REQUEST, Handlers, PulsarClient
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal, refusal_of
 from magnetar.pulsar.schemas.service import Schemas
@@ -32,6 +32,7 @@ from magnetar.pulsar.topics import Topics
 from magnetar.runtime.shielding import shield
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.v1 import admin_pb2
+from magnetar.wire.names import NON_DURABLE
 from magnetar.wire.pulsar import commands_pb2 as pb
 
 CONSUMERS_MAX = 10_000
@@ -49,6 +50,7 @@ class Returning(NamedTuple):
 
     follows_seek: bool
     start: pb.MessageId | None = None
+    sought_to: int = 0
 
 
 class Consumers:
@@ -56,9 +58,11 @@ class Consumers:
 
     def __init__(self, broker: BrokerApi, topics: Topics, schemas: Schemas) -> None:
         self._broker, self._topics, self._schemas = broker, topics, schemas
+        self._non_durable = NonDurableSubscriptions(broker)
+        broker.tasks.every(SWEEP_S, self._non_durable.sweep, "delete unused non-durable subscriptions")
 
     def handlers(self, client: PulsarClient) -> Handlers:
-        session = ConsumerSession(self._broker, self._topics, self._schemas, client)
+        session = ConsumerSession(self._broker, self._topics, self._schemas, self._non_durable, client)
         return {
             "subscribe": session.subscribe,
             "permits": session.permits,
@@ -75,9 +79,16 @@ class Consumers:
 class ConsumerSession:
     """Handles the commands of one connection, as `Handler` describes."""
 
-    def __init__(self, broker: BrokerApi, topics: Topics, schemas: Schemas, client: PulsarClient) -> None:
+    def __init__(
+        self,
+        broker: BrokerApi,
+        topics: Topics,
+        schemas: Schemas,
+        non_durable: NonDurableSubscriptions,
+        client: PulsarClient,
+    ) -> None:
         self._broker, self._topics, self._schemas, self._client = broker, topics, schemas, client
-        self._translations = Translations(client)
+        self._non_durable, self._translations = non_durable, Translations(client)
         self._ports: dict[int, PulsarPort] = {}
         """All consumers, including those that are being opened."""
         self._open: dict[int, OpenConsumer] = {}
@@ -101,17 +112,19 @@ class ConsumerSession:
     async def _subscribe(self, port: PulsarPort, request: pb.Subscribe) -> None:
         broker, client, returning = self._broker, self._client, self._returning.get(port.id, Returning(False))
         try:
-            name = checked_name("subscription", request.subscription) if request.durable else ""
+            name, bookmark = opening.subscription_of(request), None
             partition = await self._topics.partition(
                 client, request.topic, Rule.CONSUME, name, may_create=request.may_create_topic
             )
             await self._schemas.for_consumer(
                 client, partition.record, request.schema if request.HasField("schema") else None
             )
-            if request.durable:
-                source = await opening.attach(broker, client, partition, request, port)
+            if name:
+                is_durable = not name.endswith(NON_DURABLE)
+                async with nullcontext() if is_durable else self._non_durable.lock(partition.shard_id, name):
+                    source = await opening.attach(broker, client, partition, request, port)
             else:
-                source = await opening.open_reader(broker, client, partition, request, port, returning.start)
+                source, bookmark = await opening.open_reader(broker, client, partition, request, port, returning.start)
             if source is None:
                 raise Refusal("the consumer was closed while it was being opened", ErrorCode.NOT_READY)
         except BaseException:
@@ -119,8 +132,11 @@ class ConsumerSession:
             raise
         self._returning.pop(port.id, None)
         client.send("done", pb.Done(request_id=request.request_id))
+        port.outbox.sought_to = returning.sought_to
         port.opened(source, partition.name.partition)
-        self._open[port.id] = OpenConsumer(port, follows_seek=returning.follows_seek)
+        self._open[port.id] = OpenConsumer(port, follows_seek=returning.follows_seek, bookmark=bookmark)
+        if bookmark is not None:
+            bookmark.advance(source.attached.next_offset)
         if not client.allows(Rule.CONSUME, port.reads):  # The grant was revoked meanwhile.
             self._end(port)
 
@@ -215,10 +231,13 @@ class ConsumerSession:
             offset = await shard.position(AtTime(1000 * request.time_ms))
         else:
             raise Refusal("a seek needs a message id or a time")
+        exact = offset if consumer.subscription is None else await offset_in_batch(shard, offset, request.id)
         self._check_open(consumer)
         if consumer.subscription is not None:
-            await shard.seek_by(port, consumer.subscription, AtOffset(offset), b"")
-        self._end(port, Returning(True, _id_before(port, offset)))
+            await shard.seek_by(port, consumer.subscription, AtOffset(exact), b"")
+        elif consumer.bookmark is not None:
+            await consumer.bookmark.store_seek(offset)
+        self._end(port, Returning(True, _id_before(port, offset), exact if exact > offset else 0))
         self._client.send("done", pb.Done(request_id=request.request_id))
 
     def _check_open(self, consumer: OpenConsumer) -> None:
@@ -227,7 +246,7 @@ class ConsumerSession:
 
     async def last_id(self, request: pb.ConsumerRequest) -> None:
         consumer = self._consumer(request.consumer_id)
-        self._client.send("last_id", await consumer.last_id(request.request_id, self._client.frame_bytes_max))
+        self._client.send("last_id", await consumer.last_id(request.request_id, self._client))
 
     def stats(self, request: pb.GetConsumerStats) -> None:
         consumer = self._consumer(request.consumer_id)
@@ -258,6 +277,11 @@ class ConsumerSession:
         if consumer is not None and consumer.subscription is not None:
             with suppress(RpcError, LogReleased):
                 await shield(consumer.subscription.flushed())
+            if consumer.subscription.name.endswith(NON_DURABLE):
+                await self._non_durable.delete_if_unused(consumer.shard, consumer.subscription.name)
+        elif consumer is not None and consumer.bookmark is not None:
+            with suppress(LogReleased):
+                await consumer.bookmark.remove()
         self._client.send("done", pb.Done(request_id=request_id))
 
     async def unsubscribe(self, request: pb.Unsubscribe) -> None:
@@ -279,6 +303,8 @@ class ConsumerSession:
             except Exception:
                 self._tell_closed(port)
                 raise
+        elif consumer.bookmark is not None:
+            await consumer.bookmark.remove()
         self._client.send("done", pb.Done(request_id=request.request_id))
 
     def _end(self, port: PulsarPort, returning: Returning | None = None) -> None:
@@ -302,7 +328,8 @@ class ConsumerSession:
     def _remove(self, port: PulsarPort, *, is_lost: bool = False) -> None:
         if self._ports.get(port.id) is port:
             del self._ports[port.id]
-            self._open.pop(port.id, None)
+            if (consumer := self._open.pop(port.id, None)) is not None and consumer.bookmark is not None:
+                consumer.bookmark.release()
         port.close(is_lost=is_lost)
 
     # --- events of the connection ---

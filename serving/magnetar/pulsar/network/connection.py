@@ -5,6 +5,7 @@
    commands are in progress, or while the client leaves too many bytes unread.
 3. A malformed frame closes the connection, because the bytes after it cannot be interpreted.
 4. A silent client is pinged, and disconnected if it stays silent. That frees its producer names and its messages.
+   If another client asks for something that it holds exclusively, it is pinged at once, and has less time to answer.
 5. A client whose token is about to expire is asked for a new one.
 """
 
@@ -39,6 +40,7 @@ LOGIN_S = 10.0
 TICK_S = 10.0
 """The interval between checks of a client's silence and of its token."""
 SILENT_TICKS_MAX = 6
+PROBE_S = 5.0
 RENEW_BEFORE_MS = 30_000
 STOP_S = 0.5
 TASK_BYTES_MAX = 4 << 20
@@ -94,7 +96,7 @@ class Connection(ClientConnection):
         self._output_bytes = self._unread_bytes = 0
         self._is_paused = self._is_yielding = self._answers_challenges = False
         self._logged_s = -inf
-        self._lost = asyncio.Event()
+        self._lost, self._heard = asyncio.Event(), asyncio.Event()
         self._transport: asyncio.Transport
         self._timer: asyncio.TimerHandle
 
@@ -109,6 +111,7 @@ class Connection(ClientConnection):
 
     def data_received(self, data: bytes) -> None:
         self._silent_ticks = 0
+        self._heard.set()
         if not self.is_closed:
             self._frames.feed(data)
             self._handle_frames()
@@ -118,11 +121,13 @@ class Connection(ClientConnection):
 
     def resume_writing(self) -> None:
         self.is_writable, self._unread_bytes, self._silent_ticks = True, 0, 0
+        self._heard.set()
         self._loop.call_soon(self._became_writable)
 
     def connection_lost(self, error: Exception | None) -> None:
         self.is_closed = True
         self._lost.set()
+        self._heard.set()
         self._timer.cancel()
         self._shared.connections.pop(self, None)
         self._shared.received.count_slow(self.disconnect, "", 0)
@@ -191,6 +196,18 @@ class Connection(ClientConnection):
             self._shared.metrics.disconnects.inc()
             log.info("closed the connection of a Pulsar client", client=self.peer, reason=why)
             self._finish()
+
+    async def probe(self) -> None:
+        if not self.is_closed:
+            self._heard.clear()
+            self.send("ping", pb.Empty())
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PROBE_S):
+                    await self._heard.wait()
+            if not self._heard.is_set() and not self._is_paused:
+                self.disconnect("the client does not answer a ping, and another client needs what it holds")
+        if self.is_closed:
+            await self._lost.wait()
 
     def report(self, name: str, refusal: Refusal, topic: str = "") -> None:
         self._shared.metrics.refusals(name).inc()

@@ -22,7 +22,10 @@ CHALLENGE = pb.Reauthentication(
 
 
 async def log_in(authorizer: Authorizer, caller: Caller, hello: pb.Hello) -> Caller:
-    """Returns who the client is. Raises Refusal or RpcError."""
+    """Returns who the client is. Raises Refusal or RpcError.
+
+    As in HTTP requests, a password is taken for a token. A client with any other kind of credential is anonymous.
+    """
     if hello.protocol_version < OLDEST_VERSION:
         reason = f"the client is too old: upgrade it (protocol=`{hello.protocol_version}` min=`{OLDEST_VERSION}`)"
         raise Refusal(reason, ErrorCode.UNSUPPORTED_VERSION)
@@ -30,9 +33,8 @@ async def log_in(authorizer: Authorizer, caller: Caller, hello: pb.Hello) -> Cal
         raise Refusal("Pulsar's proxy is not supported: connect to the brokers directly")
     if hello.method == TOKEN:
         caller = await _identified(authorizer, caller, hello.credential)
-    elif hello.method not in ("", "none"):
-        reason = f"the authentication method is not supported: use a token (method=`{hello.method[:40]}`)"
-        raise Refusal(reason, ErrorCode.NOT_AUTHENTICATED)
+    elif hello.method == "basic":
+        caller = await _identified(authorizer, caller, hello.credential.partition(b":")[2])
     if caller.principal == ANONYMOUS and (problem := authorizer.authorize(caller, Rule.DESCRIBE, None)):
         authorizer.decided(caller, Rule.DESCRIBE, None, problem)
         raise Refusal("the cluster requires a token: use token authentication", ErrorCode.NOT_AUTHENTICATED)
@@ -53,7 +55,7 @@ def welcome(hello: pb.Hello, message_bytes_max: int) -> pb.Welcome:
         server_version=f"Magnetar {VERSION}",
         protocol_version=min(hello.protocol_version, PROTOCOL_VERSION),
         message_bytes_max=message_bytes_max,
-        abilities=pb.Welcome.Abilities(counts_without_creating=True),
+        abilities=pb.Welcome.Abilities(watches_topics=True, counts_without_creating=True),
     )
 
 

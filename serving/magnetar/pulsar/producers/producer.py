@@ -7,36 +7,42 @@
    (`wire/pulsar/extension.py`). The marks of a new opening come only from durable batches.
 4. Once a Send is refused or the shard stops accepting, later Sends are dropped. The client gets its outstanding
    receipts, and is then told to close the producer. It opens the producer again, and resends the rest in order.
+5. The chunks of a message are stored together, and count as one Send for deduplication. See `chunks.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from hashlib import blake2b
-from typing import NamedTuple
+from itertools import takewhile
 
 from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.publishing import BATCH_BYTES_MAX
 from magnetar.catalog.policy import policy_of
-from magnetar.node.rpc import RpcError
+from magnetar.node.rpc import RpcError, unavailable
 from magnetar.pulsar.ids import ledger_id, whole_entry
+from magnetar.pulsar.producers import mixed_keys
+from magnetar.pulsar.producers.chunks import HeldBytes, HeldSends
 from magnetar.pulsar.protocol.client import NO_REQUEST, PulsarClient
 from magnetar.pulsar.protocol.errors import Refusal
-from magnetar.pulsar.protocol.frames import frame
+from magnetar.pulsar.protocol.frames import FRAME_PADDING_BYTES, frame
 from magnetar.pulsar.topics import Partition
 from magnetar.pulsar.translation.inward import Incoming
+from magnetar.pulsar.unloading import closers_at
 from magnetar.shard.limits.accounts import UNLIMITED
 from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.producers.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored
 from magnetar.shard.shard import ServedShard
-from magnetar.wire.batch import PULSAR, encode_batch, parse_header
+from magnetar.wire.batch import BODY_BYTES_MAX, PULSAR, BatchHeader, encode_batch, parse_header
 from magnetar.wire.pulsar import commands_pb2 as pb
 from magnetar.wire.pulsar.extension import encode_details, mark_ids
 
 WAITING_MAX = 10_000
 """With this many Sends of a producer awaiting their receipts, its connection is not read."""
+CHUNK_WAIT_S = 60.0
+"""How long Sends are held without a further chunk. A client that has given up a message does not say so."""
 
 _SLOT_STEP = 40_503
 """Spreads consecutive batches without keys over the slots. It is the number of slots divided by the golden ratio."""
@@ -48,13 +54,23 @@ def table_id(name: str) -> bytes:
     return blake2b(name.encode(), digest_size=PRODUCER_ID_BYTES, person=b"magnetar-pulsar").digest()
 
 
-class _Waiting(NamedTuple):
-    """A Send that has no receipt yet. `marks` are its own sequence marks, if it was deduplicated."""
+class _Waiting:
+    """A Send that has no receipt yet.
 
-    sequence: int
-    highest_sequence: int
-    marks: tuple[int, int] | None
-    is_duplicate: bool = False
+    Attributes:
+        marks: Its own sequence marks, if it was deduplicated.
+        is_held: Whether it has been neither passed to the log nor dropped as a duplicate.
+        id: The id in its receipt, once it is known.
+        last: The Send with the last chunk of its message, if it is an earlier chunk.
+    """
+
+    __slots__ = ("highest_sequence", "id", "is_held", "last", "marks", "sequence")
+
+    def __init__(self, send: pb.Send) -> None:
+        self.sequence, self.highest_sequence, self.is_held = send.sequence, send.highest_sequence, True
+        self.marks: tuple[int, int] | None = None
+        self.id: pb.MessageId | None = None
+        self.last: _Waiting | None = None
 
 
 class Producer:
@@ -77,8 +93,9 @@ class Producer:
         request: pb.OpenProducer,
         partition: Partition,
         shard: ServedShard,
+        held_bytes: HeldBytes,
     ) -> None:
-        self.request, self.shard = request, shard
+        self.request, self.name, self.shard, self.client = request, request.name, shard, client
         self.producer_id = table_id(request.name)
         self.opening = broker.publishing.next_opening()
         self.tenant = shard.topic.partition("/")[0]
@@ -86,11 +103,16 @@ class Producer:
         self.accepts = False
         self.failure: RpcError | None = None
         self.on_close: list[Callable[[], None]] = []
-        self._broker, self._client, self._record = broker, client, partition.record
+        self._broker, self._record = broker, partition.record
+        self._marks_keys = mixed_keys.needs_mark(broker, partition.record)
         self._ledger = ledger_id(shard.log.record)
         self._mark_ids = mark_ids(self.producer_id)
         self._marks = NO_SEQUENCE, NO_SEQUENCE
         self._waiting: deque[_Waiting] = deque()
+        self._storing: deque[_Waiting] = deque()
+        """The Sends that were passed to the log, in its order."""
+        self._held = HeldSends[_Waiting](held_bytes)
+        self._chunk_timer: asyncio.TimerHandle | None = None
         self._opened = asyncio.Event()
         self._last_frames = b""
         self._is_closed = False
@@ -112,7 +134,7 @@ class Producer:
 
     async def open(self) -> int:
         """Waits until no earlier Send can still be stored, and returns the last sequence id. Raises RpcError."""
-        self.throttle = self._broker.accounts.connect(self._client.caller, self.shard.topic)
+        self.throttle = self._broker.accounts.connect(self.client.caller, self.shard.topic)
         self.shard.open_producer(self)
         await self._opened.wait()
         if self.deduplicates and self.request.named_by_user:
@@ -122,41 +144,72 @@ class Producer:
             raise self.failure
         first, highest = map(self.shard.producers.last_pushed, self._mark_ids)
         self._marks, self.accepts = (first, highest), True
+        closers_at(self.shard)[self] = lambda: self.fail(unavailable("the topic was unloaded"))
         return highest if self.deduplicates else NO_SEQUENCE
 
     def append(self, send: pb.Send, incoming: Incoming, share: TenantShare | None) -> None:
-        """Passes a Send to the log, unless it is a duplicate. Raises Refusal if it can never be stored."""
-        details, shard, publishing = incoming.details, self.shard, self._broker.publishing
+        """Passes a Send to the log, unless it is a duplicate or must wait. Raises Refusal if it can never be stored."""
+        self._waiting.append(waiting := _Waiting(send))
+        if self._marks_keys and incoming.columns.keys:
+            self._marks_keys = False
+            self.client.hold(mixed_keys.mark(self._broker, self.shard.topic))
+        if incoming.chunk is None and not self._held:
+            self._store([(waiting, incoming)], share)
+        elif not self._held.add(waiting, incoming):
+            self.fail(unavailable("the broker holds too many incomplete messages"))
+        else:
+            for parts in self._held.take_complete():
+                self._store(parts, share)
+            if incoming.chunk is not None:
+                self._await_chunks()
+
+    def _await_chunks(self) -> None:
+        if self._chunk_timer is not None:
+            self._chunk_timer.cancel()
+        if self._held:
+            missing = unavailable("a chunk of a message is missing")
+            self._chunk_timer = asyncio.get_running_loop().call_later(CHUNK_WAIT_S, self.fail, missing)
+
+    def _store(self, parts: Sequence[tuple[_Waiting, Incoming]], share: TenantShare | None) -> None:
+        """Stores one Send, or all chunks of a message. Only the last chunk raises the sequence marks."""
+        (last, incoming), shard = parts[-1], self.shard
+        details = incoming.details
         marks = (details.sequences[0], details.highest_sequence) if self.deduplicates else None
-        if marks is not None:
-            if marks[0] < 0:
-                raise Refusal(f"deduplication needs sequence ids from 0 to 2^63 - 1 (sequence=`{marks[0]}`)")
-            details = details._replace(is_deduplicated=True)
-        data = self._encode(incoming, encode_details(details))
-        header = parse_header(data, check=False)
-        # The client's limit applies to the Send, which was checked. Translation may have added some bytes.
-        checked = header._replace(length=0) if publishing.max_message_bytes < len(data) <= BATCH_BYTES_MAX else header
-        if (invalid := publishing.check_batch(shard, checked, data)) is not None:
-            raise Refusal(invalid.message)
+        if marks is not None and marks[0] < 0:
+            raise Refusal(f"deduplication needs sequence ids from 0 to 2^63 - 1 (sequence=`{marks[0]}`)")
+        previous, batches = shard.producers.last_pushed(self.producer_id), list[tuple[BatchHeader, bytes]]()
+        for waiting, part in parts:
+            own = details._replace(is_deduplicated=True) if marks is not None and waiting is last else part.details
+            batches.append(self._checked(self._encode(part, encode_details(own), previous + len(batches))))
         if marks is not None and marks[0] <= self._marks[0] and marks[1] <= self._marks[1]:
             self._broker.metrics.duplicate_batches.inc()
-            self._waiting.append(_Waiting(send.sequence, send.highest_sequence, None, is_duplicate=True))
-            self._confirm_duplicates()
-        elif (refused := publishing.admit(shard, self.producer_id, b"")) is not None:
+            for waiting, _ in parts:
+                waiting.is_held, waiting.id = False, _DUPLICATE
+            self._confirm()
+        elif (refused := self._broker.publishing.admit(shard, self.producer_id, b"")) is not None:
             self.fail(refused)
         else:
             if marks is not None:
-                self._marks = max(marks[0], self._marks[0]), max(marks[1], self._marks[1])
-            self._waiting.append(_Waiting(send.sequence, send.highest_sequence, marks))
-            shard.push(self, header, data, share=share)
+                last.marks, self._marks = marks, (max(marks[0], self._marks[0]), max(marks[1], self._marks[1]))
+            for (waiting, _), (header, data) in zip(parts, batches, strict=True):
+                waiting.is_held, waiting.last = False, None if waiting is last else last
+                self._storing.append(waiting)
+                shard.push(self, header, data, share=share)
 
-    def _encode(self, incoming: Incoming, details: bytes) -> bytes:
-        shard = self.shard
-        previous, first_slot, last_slot = (
-            shard.producers.last_pushed(self.producer_id),
-            shard.first_slot,
-            shard.last_slot,
-        )
+    def _checked(self, data: bytes) -> tuple[BatchHeader, bytes]:
+        """The client's limit applies to the Send, which was checked. Translation may have added some bytes."""
+        checked = header = parse_header(data, check=False)
+        limit = self._broker.publishing.max_message_bytes
+        if limit < len(data) <= BATCH_BYTES_MAX:
+            checked = checked._replace(length=0)
+        if limit < header.body_size <= BODY_BYTES_MAX and len(data) <= limit + FRAME_PADDING_BYTES // 2:
+            checked = checked._replace(body_size=0)  # It fits into a delivery when it is compressed again.
+        if (invalid := self._broker.publishing.check_batch(self.shard, checked, data)) is not None:
+            raise Refusal(invalid.message)
+        return header, data
+
+    def _encode(self, incoming: Incoming, details: bytes, previous: int) -> bytes:
+        first_slot, last_slot = self.shard.first_slot, self.shard.last_slot
         try:
             return encode_batch(
                 incoming.columns,
@@ -175,6 +228,7 @@ class Producer:
     def finish(self, last_frames: bytes) -> None:
         """Takes no more Sends. After the outstanding receipts, the producer closes and the client gets the frames."""
         self.accepts, self._last_frames = False, last_frames
+        self._drop_held()
         if not self._waiting:
             self.close()
 
@@ -189,25 +243,31 @@ class Producer:
             return
         self._is_closed, self.accepts = True, False
         self._opened.set()
+        self._drop_held()
+        closers_at(self.shard).pop(self, None)
         self.shard.close_producer(self)
         self._broker.accounts.disconnect(self.throttle)
-        self._client.write(self._last_frames)
+        self.client.write(self._last_frames)
         for callback in self.on_close:
             callback()
 
-    def _confirm(self, sent: _Waiting, message_id: pb.MessageId) -> None:
-        if not self._is_closed:
-            receipt = pb.Receipt(
-                producer_id=self.request.producer_id,
-                sequence=sent.sequence,
-                highest_sequence=sent.highest_sequence,
-                id=message_id,
-            )
-            self._client.send("receipt", receipt)
+    def _drop_held(self) -> None:
+        """Drops the held Sends, and with them the receipts that would have to follow theirs."""
+        self._held.clear()
+        self._await_chunks()
+        self._waiting = deque(takewhile(lambda one: not one.is_held, self._waiting))
 
-    def _confirm_duplicates(self) -> None:
-        while self._waiting and self._waiting[0].is_duplicate:
-            self._confirm(self._waiting.popleft(), _DUPLICATE)
+    def _confirm(self) -> None:
+        while self._waiting and ((sent := self._waiting[0]).last or sent).id is not None:
+            self._waiting.popleft()
+            if not self._is_closed:
+                receipt = pb.Receipt(
+                    producer_id=self.request.producer_id,
+                    sequence=sent.sequence,
+                    highest_sequence=sent.highest_sequence,
+                    id=sent.id,
+                )
+                self.client.send("receipt", receipt)
 
     # --- called by the shard ---
 
@@ -215,12 +275,12 @@ class Producer:
         self._opened.set()
 
     def stored(self, first_sequence: int, last_sequence: int, first_offset: int, size_bytes: int) -> None:
-        sent = self._waiting.popleft()
+        sent = self._storing.popleft()
         if sent.marks is not None:
             for mark_id, mark in zip(self._mark_ids, sent.marks, strict=True):
                 self.shard.producers.stored_elsewhere(mark_id, mark, self._broker.now_us())
-        self._confirm(sent, pb.MessageId(ledger=self._ledger, entry=whole_entry(first_offset)))
-        self._confirm_duplicates()
+        sent.id = pb.MessageId(ledger=self._ledger, entry=whole_entry(first_offset))
+        self._confirm()
         if not self.accepts and not self._waiting:
             self.close()
 

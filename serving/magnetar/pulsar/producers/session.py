@@ -10,12 +10,16 @@ import asyncio
 import itertools
 from collections.abc import Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from magnetar.broker_api.api import BrokerApi
+from magnetar.metadata.model.levels import PULSAR_EXTRAS
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.pulsar.consumers.opening import create_initial
+from magnetar.pulsar.producers.access import AccessModes
+from magnetar.pulsar.producers.chunks import HeldBytes
 from magnetar.pulsar.producers.producer import Producer, table_id
 from magnetar.pulsar.protocol.client import Handlers, PulsarClient
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
@@ -45,6 +49,7 @@ class Producers:
     def __init__(self, broker: BrokerApi, topics: Topics, schemas: Schemas) -> None:
         self.broker = broker
         self.live: dict[tuple[int, str], Producer] = {}
+        self.access, self.held_bytes = AccessModes(), HeldBytes()
         self._topics = topics
         self._schemas = schemas
         self._name_prefix = f"{broker.settings.id}-{broker.now_us():x}"
@@ -56,8 +61,6 @@ class Producers:
 
     async def prepare(self, client: PulsarClient, request: pb.OpenProducer) -> tuple[Partition, ServedShard, bytes]:
         """Names the producer if necessary, and returns its partition, its shard and the version of its schema."""
-        if request.exclusivity:
-            raise Refusal("exclusive access modes are not supported: use the access mode Shared")
         if len(request.name) > NAME_LENGTH_MAX:
             raise Refusal(f"the producer's name is too long: choose a shorter one (max=`{NAME_LENGTH_MAX}`)")
         if not request.name:
@@ -76,6 +79,12 @@ class Producers:
             await create_initial(self.broker, client, shard, request.initial_subscription)
         native = broker_pb2.OpenProducer(topic=topic, shard_id=partition.shard_id, producer_id=table_id(request.name))
         return partition, await self.broker.publishing.prepare(client, native), version
+
+    async def probe_namesake(self, client: PulsarClient, shard: ServedShard, request: pb.OpenProducer) -> None:
+        """Frees the producer's name if the client that has it no longer responds."""
+        other = self.live.get((shard.shard_id, request.name))
+        if other is not None and other.client is not client and request.named_by_user and not request.access:
+            await other.client.probe()
 
     def claim_name(self, producer: Producer) -> None:
         """Raises Refusal if another producer has the name. A generated name passes to its producer's next attempt."""
@@ -120,12 +129,15 @@ class ProducerSession:
         number, producer = request.producer_id, None
         try:
             partition, shard, version = await self._all.prepare(self._client, request)
+            await self._all.probe_namesake(self._client, shard, request)
             self._check_wanted(request)
             # The request itself may be large, so the producer keeps only a part of it.
             kept = pb.OpenProducer(
                 producer_id=number, name=request.name, named_by_user=request.named_by_user, attempt=request.attempt
             )
-            producer = Producer(self._all.broker, self._client, kept, partition, shard)
+            producer = Producer(self._all.broker, self._client, kept, partition, shard, self._all.held_bytes)
+            epoch = await self._all.access.admit(producer, request, partial(self._check_wanted, request))
+            self._check_wanted(request)
             self._all.claim_name(producer)
             self._producers[number] = producer
             producer.on_close.append(lambda: self._producers.__delitem__(number))
@@ -141,6 +153,8 @@ class ProducerSession:
         opened = pb.ProducerOpened(
             request_id=request.request_id, name=request.name, last_sequence=last_sequence, schema_version=version
         )
+        if epoch is not None:
+            opened.access_epoch = epoch
         self._client.send("producer_opened", opened)
 
     def _check_wanted(self, request: pb.OpenProducer) -> None:
@@ -209,6 +223,8 @@ class ProducerSession:
     ) -> None:
         is_compacted = producer.shard.log.keeping.compaction is not None
         try:
+            if envelope.chunk_count > 1 and PULSAR_EXTRAS not in self._all.broker.features:
+                raise Refusal("the cluster's feature level does not allow chunks: run `magnetar cluster level --raise`")
             incoming = translate(envelope, payload, self._publishing.max_message_bytes, is_compacted=is_compacted)
             producer.append(send, incoming, share)
         except Refusal as refusal:

@@ -52,6 +52,9 @@ class PulsarClient(Client, Protocol):
     def disconnect(self, why: str) -> None:
         """Closes the connection. The client reconnects, and opens its producers and consumers again."""
 
+    async def probe(self) -> None:
+        """Pings the client. Returns when it has sent something, or has been disconnected for staying silent."""
+
     def report(self, name: str, refusal: Refusal, topic: str = "") -> None:
         """Counts and logs a refusal that the handler of a command answers by itself."""
 

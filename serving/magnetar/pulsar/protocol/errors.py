@@ -32,6 +32,7 @@ class ErrorCode(IntEnum):
     PRODUCER_BUSY = 16
     INCOMPATIBLE_SCHEMA = 18
     NOT_ALLOWED = 22
+    PRODUCER_FENCED = 25
 
 
 _CODES = {
@@ -46,6 +47,7 @@ _CODES = {
     common_pb2.ERROR_REASON_UNAUTHENTICATED: ErrorCode.NOT_AUTHENTICATED,
     common_pb2.ERROR_REASON_QUOTA_EXCEEDED: ErrorCode.QUOTA_HOLDS,
     common_pb2.ERROR_REASON_SCHEMA_MISMATCH: ErrorCode.INCOMPATIBLE_SCHEMA,
+    common_pb2.ERROR_REASON_PRODUCER_FENCED: ErrorCode.PRODUCER_FENCED,
 }
 
 _RESPONSES: dict[str, tuple[str, Any, dict[str, Any]]] = {

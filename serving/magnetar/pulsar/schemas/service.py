@@ -27,6 +27,8 @@ from magnetar.pulsar.schemas import stored
 from magnetar.wire.pulsar import commands_pb2 as pb
 from magnetar.wire.pulsar.policy import SCHEMA_RULE_DEFAULT
 
+_MUST_BE_IDENTICAL = "it must be identical to one of them"
+
 
 @dataclass(slots=True)
 class _History:
@@ -35,12 +37,12 @@ class _History:
     Attributes:
         match: The number of the version with that schema, or 0.
         last: The highest number, counting deleted versions.
-        types: The type of each version that is not deleted.
+        types: The type of each version that is not deleted, by its number.
     """
 
     match: int = 0
     last: int = 0
-    types: list[int] = field(default_factory=list)
+    types: dict[int, int] = field(default_factory=dict)
 
 
 class Schemas:
@@ -56,14 +58,18 @@ class Schemas:
         """Returns the version of a producer's schema, which is durable by then, or b"" if it has no schema."""
         if schema is None or not stored.is_typed(schema):
             return b""
-        context, topic = client.context("RegisterSchema"), record.topic
+        return stored.encode_version(await self.register(client.context("RegisterSchema"), record, schema))
+
+    async def register(self, context: Context, record: TopicRecord, schema: pb.Schema) -> int:
+        """Returns the schema's number in the registry, where it is durable by then."""
+        topic = record.topic
         for _ in range(CAS_ATTEMPTS):
             history = await self._history(context, topic, schema)
             if history.match:
-                return stored.encode_version(history.match)
+                return history.match
             await self._check(context, topic, schema, history, self._rule(record))
             if number := await self._broker.schemas.add(context, topic, stored.to_record(schema), history.last + 1):
-                return stored.encode_version(number)
+                return number
         raise too_many_changes("subject", subject_of(topic))
 
     async def for_consumer(self, client: PulsarClient, record: TopicRecord, schema: pb.Schema | None) -> None:
@@ -102,7 +108,7 @@ class Schemas:
                 history.last = version.version
                 if not version.deleted:
                     known = stored.from_record(version.schema)
-                    history.types.append(known.type)
+                    history.types[version.version] = known.type
                     if stored.identity(known) == wanted:
                         history.match = version.version
             if history.match:
@@ -112,19 +118,44 @@ class Schemas:
     async def _check(self, context: Context, topic: str, schema: pb.Schema, history: _History, rule: str) -> None:
         """Refuses a schema that is not among the topic's versions, unless the rule allows it."""
         record = stored.to_record(schema)
-        compared = [] if rule == "none" else history.types if rule.endswith("transitive") else history.types[-1:]
-        if other := set(compared) - {schema.type}:
+        compared = [] if rule == "none" else list(history.types)[0 if rule.endswith("transitive") else -1 :]
+        if other := {history.types[number] for number in compared} - {schema.type}:
             problems = [f"the topic has the type {stored.TYPE_NAMES[min(other)]}, not {stored.TYPE_NAMES[schema.type]}"]
-        elif compared and (rule == "identical" or not stored.has_avro_definition(schema)):
-            problems = ["it must be identical to one of them"]
+        elif compared and rule == "identical":
+            problems = [_MUST_BE_IDENTICAL]
         else:
             mode = Compatibility[rule.upper().replace("-", "_")] if compared else Compatibility.NONE
             problems = await self._broker.schemas.problems(context, topic, record, mode)
+            for number in [] if stored.has_avro_definition(schema) else compared:
+                if not problems and (known := await self._broker.schemas.version(context, topic, number)):
+                    problems = await self._differences(schema, stored.from_record(known.schema), mode)
         if problems:
             raise stored.unusable(
                 f"the schema is incompatible with the topic's schemas: {'; '.join(problems)}; change the schema or the "
-                f"policy pulsar_schemas, or run `magnetar schemas delete {subject_of(topic)}`"
+                f"policy pulsar_schemas (subject=`{subject_of(topic)}`)"
             )
+
+    async def _differences(self, new: pb.Schema, old: pb.Schema, mode: Compatibility) -> list[str]:
+        """Compares two schemas, or two halves of pairs, of which the registry has no Avro definition."""
+        kind = stored.TYPE_NAMES.get(new.type)
+        if stored.identity(new) == stored.identity(old):
+            return []
+        if new.type != old.type:
+            return ["its type has changed"]
+        if stored.has_avro_definition(new):
+            return await self._broker.schemas.avro_problems(
+                stored.to_record(new).text, stored.to_record(old).text, mode
+            )
+        if kind == "PROTOBUF_NATIVE":  # Protobuf's readers skip unknown fields, so Pulsar checks nothing else.
+            return [] if stored.root_message(new) == stored.root_message(old) else ["its root message has changed"]
+        if kind != "KEY_VALUE":
+            return [_MUST_BE_IDENTICAL]
+        if len({stored.properties_of(one).get("kv.encoding.type") for one in (new, old)}) > 1:
+            return ["the encoding of its pairs has changed"]
+        halves, earlier = stored.halves(new), stored.halves(old)
+        return [
+            f"{name}: {one}" for name in halves for one in await self._differences(halves[name], earlier[name], mode)
+        ]
 
     def _rule(self, record: TopicRecord) -> str:
         return policy_of(record, self._broker.topics.policies.known).keeping.pulsar_schemas or SCHEMA_RULE_DEFAULT

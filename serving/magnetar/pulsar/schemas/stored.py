@@ -21,6 +21,7 @@ TYPE_NAMES = {
     10: "FLOAT", 11: "DOUBLE", 12: "DATE", 13: "TIME", 14: "TIMESTAMP", 15: "KEY_VALUE", 16: "INSTANT",
     17: "LOCAL_DATE", 18: "LOCAL_TIME", 19: "LOCAL_DATE_TIME", 20: "PROTOBUF_NATIVE",
 }  # fmt: skip
+TYPE_NUMBERS = {name: number for number, name in TYPE_NAMES.items()}
 DEFINITION_BYTES_MAX = 200 << 10
 """A record holds a definition twice, and must stay within the registry's limit."""
 VERSION_BYTES = 8
@@ -39,7 +40,25 @@ def is_typed(schema: pb.Schema) -> bool:
 
 
 def has_avro_definition(schema: pb.Schema) -> bool:
-    return TYPE_NAMES[schema.type] in ("JSON", "PROTOBUF", "AVRO")
+    return TYPE_NAMES.get(schema.type) in ("JSON", "PROTOBUF", "AVRO")
+
+
+def root_message(schema: pb.Schema) -> object:
+    """Returns the name of the message that a PROTOBUF_NATIVE schema describes. Raises Refusal."""
+    try:
+        return json.loads(schema.definition)["rootMessageTypeName"]
+    except (ValueError, RecursionError, LookupError, TypeError):
+        raise unusable("the Protobuf schema does not name its root message") from None
+
+
+def halves(pair: pb.Schema) -> dict[str, pb.Schema]:
+    """Returns the schemas of the key and of the value. Each definition follows its length, which has four bytes."""
+    found, rest, properties = {}, pair.definition, properties_of(pair)
+    for name in ("key", "value"):
+        end = 4 + max(int.from_bytes(rest[:4], signed=True), 0)
+        kind = TYPE_NUMBERS.get(properties.get(f"{name}.schema.type", ""), 0)
+        found[name], rest = pb.Schema(type=kind, name=name, definition=rest[4:end]), rest[end:]
+    return found
 
 
 def identity(schema: pb.Schema) -> object:

@@ -18,13 +18,17 @@ from magnetar.pulsar.protocol.errors import Refusal
 from magnetar.pulsar.protocol.frames import COMMAND_BYTES_MAX
 from magnetar.pulsar.translation.codecs import decompress
 from magnetar.wire import selection
-from magnetar.wire.batch import DELIVER_AT, TOMBSTONES, Codec, Columns
+from magnetar.wire.batch import CHUNK, DELIVER_AT, TOMBSTONES, Codec, Columns
 from magnetar.wire.pulsar import commands_pb2 as pb
-from magnetar.wire.pulsar.extension import DUE_TIME, SendDetails
+from magnetar.wire.pulsar.extension import CHUNK_PLACE, DUE_TIME, SendDetails
 from magnetar.wire.slots import SLOTS, slots_of
 
 MESSAGES_MAX = 100_000
 """The maximum number of messages in a Send."""
+PLAIN_BYTES_MAX = 32 << 20
+"""The maximum size of a compressed Send after decompression."""
+CHUNKED_BYTES_MAX = 128 << 20
+CHUNKS_MAX = 10_000
 TIME_MS_MAX = 253_402_300_799_999
 """The end of the year 9999. Other clients cannot represent a later event time."""
 ENCRYPTED_PROPERTY = "magnetar.pulsar.encrypted"
@@ -42,6 +46,7 @@ class Incoming(NamedTuple):
     Attributes:
         routing_keys: The ordering key, or else the key, of each message. None if no message has either.
         extensions: The batch's extensions other than PULSAR.
+        chunk: If the Send is a chunk: the id of its message, its index, and the number of chunks.
     """
 
     columns: Columns
@@ -49,6 +54,7 @@ class Incoming(NamedTuple):
     codec: Codec
     details: SendDetails
     extensions: list[tuple[int, bytes]]
+    chunk: tuple[str, int, int] | None = None
 
     def slots(self, first_slot: int, last_slot: int) -> array[int] | None:
         """Returns the slots within a shard's range. Clients choose partitions by other hashes, so keys are folded."""
@@ -59,34 +65,39 @@ class Incoming(NamedTuple):
 
 
 def translate(envelope: pb.Envelope, payload: memoryview, bytes_max: int, *, is_compacted: bool = False) -> Incoming:
-    """Translates a Send whose uncompressed payload may have `bytes_max` bytes. Raises Refusal."""
-    _check(envelope, max(envelope.plain_bytes if envelope.codec else 0, len(payload)), bytes_max)
+    """Translates a Send whose payload may have `bytes_max` bytes. Raises Refusal."""
+    _check(envelope, len(payload), bytes_max)
     try:
-        if not envelope.encryption_keys:
+        if envelope.chunk_count > 1:
+            incoming = _chunk(envelope, payload, is_compacted)
+        elif not envelope.encryption_keys:
             incoming = _readable(envelope, payload, is_compacted)
+            if envelope.codec and envelope.plain_bytes > bytes_max:  # It must fit into a delivery, which uses zstd.
+                incoming = incoming._replace(codec=Codec.ZSTD)
         elif is_compacted:
             raise Refusal(NO_ENCRYPTION)
         else:
-            incoming = _encrypted(envelope, payload)
+            incoming = _opaque(envelope, payload)
     except (DecodeError, struct.error, ValueError):
         raise Refusal("the batch, a key or a property cannot be decoded") from None
-    if envelope.deliver_at_ms > 0:
+    if envelope.deliver_at_ms > 0 and not (incoming.chunk and envelope.chunk_index):
         incoming.extensions.append((DELIVER_AT, DUE_TIME.pack(min(envelope.deliver_at_ms, TIME_MS_MAX) * 1000)))
     return incoming
 
 
 def _check(envelope: pb.Envelope, size_bytes: int, bytes_max: int) -> None:
     has = envelope.HasField
-    if envelope.chunk_count > 1:
-        raise Refusal(f"chunked messages are not supported: send smaller messages (max=`{bytes_max}`)")
+    if envelope.codec and envelope.chunk_count <= 1 and envelope.plain_bytes > max(PLAIN_BYTES_MAX, bytes_max):
+        raise Refusal(
+            "the message or batch is too large before compression: send less "
+            f"(bytes=`{envelope.plain_bytes}` max=`{PLAIN_BYTES_MAX}`)"
+        )
     if has("transaction_low") or has("transaction_high"):
         raise Refusal("Pulsar's transactions are not supported: send the message outside a transaction")
     if has("marker") or has("source_cluster"):
         raise Refusal("Pulsar's geo-replication is not supported: copy the messages with a consumer and a producer")
     if size_bytes > bytes_max:
-        raise Refusal(
-            f"the message or batch is too large before compression: send less (bytes=`{size_bytes}` max=`{bytes_max}`)"
-        )
+        raise Refusal(f"the message or batch is too large: send less (bytes=`{size_bytes}` max=`{bytes_max}`)")
     if has("batch_size") and not 1 <= envelope.batch_size <= MESSAGES_MAX:
         raise Refusal(f"a batch must have 1 to {MESSAGES_MAX} messages (messages=`{envelope.batch_size}`)")
     if not envelope.IsInitialized():
@@ -118,10 +129,26 @@ def _readable(envelope: pb.Envelope, payload: memoryview, is_compacted: bool) ->
     return Incoming(columns, routing_keys, Codec(codec), details, extensions)
 
 
-def _encrypted(envelope: pb.Envelope, payload: memoryview) -> Incoming:
-    """Keeps the payload as one message, and the whole envelope, which a consumer needs to decrypt it."""
+def _chunk(envelope: pb.Envelope, payload: memoryview, is_compacted: bool) -> Incoming:
+    index, count = envelope.chunk_index, envelope.chunk_count
+    if is_compacted:
+        raise Refusal("a compacted topic cannot store chunked messages: send smaller messages, or use another topic")
+    if envelope.chunked_bytes > CHUNKED_BYTES_MAX or count > CHUNKS_MAX:
+        raise Refusal(
+            f"a chunked message may have {CHUNKED_BYTES_MAX} bytes in {CHUNKS_MAX} chunks: send less "
+            f"(bytes=`{envelope.chunked_bytes}` chunks=`{count}`)"
+        )
+    if not 0 <= index < count or envelope.HasField("batch_size"):
+        raise Refusal(f"the chunk is part of a batch, or has an invalid index (index=`{index}` chunks=`{count}`)")
+    extensions = [(CHUNK, CHUNK_PLACE.pack(index, count))]
+    return _opaque(envelope, payload)._replace(extensions=extensions, chunk=(envelope.chunked_id, index, count))
+
+
+def _opaque(envelope: pb.Envelope, payload: memoryview) -> Incoming:
+    """Keeps the payload as one message, and the whole envelope, which a consumer needs to decrypt or assemble it."""
     keys, routing_keys = _keys([envelope], envelope)
-    properties = {**(_properties([envelope])[0] or {}), ENCRYPTED_PROPERTY: "true"}
+    marks = {ENCRYPTED_PROPERTY: "true"} if envelope.encryption_keys else {}
+    properties = {**(_properties([envelope])[0] or {}), **marks}
     columns = Columns([bytes(payload)], keys, [properties], _event_times([envelope.event_time_ms]))
     highest = max(envelope.sequence, envelope.highest_sequence)
     details = SendDetails(envelope.SerializeToString(), [envelope.sequence], highest)

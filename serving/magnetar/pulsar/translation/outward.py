@@ -30,12 +30,17 @@ _SIZE = struct.Struct(">I")
 class Outgoing:
     """A stored batch, whose body is decoded on first use. All members may raise MalformedBatch.
 
+    Args:
+        software: The name of the client's library.
+
     Attributes:
         is_send: Whether the batch has all the messages of one Send, and may therefore be delivered with `whole`.
     """
 
-    def __init__(self, batch: bytes | memoryview, publish_time_us: int, frame_bytes_max: int) -> None:
-        self._batch = batch
+    def __init__(
+        self, batch: bytes | memoryview, publish_time_us: int, frame_bytes_max: int, software: str = ""
+    ) -> None:
+        self._batch, self._is_for_go = batch, software.startswith("Pulsar Go")
         self._content_bytes_max = frame_bytes_max - _DELIVERY_BYTES_MAX
         header = self._header = parse_header(batch, check=False)
         stored = dict(extensions(batch, header)).get(PULSAR)
@@ -50,7 +55,7 @@ class Outgoing:
             self._shared.MergeFromString(self._details.envelope)
         except DecodeError:
             raise MalformedBatch("the envelope of a Pulsar message is damaged") from None
-        self._is_encrypted = bool(self._shared.encryption_keys)
+        self._is_opaque = bool(self._shared.encryption_keys) or self._shared.chunk_count > 1
 
     @property
     def batch_size(self) -> int:
@@ -58,25 +63,28 @@ class Outgoing:
 
         An encrypted Send has one offset, whatever its size.
         """
-        if self._is_encrypted:
+        if self._is_opaque:
             return max(self._shared.batch_size, 0)
         count = self._header.count
         return count if count > 1 or self._shared.batch_size or self.needs_batch(0) else 0
 
     def needs_batch(self, index: int) -> bool:
-        """Returns whether `lone` gives a batch of one, because Go's client would discard the message as empty."""
-        return not self._body.payloads[index] and not (self._properties and self._properties[index])
+        """Returns whether `lone` gives a batch of one, because Go's client would discard the message as empty.
+
+        Other clients get no such batch, because a Java consumer without a receiver queue closes itself on any batch.
+        """
+        return self._is_for_go and not self._body.payloads[index] and not (self._properties and self._properties[index])
 
     def whole(self) -> bytes:
         """Returns the content of a delivery of all messages, in the form in which they were sent."""
-        if self._is_encrypted or not self.batch_size:
+        if self._is_opaque or not self.batch_size:
             return self.lone(0)
         return self._batched(slice(None))
 
     def lone(self, index: int) -> bytes:
         """Returns the content of a delivery of one message."""
         value, part = self._body.payloads[index], slice(index, index + 1)
-        if self._is_encrypted:
+        if self._is_opaque:
             return content_of(self._shared.SerializeToString(), value)
         if not value and self.needs_batch(index):
             return self._batched(part)
@@ -87,7 +95,7 @@ class Outgoing:
 
     @cached_property
     def _body(self) -> BatchBody:
-        return BatchBody(self._batch, self._header)
+        return BatchBody(self._batch, self._header, may_be_chunk=self._is_opaque)
 
     @cached_property
     def _properties(self) -> list[list[bytes]]:

@@ -298,6 +298,7 @@ class DispatchConsumer:
         last_delivery: For a queue, the sequence number of the last delivery to this consumer.
         is_unit: See `Dispatch.keep_whole`.
         restriction: Set if the consumer is restricted.
+        priority: In a plain queue, it gets messages only while no consumer with a lower number can take them.
     """
 
     __slots__ = (
@@ -311,6 +312,7 @@ class DispatchConsumer:
         "pacer",
         "paused",
         "pending",
+        "priority",
         "restriction",
         "suspects",
         "suspects_max",
@@ -327,7 +329,7 @@ class DispatchConsumer:
         self.is_lost = False
         self.suspects: set[int] = set()
         self.suspects_max = 1
-        self.last_delivery = 0
+        self.last_delivery = self.priority = 0
         self.is_unit: Callable[[LoadedBatch], bool] | None = None
         self.restriction: Restriction | None = None
 
@@ -406,6 +408,10 @@ class Dispatch:
     def filter_replaced(self) -> None:
         """Forgets what depends on the subscription's filter. Batches are read again, so that the new one is applied."""
         self.batches.clear()
+
+    def prioritize(self, consumer: int, priority: int) -> None:
+        """Sets `DispatchConsumer.priority`. It must be called before the consumer's first credit."""
+        self.consumers[consumer].priority = priority
 
     def pause(self, consumer: int, paused: bool) -> None:
         """Records whether the consumer's outgoing buffer is full."""

@@ -40,6 +40,10 @@ RESERVED_MAX = 1_000_000
 """Restricted consumers receive no new messages while this many are reserved, which bounds the memory for those."""
 
 
+PRIORITY_STEP = 1 << 32
+"""Each step of a consumer's priority counts as this many pending messages in the rotation, which no consumer has."""
+
+
 class QueueCursor(CursorView, Protocol):
     """The part of a cursor that a queue dispatcher uses.
 
@@ -323,7 +327,7 @@ class QueueDispatch(Dispatch):
         self.waiting.check()
         assert self.unacked == sum(len(consumer.pending) for consumer in self.consumers.values())
         for consumer in self.consumers.values():
-            place = (len(consumer.pending), consumer.last_delivery) if self._may_get(consumer) else None
+            place = (_load(consumer), consumer.last_delivery) if self._may_get(consumer) else None
             assert consumer.id in self._changed or self._rotation.place(consumer.id) == place, (
                 "the consumer has the wrong place in the rotation"
             )
@@ -447,7 +451,7 @@ class QueueDispatch(Dispatch):
         for number in self._changed:
             consumer = self.consumers[number]
             if self._may_get(consumer):
-                self._rotation.put(number, len(consumer.pending), consumer.last_delivery)
+                self._rotation.put(number, _load(consumer), consumer.last_delivery)
             else:
                 self._rotation.remove(number)
         self._changed.clear()
@@ -469,7 +473,7 @@ class QueueDispatch(Dispatch):
         time_slice = share(undelivered, len(self._rotation))
         again: deque[DispatchConsumer] = deque()
         while bytes_max > 0 and self.unacked < SUBSCRIPTION_UNACKED_MAX:
-            number = self._rotation.take()
+            number = self._rotation.take((again[0].priority + 1) * PRIORITY_STEP) if again else self._rotation.take()
             if number is None and not again:
                 return
             consumer = again.popleft() if number is None else self.consumers[number]
@@ -673,6 +677,10 @@ class QueueDispatch(Dispatch):
 
     def _add_held_ahead(self, start: int, bits: int) -> None:
         self.held_ahead.add(start, bits)
+
+
+def _load(consumer: DispatchConsumer) -> int:
+    return consumer.priority * PRIORITY_STEP + len(consumer.pending)
 
 
 def lowest_below(bits: int, count: int) -> int:

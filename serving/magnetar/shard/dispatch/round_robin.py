@@ -9,6 +9,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
+from math import inf
 
 OUTDATED_MIN = 64
 """Outdated heap entries are purged when they outnumber the valid entries by more than this."""
@@ -44,9 +45,9 @@ class RoundRobin:
     def remove(self, consumer: int) -> None:
         self._places.pop(consumer, None)
 
-    def take(self) -> int | None:
+    def take(self, pending_below: float = inf) -> int | None:
         """Removes and returns the next consumer, or returns None if there is none. Use `put` to add it back."""
-        while self._order:
+        while self._order and self._order[0][0] < pending_below:
             pending, last_delivery, consumer = heappop(self._order)
             if self._places.get(consumer) == (pending, last_delivery):
                 del self._places[consumer]

@@ -392,6 +392,18 @@ class ProducerTable:
             producer.stored_epoch = producer.stored_epoch or 1
             producer.last_time_us = max(producer.last_time_us, time_us)
 
+    def note(self, note_id: bytes, number: int, now_us: int, *, is_held: bool) -> None:
+        """Keeps a number like the sequence of an unnamed producer, until it has not been held for UNNAMED_IDLE_US.
+
+        `last_pushed` returns it, and NO_SEQUENCE removes it. Only the next snapshot makes the change durable.
+        """
+        if number == NO_SEQUENCE:
+            self._producers.pop(note_id, None)
+            return
+        producer = self._producers.get(note_id) or self._producers.setdefault(note_id, _Producer(0, now_us))
+        producer.persisted = producer.pushed = number
+        producer.attached, producer.last_time_us = is_held, now_us
+
     def first_offset(self, producer_id: bytes, first_sequence: int, last_sequence: int) -> int:
         """Returns the offset of `first_sequence` if one remembered batch contains the whole range, otherwise -1."""
         producer = self._producers.get(producer_id)

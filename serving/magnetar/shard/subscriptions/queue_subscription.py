@@ -221,7 +221,7 @@ class QueueSubscription(Subscription):
         elif (due_us := deliver_at_us(effect.batch.data)) and due_us > self._log.time_us():
             self._returned.postpone(self._core, effect, due_us)
         else:
-            port.deliver(effect)
+            self._deliver(port, effect)
             self._returned.watch_suspects()
 
     def _check_floor(self, floor: int) -> None:

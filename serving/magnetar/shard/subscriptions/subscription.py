@@ -133,6 +133,7 @@ class Subscription(ABC):
     Attributes:
         layout_epoch: The layout epoch in the subscription's record.
         where: The subscription's filter.
+        delivered_us: The time of the last delivery on this broker, or 0. `acknowledged_us` is similar.
     """
 
     type: ClassVar[SubscriptionType]
@@ -150,6 +151,7 @@ class Subscription(ABC):
         self.where: Filter = ()
         self._filter_changes = 0
         self._named_filters: dict[ConsumerPort, Filter] = {}
+        self.delivered_messages = self.delivered_bytes = self.delivered_us = self.acknowledged_us = 0
         self.is_new = False
         """Whether the most recent open request created the subscription."""
         self._seeks = 0
@@ -327,6 +329,10 @@ class Subscription(ABC):
         """See `Dispatch.keep_whole`."""
         self._core.keep_whole(self._ids[port], is_unit)
 
+    def prioritize(self, port: ConsumerPort, priority: int) -> None:
+        """See `Dispatch.prioritize`."""
+        self._core.prioritize(self._ids[port], priority)
+
     def has_capacity(self, port: ConsumerPort, capacity: bool) -> None:
         """Records that the consumer's outgoing buffer is full or has capacity again."""
         consumer = self._ids.get(port)
@@ -362,6 +368,7 @@ class Subscription(ABC):
             floor, ranges = 0, ()
         with self._translating_log_errors():
             durable = self._log.ack(self.name, floor=floor, ranges=ranges, deferrable=deferrable)
+        self.acknowledged_us = self._log.time_us()
         if floor > self._consumed_to:
             self._consumed_to = floor
         consumer = None if port is None else self._ids.get(port)
@@ -724,7 +731,7 @@ class Subscription(ABC):
     def _send(self, port: ConsumerPort, effect: Deliver | Notice) -> None:
         match effect:
             case Deliver():
-                port.deliver(effect)
+                self._deliver(port, effect)
             case CaughtUp():
                 port.caught_up(effect.offset)
             case Activated():
@@ -734,6 +741,12 @@ class Subscription(ABC):
                 port.deactivated()
             case EndReached():
                 port.end_of_shard(effect.offset, self._cursor.seeks)
+
+    def _deliver(self, port: ConsumerPort, delivery: Deliver) -> None:
+        self.delivered_messages += delivery.messages
+        self.delivered_bytes += len(delivery.batch.data) * delivery.messages // delivery.batch.count
+        self.delivered_us = self._log.time_us()
+        port.deliver(delivery)
 
     def _end_older(self, port: ConsumerPort) -> None:
         """Closes an older consumer with the same name, or rejects this consumer if it is the older one.
