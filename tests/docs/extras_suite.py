@@ -22,6 +22,7 @@ from testing.tables import FILES, use_catalogue
 PAGES = {
     "client": ("clients/python.md", "pyarrow"),
     "archive": ("clients/archive.md", "duckdb"),
+    "celery": ("clients/celery.md",),
     "cron": ("clients/periodic.md",),
     "delta": ("pipelines/sinks.md",),
     "dlt": ("pipelines/dlt.md", "dlt[duckdb]"),

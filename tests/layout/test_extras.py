@@ -25,7 +25,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 RUN_S = 90.0
 
 SIZE_MB_MAX = {"": 90, "gateway": 100, "pipelines": 350, "postgres": 370, "iceberg": 430, "delta": 500, "dlt": 150}
-SIZE_MB_MAX |= {"cron": 90, "opentelemetry": 95, "taskiq": 130, "kafka": 130, "django": 130}
+SIZE_MB_MAX |= {"cron": 90, "opentelemetry": 95, "taskiq": 130, "kafka": 130, "django": 130, "celery": 130}
 """Of the installed files. Without an extra: the client and the command."""
 
 COPY = """
@@ -82,6 +82,14 @@ django.setup()
 import magnetar.integrations.django.tasks
 django.core.management.call_command("migrate")
 django.core.management.call_command("magnetar_relay", "--no-wait", "--http-port", "0")
+""",
+    "celery": """
+import sys
+import magnetar.integrations.celery
+from celery import Celery
+
+assert Celery(broker="magnetar://localhost").connection_for_write().transport.driver_type == "magnetar"
+assert "grpc" not in sys.modules
 """,
     "taskiq": """
 import asyncio

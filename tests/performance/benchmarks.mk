@@ -106,6 +106,10 @@ bench-backlog: $(VENV)/.dev ## Measure the CPU time that a pipeline needs to pro
 bench-catch-up: $(VENV)/.dev ## Check that consumers of a backlog in 100 and 1,000 partitions make the bookies read little more than they get; ONLY='kafka converted native pulsar' selects consumers
 	$(BIN)/python tests/performance/catch_up.py $(if $(ONLY),--only $(ONLY)) --data-dir $(or $(DATA_DIR),.)
 
+bench-celery: $(VENV)/.dev ## Compare Celery's tasks per second with those on Debian's redis-server with appendfsync always; TASKS=5000
+	$(BIN)/python -m pip install -q 'celery[redis]'
+	$(BIN)/python tests/performance/celery_rate.py --tasks $(or $(TASKS),5000) --data-dir $(or $(DATA_DIR),.)
+
 bench-filters: $(VENV)/.dev ## Compare a subscription's filter with discarding messages in the consumer
 	$(BIN)/python tests/performance/filters.py --data-dir $(or $(DATA_DIR),.)
 

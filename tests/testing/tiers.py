@@ -38,6 +38,8 @@ FILES = {
     ),
     "process": (
         "broker/server/test_metadata_outage.py",
+        "celery_transport",
+        "celery_transport/*",
         "cli/servers/test_roles.py",
         "cli/servers/test_standalone.py",
         "client/test_testing.py",

@@ -1,0 +1,256 @@
+"""A kombu channel, which maps the operations of AMQP to those of the gateway.
+
+A queue is a topic with the subscription `celery`, or one such topic for each priority level. `_sender.py` publishes,
+`_receiver.py` pulls the messages of queues, and `_broadcasts.py` has those that go to every consumer.
+
+Declaring a queue creates nothing, because only its bindings show whether it needs a topic. The topic is created before
+the first message is sent or received.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+from uuid import uuid4
+
+from amqp.protocol import queue_declare_ok_t
+from kombu import Message, Queue
+from kombu.transport.base import StdChannel
+
+from magnetar.integrations.celery._broadcasts import Listener, end_of
+from magnetar.integrations.celery._errors import Refused
+from magnetar.integrations.celery._holdings import Lease, Outcome
+from magnetar.integrations.celery._messages import opened
+from magnetar.integrations.celery._receiver import Receiver
+from magnetar.integrations.celery._routes import matches
+from magnetar.integrations.celery._session import Audience, Session
+
+if TYPE_CHECKING:
+    from kombu.transport.base import Transport
+
+
+class _Consumer(NamedTuple):
+    callback: Callable[[Any], None]
+    no_ack: bool
+    listeners: list[Listener]
+
+
+class Channel(StdChannel):  # type: ignore[misc]
+    """The methods have the names and arguments that kombu expects."""
+
+    def __init__(self, connection: Transport, session: Session, channel_id: int) -> None:
+        self.connection: Transport | None = connection
+        self.channel_id = channel_id
+        self.closed = False
+        self._session = session
+        self._routes = session.routes
+        self._pid = os.getpid()
+        self._prefetch = 0
+        self._consumers: dict[str, _Consumer] = {}
+        self._receiver: Receiver | None = None
+
+    def close(self) -> None:
+        if self.closed:
+            return
+        self.closed = True
+        if self._pid == os.getpid():  # The threads and the leases of a forked copy belong to the parent.
+            for tag in list(self._consumers):
+                self.basic_cancel(tag)
+            if self._receiver is not None:
+                self._receiver.close()
+        connection, self.connection = self.connection, None
+        if connection is not None:
+            connection.close_channel(self)
+
+    # --- exchanges and queues ---
+
+    def exchange_declare(self, exchange: str, type: str = "direct", passive: bool = False, **_: Any) -> None:
+        if not passive:
+            self._routes.declare(exchange, type or "direct")
+        elif exchange not in self._routes.types:
+            raise Refused(f"this process has not declared the exchange (exchange=`{exchange}`)", 404)
+
+    def exchange_delete(self, exchange: str, **_: Any) -> None:
+        self._routes.types.pop(exchange, None)
+        self._routes.bindings.pop(exchange, None)
+
+    def exchange_bind(self, **_: Any) -> None:
+        raise Refused("an exchange cannot be bound to another: bind the queues to both")
+
+    def queue_declare(self, queue: str = "", passive: bool = False, auto_delete: bool = False, **_: Any) -> Any:
+        queue = queue or f"amq.gen-{uuid4()}"
+        if auto_delete and not passive:
+            self._session.transient.add(queue)
+            return queue_declare_ok_t(queue, 0, 0)
+        counts = self._on_topics(queue, self._session.gateways.get, "backlog")
+        if passive and not counts and queue not in self._routes.queues and queue not in self._session.transient:
+            raise Refused(f"NOT_FOUND - the queue does not exist (queue=`{queue}`)", 404)
+        self._routes.queues.add(queue)
+        return queue_declare_ok_t(queue, sum(one["backlog"] for one in counts), 0)
+
+    def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        if not self._routes.is_broadcast(exchange):
+            self._routes.bindings[exchange].add((queue, routing_key))
+            return
+        audiences = self._session.audiences.setdefault(queue, {})
+        if exchange not in audiences:
+            # The position is taken now, because a caller binds its queue for replies before it sends its command.
+            topic = self._session.sender.create_exchange(exchange)
+            audiences[exchange] = Audience(topic, end_of(self._session.gateways, topic), set())
+        audiences[exchange].patterns.add("#" if self._routes.types.get(exchange) == "fanout" else routing_key)
+
+    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        self._routes.bindings[exchange].discard((queue, routing_key))
+        if (audience := self._session.audiences.get(queue, {}).get(exchange)) is not None:
+            audience.patterns.discard("#" if self._routes.types.get(exchange) == "fanout" else routing_key)
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        purged = self._on_topics(queue, self._session.gateways.post, "purge", scheduled="true")
+        return sum(one["backlog"] + one["scheduled"] for one in purged)
+
+    def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> int:
+        """Purges the queue and forgets its bindings. Its topics stay."""
+        has_topics = self._has_topics(queue)
+        if has_topics and if_empty:
+            counts = self._on_topics(queue, self._session.gateways.get, "backlog")
+            if any(one["backlog"] or one["scheduled"] for one in counts):
+                return 0
+        purged = self.queue_purge(queue) if has_topics and not if_empty else 0
+        self._session.audiences.pop(queue, None)
+        self._session.transient.discard(queue)
+        self._routes.queues.discard(queue)
+        for bindings in list(self._routes.bindings.values()):
+            bindings.difference_update([binding for binding in list(bindings) if binding[0] == queue])
+        if self.connection is not None:
+            self.connection.client.declared_entities.discard(hash(Queue(queue)))
+        return purged
+
+    def after_reply_message_received(self, queue: str) -> None:
+        self.queue_delete(queue)
+
+    def _has_topics(self, queue: str) -> bool:
+        """Returns False for a queue that only receives broadcasts."""
+        exchanges = self._session.audiences.get(queue)
+        return not exchanges or not (
+            queue in self._session.transient or any(map(self._routes.is_for_celery, exchanges))
+        )
+
+    def _on_topics(self, queue: str, send: Callable[[str], Any], operation: str, **query: object) -> list[Any]:
+        """Returns the response for each existing topic of the queue."""
+        responses = []
+        for topic in self._session.settings.topics_of(queue):
+            try:
+                responses.append(send(self._session.gateways.queue_path(topic, operation, **query)))
+            except Refused as error:
+                if error.status != 404:
+                    raise
+        return responses
+
+    # --- sending ---
+
+    def prepare_message(
+        self,
+        body: Any,
+        priority: int | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        headers: dict[str, Any] | None = None,
+        properties: dict[str, Any] | None = None,
+    ) -> dict[str, Any]:
+        properties = {} if properties is None else properties
+        properties.setdefault("priority", priority or 0)
+        described = {"content_type": content_type, "content_encoding": content_encoding}
+        return {"body": body, "headers": headers or {}, "properties": properties, **described}
+
+    def basic_publish(self, message: Mapping[str, Any], exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        self._session.sender.publish(message, exchange or "", routing_key or "")
+
+    # --- receiving ---
+
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
+        self._prefetch = prefetch_count
+        if self._receiver is not None:
+            self._receiver.set_prefetch(prefetch_count)
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[Any], None], consumer_tag: str, **_: Any
+    ) -> str:
+        session, tag = self._session, consumer_tag or uuid4().hex
+        topics = self._topics_to_pull(queue) if self._has_topics(queue) else []
+        if not all(map(self._routes.is_for_celery, session.audiences.get(queue) or [""])):
+            session.load_revocations()
+        listeners = [
+            Listener(session.settings, one.topic, one.position, partial(_selected, one), session.waker.wake)
+            for one in session.audiences.get(queue, {}).values()
+        ]
+        self._consumers[tag] = _Consumer(callback, no_ack, listeners)
+        if topics:
+            self._started_receiver().consume(tag, topics)
+        return tag
+
+    def basic_cancel(self, consumer_tag: str, **_: Any) -> None:
+        if (consumer := self._consumers.pop(consumer_tag, None)) is not None:
+            for listener in consumer.listeners:
+                listener.follower.stop()
+            if self._receiver is not None:
+                self._receiver.cancel(consumer_tag)
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
+        if queue in self._session.audiences:
+            raise Refused(f"a queue of a fanout exchange cannot be polled: use a consumer (queue=`{queue}`)")
+        lease = self._started_receiver().get(self._topics_to_pull(queue))
+        return None if lease is None else self._leased_message(lease, no_ack)
+
+    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
+        if self._receiver is not None:
+            self._receiver.end(delivery_tag, Outcome.ACK, with_earlier=multiple)
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        if self._receiver is not None:
+            self._receiver.end(delivery_tag, Outcome.NACK if requeue else Outcome.DEAD_LETTER)
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        if self._receiver is not None:
+            self._receiver.end(None, Outcome.RELEASE)
+
+    def next_delivery(self) -> Callable[[], None] | None:
+        """Returns a call that passes a received message to its consumer, or None if no message is ready."""
+        for consumer in self._consumers.values():
+            for listener in consumer.listeners:
+                if listener.buffer:
+                    audience, position, fields, sent_s = listener.buffer.popleft()
+                    audience.position = position
+                    return partial(consumer.callback, self._message(fields, sent_s, uuid4().hex))
+        if self._receiver is None or (lease := self._receiver.take()) is None:
+            return None
+        consumer = self._consumers[lease.source.consumer]
+        return partial(consumer.callback, self._leased_message(lease, consumer.no_ack))
+
+    def _topics_to_pull(self, queue: str) -> list[str]:
+        return list(map(self._session.sender.create_queue, self._session.settings.topics_of(queue)))
+
+    def _started_receiver(self) -> Receiver:
+        if self._receiver is None:
+            self._receiver = Receiver(self._session.settings, self._prefetch, self._session.waker.wake)
+        return self._receiver
+
+    def _leased_message(self, lease: Lease, no_ack: bool) -> Any:
+        fields, sent_s = opened(lease.message)
+        lease.message = {}
+        if no_ack:
+            self.basic_ack(lease.receipt)
+        return self._message(fields, sent_s, lease.receipt)
+
+    def _message(self, fields: dict[str, Any], sent_s: float, tag: str) -> Any:
+        if self._session.revocations is not None:
+            self._session.revocations.apply(fields, sent_s)
+        return Message(channel=self, delivery_tag=tag, **fields)
+
+
+def _selected(audience: Audience, position: str, message: Mapping[str, Any]) -> object:
+    fields, sent_s = opened(message)
+    routing_key = str(fields["delivery_info"].get("routing_key"))
+    is_wanted = any(matches(pattern, routing_key) for pattern in list(audience.patterns))
+    return (audience, position, fields, sent_s) if is_wanted else None

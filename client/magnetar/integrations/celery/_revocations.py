@@ -1,0 +1,102 @@
+"""Keeps revocations for as long as a task can be delayed.
+
+Celery's workers remember a revocation in memory, for three hours. The transport therefore also stores each one in a
+topic, which a worker reads before it consumes and then follows. Just before the worker gets a revoked task, the task's
+id is added to Celery's own set. Celery then discards the task and reports that as usual.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+from typing import Any
+
+from kombu.exceptions import DecodeError
+from kombu.serialization import loads
+
+from magnetar.integrations.celery._broadcasts import Follower
+from magnetar.integrations.celery._gateways import Gateways
+from magnetar.integrations.celery._settings import Settings
+
+TOPIC = "__revoked"
+RETENTION_S = 400 * 86_400
+REMEMBERED_MAX = 500_000
+LATER_TASKS_S = 3 * 3600
+"""A revocation applies to tasks that are sent up to this long after it. As in Celery, an id can then be used again."""
+
+log = logging.getLogger("magnetar.celery")
+
+
+def store_revocation(gateways: Gateways, command: Mapping[str, Any]) -> None:
+    """Stores what a command for the workers revokes, if anything."""
+    try:
+        body = loads(command["body"], command["content_type"], command["content_encoding"], force=True)
+        keys = list(_revoked_by(body["method"], body["arguments"]))
+    except (DecodeError, LookupError, TypeError):
+        return  # Celery has not sent it.
+    if keys:
+        gateways.create(TOPIC, retention=RETENTION_S)
+        gateways.publish(TOPIC, [json.dumps({"payload": json.dumps(keys)}).encode()])
+
+
+def _revoked_by(method: str, arguments: Mapping[str, Any]) -> Iterator[str]:
+    if method in ("revoke", "terminate"):
+        yield from map(str, _listed(arguments["task_id"]))
+    elif method == "revoke_by_stamped_headers":
+        stamps = arguments["headers"]
+        yield from _keys_of(stamps) if isinstance(stamps, Mapping) else (f"stamp {one}" for one in stamps)
+
+
+def _keys_of(stamps: Mapping[str, Any]) -> Iterator[str]:
+    return (f"stamp {name}={value}" for name, values in stamps.items() for value in _listed(values))
+
+
+def _listed(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, list | tuple | set) else [] if value is None else [value]
+
+
+class Revocations:
+    """The revocations that a worker knows. Creating it reads all that are stored."""
+
+    def __init__(self, settings: Settings, gateways: Gateways) -> None:
+        self._revoked_s: OrderedDict[str, float] = OrderedDict()
+        self._has_forgotten = False
+        # A worker must be allowed to set the retention, without which revocations would be lost after 7 days.
+        gateways.post(gateways.path(TOPIC, "create", retention=RETENTION_S))
+        page: Any = {"position": "earliest", "at_end": False, "messages": [None]}
+        while page["messages"] and not page["at_end"]:
+            page = gateways.get(gateways.path(TOPIC, "messages", start=page["position"], max_messages=1000))
+            for message in page["messages"]:
+                self._add(message)
+        self.follower = Follower(settings, TOPIC, page["position"], lambda _, message: self._add(message))
+
+    def apply(self, fields: Mapping[str, Any], sent_s: float) -> None:
+        """Makes Celery discard the task with these fields if it has been revoked."""
+        if not self._revoked_s:
+            return
+        task_id = fields["headers"].get("id") or fields["properties"].get("correlation_id")
+        stamps = fields["headers"].get("stamps")
+        keys = [str(task_id), *(_keys_of(stamps) if isinstance(stamps, Mapping) else ())]
+        if any(sent_s < self._revoked_s.get(key, -LATER_TASKS_S) + LATER_TASKS_S for key in keys):
+            from celery.worker.state import revoked
+
+            revoked.add(task_id)
+
+    def _add(self, message: Mapping[str, Any]) -> None:
+        revoked_s = datetime.fromisoformat(message["publish_time"]).timestamp()
+        try:
+            keys = list(map(str, json.loads(message["payload"])))
+        except (KeyError, TypeError, ValueError):
+            log.warning("a message is not a revocation, and is ignored (topic=`%s` id=`%s`)", TOPIC, message["id"])
+            return
+        for key in keys:
+            self._revoked_s[key] = revoked_s
+            self._revoked_s.move_to_end(key)
+        while len(self._revoked_s) > REMEMBERED_MAX:
+            self._revoked_s.popitem(last=False)
+            if not self._has_forgotten:
+                self._has_forgotten = True
+                log.warning("more than %d tasks are revoked, so this worker forgets the oldest", REMEMBERED_MAX)

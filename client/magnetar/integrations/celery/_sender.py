@@ -1,0 +1,89 @@
+"""Publishes the messages of one connection."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from time import time
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+from magnetar.integrations.celery._broadcasts import TTL_S, EventSender
+from magnetar.integrations.celery._gateways import Gateways
+from magnetar.integrations.celery._messages import delay_of, envelope
+from magnetar.integrations.celery._revocations import store_revocation
+from magnetar.integrations.celery._routes import Routes
+from magnetar.integrations.celery._settings import Settings, exchange_topic
+
+ATTEMPT = "magnetar attempt"
+"""The key of the `_Attempt` in the properties of a message that has not been confirmed."""
+
+log = logging.getLogger("magnetar.celery")
+
+
+class _Attempt(NamedTuple):
+    """What must be the same when kombu repeats a publish, so that the broker recognizes the repeat.
+
+    The task's id cannot be the idempotency key, because `retry` sends the task again with the same id.
+    """
+
+    key: str
+    sent_s: float
+    delay_s: float
+
+
+class Sender:
+    """Finds the topics for each message. `apps` are the Celery apps whose queues count as declared."""
+
+    def __init__(self, settings: Settings, gateways: Gateways, routes: Routes, apps: list[Any]) -> None:
+        self._settings = settings
+        self._gateways = gateways
+        self._routes = routes
+        self._apps = apps
+        self._created: set[str] = set()
+        self._events: dict[str, EventSender] = {}
+        self._has_warned = False
+
+    def publish(self, message: Mapping[str, Any], exchange: str, routing_key: str) -> None:
+        """Returns when the message is durable, unless it is an event."""
+        if exchange in self._routes.event_exchanges:
+            if exchange not in self._events:
+                self._events[exchange] = EventSender(Gateways(self._settings), exchange_topic(exchange))
+            self._events[exchange].send(envelope(message, exchange, routing_key, time(), None))
+            return
+        properties = message["properties"]  # kombu passes the same dict to each of its retries.
+        attempt = properties.pop(ATTEMPT, None) or _Attempt(uuid4().hex, time(), delay_of(message["headers"], time()))
+        line = envelope(message, exchange, routing_key, attempt.sent_s, attempt.key)
+        properties[ATTEMPT] = attempt
+        if exchange.endswith(".pidbox") and self._routes.types.get(exchange) == "fanout":
+            store_revocation(self._gateways, message)
+        query: dict[str, Any] = {"deliver_after": f"{attempt.delay_s:.3f}"} if attempt.delay_s else {}
+        for topic in self._topics_for(exchange, routing_key, properties.get("priority") or 0):
+            self._gateways.publish(topic, [line], **query)
+        del properties[ATTEMPT]
+
+    def create_queue(self, topic: str) -> str:
+        """Creates the subscription before the first message, because a topic without one keeps messages for 7 days."""
+        if topic not in self._created:
+            self._gateways.post(self._gateways.queue_path(topic, "create"))
+            self._created.add(topic)
+        return topic
+
+    def create_exchange(self, exchange: str) -> str:
+        if (topic := exchange_topic(exchange)) not in self._created:
+            self._gateways.create(topic, ttl=TTL_S)
+            self._created.add(topic)
+        return topic
+
+    def _topics_for(self, exchange: str, routing_key: str, priority: int) -> list[str]:
+        if exchange and not self._routes.is_broadcast(exchange):
+            for app in self._apps:
+                self._routes.learn(app, exchange)
+        if exchange and self._routes.is_broadcast(exchange):
+            return [self.create_exchange(exchange)]
+        if priority and len(self._settings.priority_steps) == 1 and not self._has_warned:
+            self._has_warned = True
+            log.warning("priorities have no effect: give senders and workers the transport option priority_steps")
+        level = self._settings.level_of(int(priority))
+        queues = self._routes.queues_for(exchange, routing_key) if exchange else [routing_key]
+        return [self.create_queue(self._settings.topics_of(queue)[level]) for queue in queues]

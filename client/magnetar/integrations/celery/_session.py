@@ -1,0 +1,94 @@
+"""The state that the channels of one connection share."""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+
+from magnetar.integrations.celery._errors import Refused
+from magnetar.integrations.celery._gateways import Gateways, Request
+from magnetar.integrations.celery._revocations import Revocations
+from magnetar.integrations.celery._routes import apps_of, routes_of
+from magnetar.integrations.celery._sender import Sender
+from magnetar.integrations.celery._settings import Settings
+
+
+@dataclass(slots=True)
+class Audience:
+    """The binding of a queue to an exchange that is broadcast.
+
+    Attributes:
+        position: Where the queue's next consumer starts to read the exchange's topic.
+        patterns: The routing keys that the queue receives.
+    """
+
+    topic: str
+    position: str
+    patterns: set[str]
+
+
+class Waker:
+    """Lets threads wake the one that delivers messages. It is a socket, so that Celery's event loop can watch it."""
+
+    def __init__(self) -> None:
+        self.reader, self._writer = socket.socketpair()
+        self._writer.setblocking(False)
+
+    def wake(self) -> None:
+        with suppress(OSError):  # The socket is full, which wakes the reader too, or closed.
+            self._writer.send(b"\0")
+
+    def wait(self, timeout_s: float | None) -> None:
+        self.reader.settimeout(timeout_s)
+        with suppress(TimeoutError, BlockingIOError):
+            self.reader.recv(4096)
+
+    def close(self) -> None:
+        self.reader.close()
+        self._writer.close()
+
+
+class Session:
+    """Creating it checks the settings, and that a gateway responds.
+
+    Attributes:
+        audiences: For each queue, its bindings to exchanges that are broadcast.
+        transient: The queues that were declared with `auto_delete`.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self.pid = os.getpid()
+        self.routes = routes_of(settings)
+        self._apps = apps_of(settings)
+        for app in self._apps:
+            if str(app.backend_cls or app.conf.result_backend).partition(":")[0] == "rpc":
+                raise Refused(
+                    "the result backend rpc:// would leave a topic behind for each caller: use Redis or a database for "
+                    "results"
+                )
+            self.routes.event_exchanges.add(app.conf.event_exchange)
+        self.gateways = Gateways(settings)
+        self.gateways.send(Request("GET", "/readyz", timeout_s=settings.connect_timeout_s))
+        self.sender = Sender(settings, self.gateways, self.routes, self._apps)
+        self.audiences: dict[str, dict[str, Audience]] = {}
+        self.transient: set[str] = set()
+        self.revocations: Revocations | None = None
+
+    @cached_property
+    def waker(self) -> Waker:
+        return Waker()
+
+    def load_revocations(self) -> None:
+        if self.revocations is None and self._apps:
+            self.revocations = Revocations(self.settings, self.gateways)
+
+    def close(self) -> None:
+        if self.revocations is not None and self.pid == os.getpid():
+            self.revocations.follower.stop()
+        if "waker" in vars(self):
+            self.waker.close()
+        self.gateways.close()

@@ -1,0 +1,115 @@
+"""Reads the broker URL and the transport options, and names the topics.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_right
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+from typing import Any
+
+from kombu.utils.url import parse_url
+
+from magnetar.integrations.celery._errors import Refused
+
+SCHEMES = ("magnetar", "magnetars")
+PORT = 7630
+SUBSCRIPTION = "celery"
+PRIORITY_LEVELS_MAX = 10
+
+_NAMESPACE = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
+_ESCAPED = re.compile(r"[^\w.-]|^[.-]|_(?=_)|\.(?=(later|dead)\Z)", re.ASCII)
+"""The characters that a topic's name cannot have, and those that would make it the name of another topic."""
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The settings of a connection.
+
+    Attributes:
+        gateways: The host and port of each gateway.
+        priority_steps: The lowest priority number of each level. Level 0 is the most urgent.
+    """
+
+    gateways: tuple[tuple[str, int], ...]
+    namespace: str = "public/default"
+    is_secure: bool = False
+    ca: str | None = None
+    token: str = field(default="", repr=False)
+    token_file: str | None = None
+    connect_timeout_s: float = 5.0
+    lease_s: float = 60.0
+    deliveries_max: int = 10
+    priority_steps: tuple[int, ...] = (0,)
+
+    def topics_of(self, queue: str) -> list[str]:
+        """Returns the topic of each priority level of a queue."""
+        return [escaped(queue) + (f"__p{step}" if level else "") for level, step in enumerate(self.priority_steps)]
+
+    def level_of(self, priority: int) -> int:
+        return max(0, bisect_right(self.priority_steps, priority) - 1)
+
+
+def escaped(name: str) -> str:
+    """Returns a topic name that no other name has. An escaped byte becomes `__` and two hexadecimal digits."""
+    return _ESCAPED.sub(lambda found: "".join(f"__{byte:02x}" for byte in found[0].encode()), name)
+
+
+def exchange_topic(exchange: str) -> str:
+    return f"__exchange.{escaped(exchange)}"
+
+
+def settings_of(connection: Any) -> Settings:
+    """Returns the settings of a kombu connection. Raises Refused."""
+    own = {name: getattr(connection, name) for name in ("hostname", "port", "virtual_host", "password", "ssl")}
+    own["transport"] = connection.transport_cls
+    urls = [parse_url(url) if "://" in url else {**own, "hostname": url} for url in connection.alt] or [own]
+    namespaces = {(url["virtual_host"] or "").strip("/") or "public/default" for url in urls}
+    if len(namespaces) > 1 or len({url["transport"] for url in urls}) > 1:
+        raise Refused("the broker URLs differ in their scheme or namespace: name only gateways of one cluster")
+    if not _NAMESPACE.fullmatch(namespace := namespaces.pop()):
+        raise Refused(f"the path of the broker URL must be /TENANT/NAMESPACE, or empty (path=`{namespace}`)")
+    tls = urls[0].get("ssl") or own["ssl"]
+    files = tls if isinstance(tls, Mapping) else {}
+    options = connection.transport_options
+    settings = Settings(
+        tuple((url["hostname"] or "localhost", int(url["port"] or PORT)) for url in urls),
+        namespace,
+        is_secure=bool(tls) or urls[0]["transport"] == "magnetars",
+        ca=files.get("ca_certs") or files.get("ssl_ca_certs"),
+        token=urls[0]["password"] or own["password"] or "",
+        token_file=options.get("token_file"),
+        connect_timeout_s=connection.connect_timeout or 5.0,
+        lease_s=_number(options, "lease_timeout", 60, 2, 86_400),
+        deliveries_max=int(_number(options, "max_deliveries", 10, 1, 1000)),
+        priority_steps=_steps(options.get("priority_steps", [0])),
+    )
+    is_local = all(_is_loopback(host) for host, _ in settings.gateways)
+    if (settings.token or settings.token_file) and not settings.is_secure and not is_local:
+        raise Refused("a token is sent to another host only over TLS: begin the broker URL with magnetars://")
+    return settings
+
+
+def _number(options: Mapping[str, Any], name: str, default: int, minimum: int, maximum: int) -> float:
+    value = options.get(name, default)
+    if not isinstance(value, int | float) or not minimum <= value <= maximum:
+        raise Refused(f"the transport option {name} must be {minimum} to {maximum} ({name}=`{value!r}`)")
+    return value
+
+
+def _steps(given: Any) -> tuple[int, ...]:
+    steps = list(given) if isinstance(given, list | tuple | range) else []
+    if not 0 < len(steps) <= PRIORITY_LEVELS_MAX or not all(isinstance(step, int) for step in steps):
+        raise Refused(f"the transport option priority_steps must have 1 to {PRIORITY_LEVELS_MAX} integers")
+    return tuple(sorted(set(steps)))
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return host == "localhost" or ip_address(host).is_loopback
+    except ValueError:
+        return False

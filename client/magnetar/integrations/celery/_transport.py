@@ -1,0 +1,84 @@
+"""The kombu transport, which opens connections and delivers their messages in the thread that consumes."""
+
+from __future__ import annotations
+
+import os
+from itertools import count
+from time import monotonic
+from typing import Any
+
+from kombu.transport import base
+
+from magnetar.integrations.celery._channel import Channel
+from magnetar.integrations.celery._errors import GatewayUnavailable, Refused
+from magnetar.integrations.celery._routes import EXCHANGE_TYPES
+from magnetar.integrations.celery._session import Session
+from magnetar.integrations.celery._settings import PORT, settings_of
+
+
+class Transport(base.Transport):  # type: ignore[misc]
+    """The methods have the names and arguments that kombu expects. kombu's `connection` is a `Session`."""
+
+    Channel = Channel
+    default_port = PORT
+    driver_type = driver_name = "magnetar"
+    implements = base.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES)
+    connection_errors = recoverable_connection_errors = (GatewayUnavailable,)
+    channel_errors = (Refused,)
+    recoverable_channel_errors = ()
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        super().__init__(client, **options)
+        self._channels: list[Channel] = []
+        self._channel_ids = count(1)
+        self._hub: Any = None
+
+    @property
+    def default_connection_params(self) -> dict[str, object]:
+        return {"hostname": "localhost", "port": PORT}
+
+    def establish_connection(self) -> Session:
+        return Session(settings_of(self.client))
+
+    def close_connection(self, connection: Session) -> None:
+        for channel in list(self._channels):
+            channel.close()
+        hub, self._hub = self._hub, None
+        if hub is not None and connection.pid == os.getpid():  # A forked process shares the parent's poller.
+            hub.remove(connection.waker.reader)
+        connection.close()
+
+    def create_channel(self, connection: Session) -> Any:
+        channel = Channel(self, connection, next(self._channel_ids))
+        self._channels.append(channel)
+        return channel
+
+    def close_channel(self, channel: Any) -> None:
+        if channel in self._channels:
+            self._channels.remove(channel)
+
+    def drain_events(self, connection: Session, timeout: float | None = None, **_: Any) -> None:
+        """Delivers one message. Raises TimeoutError."""
+        deadline_s = None if timeout is None else monotonic() + timeout
+        while not self._deliver_one():
+            if deadline_s is not None and monotonic() >= deadline_s:
+                raise TimeoutError("timed out")
+            connection.waker.wait(None if deadline_s is None else max(0.0, deadline_s - monotonic()))
+
+    def register_with_event_loop(self, connection: Session, loop: Any) -> None:
+        self._hub = loop
+        loop.add_reader(connection.waker.reader, self.on_readable, connection, loop)
+
+    def on_readable(self, connection: Session, loop: Any) -> None:
+        """Delivers only one message, because the solo pool runs the task meanwhile and acknowledges it in the loop."""
+        connection.waker.wait(0)
+        if self._deliver_one():
+            connection.waker.wake()
+
+    def _deliver_one(self) -> bool:
+        for index, channel in enumerate(self._channels):
+            if (deliver := channel.next_delivery()) is not None:
+                self._channels.append(self._channels.pop(index))  # The channels take turns.
+                deliver()
+                return True
+        return False

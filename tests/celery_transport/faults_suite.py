@@ -1,0 +1,121 @@
+"""Celery's workers under faults and with many delayed tasks: `make suite NAME=celery`."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import random
+import time
+from collections import defaultdict
+from datetime import UTC, datetime, timedelta
+
+import psutil
+import pytest
+from celery_transport.world import World, until
+from gateway.clients.test_rolling_restart import GatewayRole
+
+from magnetar.integrations.celery._gateways import Gateways
+from magnetar.integrations.celery._messages import EARLY_S
+from testing.ports import free_ports
+from testing.role_processes import Cluster
+
+pytestmark = pytest.mark.timeout(1200)
+
+TASKS = int(os.environ.get("TASKS") or 5000)
+DELAYED = int(os.environ.get("DELAYED") or 100_000)
+LEASE_S = 20
+FAULT_EVERY_S = 8
+POOLS = [("prefork", "-c", "4", "--max-tasks-per-child", "200"), ("gevent", "-c", "20"), ("threads", "-c", "10")]
+POOLS_BY_NAME = {pool[0]: slot for slot, pool in enumerate(POOLS)}
+
+
+def start_gateways(cluster, folder):
+    ports = free_ports(4)
+    for number in range(2):
+        name = f"gateway{number}"
+        arguments = ["gateway", "--server", cluster.servers, "--port", str(ports[2 * number]), "--output", "json"]
+        cluster.roles[name] = GatewayRole(name, arguments, folder / f"{name}.errors")
+        cluster.roles[name].start()
+        cluster.roles[name].wait_served()
+    return ";".join(f"magnetar://127.0.0.1:{port}" for port in ports[::2])
+
+
+def test_a_task_repeats_only_if_its_worker_was_killed(tmp_path):
+    rng, numbers, killed = random.Random(1), itertools.count(), []
+    (tmp_path / "cluster").mkdir()
+    with (
+        Cluster(tmp_path / "cluster") as cluster,
+        World(tmp_path, start_gateways(cluster, tmp_path), {"lease_timeout": LEASE_S}) as world,
+    ):
+        running = {}
+
+        def start_worker(slot):
+            running[slot] = f"{POOLS[slot][0]}{next(numbers)}"
+            world.launch(running[slot], "worker", "-n", running[slot], "-P", *POOLS[slot])
+
+        def inflict(victim):
+            if victim in POOLS_BY_NAME:
+                killed.append(running[POOLS_BY_NAME[victim]])
+                world.kill(killed[-1])
+                start_worker(POOLS_BY_NAME[victim])
+            else:
+                cluster.roles[victim].kill()
+                cluster.roles[victim].start()
+                cluster.roles[victim].wait_served()
+
+        for slot in range(len(POOLS)):
+            start_worker(slot)
+        victims = ["prefork", "gateway0", "broker0", "gevent", "gateway1", "broker1", "threads"] * 2
+        due_s = {}
+        for turn, victim in enumerate(victims):
+            began_s = time.monotonic()
+            for number in range(turn * TASKS // len(victims), (turn + 1) * TASKS // len(victims)):
+                countdown = rng.uniform(0, 2 * LEASE_S) if rng.random() < 0.1 else 0
+                seconds = 1.5 * LEASE_S if number % 250 == 0 else rng.uniform(0, 0.2)
+                due_s[str(number)] = time.time() + countdown
+                world.send("work", str(number), seconds, countdown=countdown)
+            inflict(victim)  # The workers are still busy with these tasks.
+            time.sleep(max(0, began_s + FAULT_EVERY_S - time.monotonic()))
+        world.until_done(*due_s, timeout_s=600)
+        until(lambda: world.backlog() == 0)
+        starts = defaultdict(list)
+        for record in world.records("start"):
+            starts[record.name].append(record)
+        repeated = {name: [one.worker for one in own] for name, own in starts.items() if len(own) > 1}
+        print(f"{len(due_s)} tasks ran through {len(victims)} kills, and {len(repeated)} of them more than once")
+        assert {name: workers for name, workers in repeated.items() if not set(workers[:-1]) <= set(killed)} == {}
+        assert all(len(set(workers)) == len(workers) for workers in repeated.values())
+        assert [name for name, own in starts.items() if own[0].time_s < due_s[name]] == []
+        assert all(world.workers[name].poll() is None for name in running.values())
+
+
+def test_the_memory_of_a_worker_does_not_grow_with_delayed_tasks(tmp_path, url, monkeypatch):
+    """Half of the tasks are due in an hour, and half at the same moment during the test."""
+    with World(tmp_path, url) as world:
+        world.start("one", "solo")
+        for number in range(200):
+            world.send("work", f"first {number}")
+        until(lambda: len(world.counts("done")) == 200)
+        worker = psutil.Process(world.workers["one"].pid)
+        before = most = worker.memory_info().rss
+        # The requests of the real sender are joined, because one request for each task would take minutes.
+        publish, lines, due = Gateways.publish, [], None
+
+        def join(gateways, topic, own, deliver_after):
+            lines.extend(own)
+            if len(lines) == 1000:
+                publish(gateways, topic, lines, deliver_after=deliver_after)
+                lines.clear()
+
+        monkeypatch.setattr(Gateways, "publish", join)
+        began_s = time.monotonic()
+        for number in range(DELAYED):
+            if number == DELAYED // 2:
+                due = datetime.now(UTC) + timedelta(seconds=2 * (time.monotonic() - began_s) + EARLY_S + 5)
+            world.send("work", str(number), eta=due or datetime.now(UTC) + timedelta(hours=1))
+        while len(world.records("done")) < 200 + min(3000, DELAYED // 2):
+            most = max(most, worker.memory_info().rss)
+            time.sleep(0.5)
+        print(json.dumps({"delayed": DELAYED, "before_mib": before >> 20, "most_mib": most >> 20}))
+        assert most - before < 30 << 20
