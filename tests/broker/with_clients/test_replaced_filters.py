@@ -95,6 +95,8 @@ async def test_a_new_owner_admits_the_former_filter_and_skips_nothing_for_it(clu
         async with worker(other, kind, OLD, handled):
             await eventually(lambda: handled)
             await until_cause(other, "former-filter")
+            causes = await other.admin.subscriptions.explain(TOPIC, "mail")
+            assert all(one.messages for one in causes if one.code == "former-filter")
         async with worker(other, kind, NEW, handled):
             await until_cause(other, "all-acknowledged")
     assert handled == [(0, OLD), (1, NEW)]

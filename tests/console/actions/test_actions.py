@@ -52,6 +52,20 @@ async def test_a_subscription_is_moved_skipped_and_deleted(browser: httpx.AsyncC
     assert await client.admin.subscriptions.list("orders") == []
 
 
+async def test_a_filter_is_shown_and_replaced_with_a_warning_if_it_matches_less(
+    browser: httpx.AsyncClient, client: Client
+) -> None:
+    await client.admin.topics.create("orders")
+    await client.admin.subscriptions.create("orders", "mailer", where={"type": "paid"})
+    assert "with the filter" in main_text(await browser.get(MAILER))
+    for where, stored, drops in (("type=paid\r\ntype=<b>", ("<b>", "paid"), False), ("type=paid", ("paid",), True)):
+        planned, done = await change(browser, f"{MAILER}/change/filter", where=where)
+        assert ("are dropped" in planned, "--allow-drop" in planned, "has changed" in done) == (drops, drops, True)
+        assert (await client.admin.subscriptions.describe("orders", "mailer")).where == {"type": stored}
+    assert "--remove" in (await change(browser, f"{MAILER}/change/filter", where=""))[0]
+    assert (await client.admin.subscriptions.describe("orders", "mailer")).where is None
+
+
 async def test_a_change_does_what_its_preview_showed(browser: httpx.AsyncClient, client: Client) -> None:
     """Others use the topic while a person reads the preview."""
     await client.admin.topics.create("orders", shards=2)

@@ -1,15 +1,19 @@
-"""Console actions for a subscription: seek, skip messages and delete."""
+"""Console actions for a subscription: seek, skip messages, replace the filter and delete."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from magnetar.client import Client, CursorDescription
-from magnetar.console.actions.action import Changes, Outcome, PageChange, whole_number
+from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, number, short, subscription_path, topic_path
 from magnetar.text.format import number_of
 from magnetar.text.position import HINT, message_id, parse_position, parse_time
+from magnetar.wire.filters import covers, filter_of, filter_text, parse_filter
+
+_FILTER = [FormField("where", "new filter", kind="lines", hint="one NAME=VALUE on each line, or nothing for no filter")]
 
 
 def subscription_changes(client: Client, topic: str, name: str) -> Changes:
@@ -78,8 +82,29 @@ def subscription_changes(client: Client, topic: str, name: str) -> Changes:
                 FormField("id", "message id", hint="skips only this message"),
             ],
         ),
+        "filter": PageChange(f"Replace the filter of {name}", partial(_set_filter, client, topic, name), back, _FILTER),
         "delete": PageChange(f"Delete {name}", delete, back, typed=name),
     }
+
+
+async def _set_filter(client: Client, topic: str, name: str, values: Values, dry_run: bool) -> Outcome:
+    conditions = [line.strip() for line in values.get("where", "").splitlines() if line.strip()]
+    after, allow_drop = parse_filter(conditions), dry_run or bool(values.get("drops"))
+    before = filter_of(
+        await client.admin.subscriptions.set_filter(topic, name, dict(after), allow_drop=allow_drop, dry_run=dry_run)
+    )
+    if before == after:
+        return Outcome(f"{name} already has this filter")
+    drops = not covers(after, before)
+    options = [word for one in conditions for word in ("--where", one)] or ["--remove"]
+    verb = "would change" if dry_run else "has changed"
+    return Outcome(
+        f"The filter of {name} {verb} from {filter_text(before)} to {filter_text(after)}",
+        "Replace filter",
+        remarks=notes(["Waiting messages that the new filter does not match are dropped"] if drops else []),
+        command=command("subscriptions", "set-filter", short(topic), name, *options, *["--allow-drop"] * drops),
+        chosen={"drops": "yes" if drops else ""},
+    )
 
 
 def _moves(before: Mapping[int, CursorDescription], after: Sequence[CursorDescription]) -> Section:

@@ -41,6 +41,7 @@ from magnetar.console.widgets.paging import Paging
 from magnetar.console.widgets.shard_map import shard_map
 from magnetar.text.format import at_least, human_bytes, human_seconds, number_of
 from magnetar.text.shards import stalled_shards
+from magnetar.wire.filters import filter_of, filter_text
 
 if TYPE_CHECKING:
     from magnetar.client import (
@@ -273,6 +274,7 @@ def subscription_actions(topic: str, name: str) -> list[tuple[str, str]]:
     return [
         ("Move position", change_path(path, "move")),
         ("Skip messages", change_path(path, "skip")),
+        ("Replace filter", change_path(path, "filter")),
         ("Delete", change_path(path, "delete")),
     ]
 
@@ -296,9 +298,10 @@ def subscription_page(
                 f"`{command('subscriptions', 'describe', *words)}` opens and counts them",
             )
         )
+    where = f", with the filter {filter_text(filter_of(found.where))}" if found is not None and found.where else ""
     return Page(
         name,
-        summary="" if found is None else f"{(found.type or 'new').capitalize()} subscription of {short(topic)}",
+        summary="" if found is None else f"{(found.type or 'new').capitalize()} subscription of {short(topic)}{where}",
         actions=actions,
         remarks=[*missing([subscription, causes]), *notes],
         figures=[] if found is None else _lag(found),

@@ -143,7 +143,7 @@ class StreamDispatch(Dispatch):
         elif self._at_end(end_offset):
             causes.append(Waiting(WaitReason.NOTHING_TO_READ))
         elif self.is_stalled:
-            causes.append(Waiting(WaitReason.FORMER_FILTER, active.id))
+            causes.append(Waiting(WaitReason.FORMER_FILTER))
         elif active.paused:
             causes.append(Waiting(WaitReason.BUFFER_FULL, active.id))
         elif active.pacer.is_waiting:
