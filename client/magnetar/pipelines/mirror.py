@@ -130,7 +130,8 @@ class PostgresMirror:
                 if run.selection.exclude_columns:
                     state = await StateTopic(run.client, run.state_topic).load()
                     stored = state.exclusions_in(await database.identity())
-                    run.report_once(run.selection.notices(await run.selection.exclusions(database, stored, tables)))
+                    exclusions = await run.selection.exclusions(database, stored, tables)
+                    run.report_once(run.selection.notices(exclusions, tables))
                 if run.selection.tables:
                     await database.publish(tables, dry_run=True)
                     run.report_once(await database.guard_writes(dry_run=True))
@@ -212,6 +213,7 @@ class PostgresMirror:
         Raises:
             MagnetarError: The mirror is running or does not exist, or the database could not be changed.
         """
+        from magnetar.pipelines._mirror.ended_topics import mark_ended
         from magnetar.pipelines._mirror.topics import StateTopic
 
         run = self._run
@@ -223,8 +225,8 @@ class PostgresMirror:
                     raise MagnetarError("the mirror is running: stop it first")
                 if slot is not None and not slot.is_here:
                     raise InvalidArgument(f"the slot {run.slot} belongs to another database: check the address")
-                owner = (await StateTopic(run.client, run.state_topic).load()).database
-                if owner not in ("", await database.identity()):
+                state = await StateTopic(run.client, run.state_topic).load()
+                if (owner := state.database) not in ("", await database.identity()):
                     raise InvalidArgument(
                         "the mirror belongs to another database: check the address, or delete the topic "
                         f"{run.state_topic} if that database no longer exists"
@@ -237,6 +239,8 @@ class PostgresMirror:
                     return
                 if slot is not None:
                     await database.drop_slot()
+                for topic in state.tables:
+                    await mark_ended(run.client, topic, f"the mirror {run.name} was deleted")
                 with suppress(TopicNotFound):
                     await run.client.admin.topics.delete(run.state_topic)
                 run.report_once(await database.drop_guard())

@@ -200,3 +200,42 @@ async def test_a_renamed_column_of_any_table_stays_excluded_when_its_table_is_cr
         await mirror.run(wait=False)
     assert "SECRET" not in await written(shop)
     assert await shop.is_equal("u")
+
+
+PRISMA = """
+CREATE TABLE "User" (id int PRIMARY KEY, "passwordHash" text); INSERT INTO "User" VALUES (1, 'SECRET');
+CREATE TABLE "Session" (id text PRIMARY KEY); INSERT INTO "Session" VALUES ('SECRET')
+"""
+
+
+@pytest.mark.parametrize("column", ["*.passwordHash", "User.passwordHash"])
+async def test_an_exclusion_matches_a_name_as_it_was_typed(shop, column):
+    shop.sql(PRISMA)
+    assert (
+        await shop.mirror(f"{shop.name}.*", exclude_columns=[column], exclude_tables=["Session"]).run(wait=False) == 1
+    )
+    assert "SECRET" not in await written(shop)
+
+
+async def test_an_exclusion_that_nearly_matches_stops_the_mirror_before_it_publishes(shop):
+    shop.sql(PRISMA)
+    columns = [{"exclude_columns": [f"*.{one}"]} for one in ("password_hash", "passwordhash", "paswordHash")]
+    tables = [{"exclude_tables": [one]} for one in ("session", "sessions", "Sesison", f"{shop.name}.SESSION")]
+    for options in (*columns, *tables):
+        mirror = shop.mirror(f"{shop.name}.*", **options)
+        for call in (mirror.check, mirror.run):
+            with pytest.raises(MagnetarError, match=r'resembles \w+\."(User"."passwordHash|Session)"'):
+                await call()
+    assert not [one for one in await shop.client.admin.topics.list() if f"/{shop.name}." in one]
+    unrelated = {"exclude_columns": ["*.hash"], "exclude_tables": ["other.session", "session2"]}
+    assert len(await shop.mirror(f"{shop.name}.*", **unrelated).check()) == 2
+
+
+async def test_a_later_column_that_nearly_matches_stops_the_mirror_until_it_is_excluded(shop):
+    create(shop)
+    await shop.mirror(exclude_columns=["*.api_key"]).run(wait=False)
+    shop.sql("""ALTER TABLE t ADD "apiKey" text; UPDATE t SET "apiKey" = 'SECRET'""")
+    with pytest.raises(MagnetarError, match="resembles"):
+        await shop.run()
+    await shop.mirror(exclude_columns=["*.apiKey"]).run(wait=False)
+    assert "SECRET" not in await written(shop)

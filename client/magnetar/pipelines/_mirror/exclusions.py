@@ -6,6 +6,8 @@ A published value cannot be taken back, so every doubt is decided against publis
   that it has seen, and so covers a column or table that is created again, and a restored database.
 - It is stored in the mirror's state, and stays in effect if a later run lacks the option.
 - If a table no longer has the column under any known name or number, the mirror stops.
+- A name without quotes matches both as it was typed and in lower case. If it matches nothing, but resembles the name of
+  a published column, the mirror stops.
 
 Pure: this module does no I/O.
 """
@@ -15,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
+from magnetar.pipelines._mirror.similar_names import is_similar, typed_parts
 from magnetar.pipelines._mirror.tables import Table
 
 ANY_TABLE = "*."
@@ -46,6 +49,14 @@ class Exclusion(NamedTuple):
 
     def in_other_database(self) -> Exclusion:
         return self._replace(oids=(), places=())
+
+    def with_typed_name(self) -> Exclusion:
+        return self._replace(names=_with(self.names, typed_parts(self.option)[-1:]))
+
+    def similar_in(self, table: Table) -> list[str]:
+        """Returns the published columns of a table that `*.name` resembles, but does not match."""
+        names = () if self.tables else self.names
+        return [one.name for one in table.published if any(is_similar(name, one.name) for name in names)]
 
     def applies_to(self, table: Table) -> bool:
         return not self.tables or table.name in self.tables or table.oid in self.oids

@@ -14,6 +14,7 @@ from magnetar.client import InvalidArgument
 from magnetar.client._core.names import full_topic
 from magnetar.pipelines._mirror.database import Database, FoundTable, NoSuchTable, TableRefused
 from magnetar.pipelines._mirror.exclusions import ANY_TABLE, Exclusion, excluded_numbers, followed
+from magnetar.pipelines._mirror.similar_names import is_similar, typed_parts
 from magnetar.pipelines._mirror.state import MirrorFailed
 from magnetar.pipelines._mirror.tables import Table
 from magnetar.pipelines._model.value_types import quoted
@@ -55,16 +56,20 @@ class Selection(NamedTuple):
                 raise InvalidArgument(
                     f"two tables would have the same topic: use two mirrors (tables=`{other.name}, {one.table.name}`)"
                 )
-        excluded = {name: await database.table_name(name) for name in self.exclude_tables}
+        # Listing comes first. Otherwise, an excluded table that is created in between would be listed.
+        listed = dict(await database.tables_in(self.schemas)) if self.schemas else {}
+        excluded = {name: await _tables_named(database, name) for name in self.exclude_tables}
         found.notices.extend(f"the excluded table {name} does not exist" for name in excluded if not excluded[name])
-        if both := {one.table.name for one in found.tables.values()} & {*excluded.values()}:
+        named, left_out = {one.table.name for one in found.tables.values()}, set[str]().union(*excluded.values())
+        if both := named & left_out:
             raise InvalidArgument(f"a table is both named and excluded: remove one option (table=`{min(both)}`)")
-        known = {*excluded.values(), *(one.table.name for one in found.tables.values())}
-        for name, may_publish in await database.tables_in(self.schemas) if self.schemas else ():
-            if name in known or name.endswith(_OUTBOX):
+        for name, may_publish in listed.items():
+            if name in named or name in left_out or name.endswith(_OUTBOX):
                 continue
             if problem := await self._add(database, found.tables, name, may_publish):
                 found.skipped[name] = problem
+        for option in (one for one, names in excluded.items() if names.isdisjoint(listed)):
+            _check_no_similar_table(option, [one for one in found.tables.values() if one.table.name not in named])
         found.notices.extend(f"{name} is not mirrored, because {why}" for name, why in found.skipped.items())
         found.notices.extend(notice for one in found.tables.values() for notice in one.facts.notices())
         return found
@@ -100,11 +105,14 @@ class Selection(NamedTuple):
         for option in self.exclude_columns:
             if all(one.option != option for one in found):
                 found.append(await _new_exclusion(database, option, tables))
+        found = [one.with_typed_name() for one in found]
+        for table in tables:  # `excluding` must know whether an exclusion matches in any table.
+            found = followed(found, table)
         for table in tables:
             found = excluding(found, table)[0]
         return found
 
-    def notices(self, exclusions: Sequence[Exclusion]) -> list[str]:
+    def notices(self, exclusions: Sequence[Exclusion], tables: Collection[Table]) -> list[str]:
         options = dict.fromkeys(one.option for one in exclusions)
         used = {one.option for one in exclusions if one.places}
         earlier = [one for one in options if one not in self.exclude_columns]
@@ -112,7 +120,35 @@ class Selection(NamedTuple):
         return [
             *(f"{one} stays excluded, as in an earlier run: to publish it, pass --include-column" for one in earlier),
             *(f"no table has the excluded column {one} yet" for one in unused),
+            *(notice for table in tables for notice in similar_column_notices(exclusions, table)),
         ]
+
+
+def similar_column_notices(exclusions: Sequence[Exclusion], table: Table) -> list[str]:
+    """Returns a notice for each published column that resembles an exclusion which matches elsewhere."""
+    table = table._replace(excluded=excluded_numbers(exclusions, table))
+    return [
+        f"the column {table.name}.{quoted(name)} is published, although its name resembles the excluded {one.option}"
+        for one in exclusions
+        for name in one.similar_in(table)
+    ]
+
+
+async def _tables_named(database: Database, name: str) -> set[str]:
+    """Returns the existing tables that have a name, either as SQL reads it or as it was typed."""
+    spellings = {name, ".".join(map(quoted, typed_parts(name)))}
+    return {await database.table_name(one) for one in spellings} - {""}
+
+
+def _check_no_similar_table(option: str, published: Collection[FoundTable]) -> None:
+    """Raises MirrorFailed if an `--exclude-table` that leaves out no table resembles one that would be published."""
+    typed = typed_parts(option)[::-1]
+    for one in published if typed else ():
+        if all(map(is_similar, typed, one.parts[::-1])):
+            raise MirrorFailed(
+                f"the exclusion matches no table of the mirror, but resembles {one.table.name}, which would be "
+                f"published: exclude that name, or remove the option (table=`{option}`)"
+            )
 
 
 async def _new_exclusion(database: Database, option: str, tables: Collection[Table]) -> Exclusion:
@@ -123,17 +159,20 @@ async def _new_exclusion(database: Database, option: str, tables: Collection[Tab
         )
     if not table:
         return Exclusion(option, (column,))
-    name = await database.table_name(".".join(map(quoted, table)))
-    if not any(one.name == name and column in (each.name for each in one.columns) for one in tables):
+    *typed_table, typed_column = typed_parts(option)
+    names = {await database.table_name(".".join(map(quoted, parts))) for parts in (table, typed_table)}
+    spellings = {column, typed_column}
+    found = [one.name for one in tables if one.name in names and any(each.name in spellings for each in one.columns)]
+    if not found:
         raise InvalidArgument(f"no mirrored table has the excluded column: check its name (column=`{option}`)")
-    return Exclusion(option, (column,), (name,))
+    return Exclusion(option, (column,), tuple(sorted(found)))
 
 
 def excluding(exclusions: Sequence[Exclusion], table: Table) -> tuple[list[Exclusion], Table]:
     """Returns the exclusions after they have seen a table, and the table with its excluded columns marked.
 
     Raises:
-        MirrorFailed: An excluded column is part of the key, or cannot be found.
+        MirrorFailed: An excluded column is part of the key, cannot be found, or seems to be mistyped.
     """
     found = followed(exclusions, table)
     for one in found:
@@ -148,4 +187,11 @@ def excluding(exclusions: Sequence[Exclusion], table: Table) -> tuple[list[Exclu
                 "an excluded column is part of the table's key, which each message needs: leave out the table "
                 f"(table=`{table.name}` column=`{one.option}`)"
             )
-    return found, table._replace(excluded=excluded_numbers(found, table))
+    table, used = table._replace(excluded=excluded_numbers(found, table)), {one.option for one in found if one.places}
+    for one in (one for one in found if one.option not in used):
+        for name in one.similar_in(table):
+            raise MirrorFailed(
+                f"the exclusion matches no column, but resembles {table.name}.{quoted(name)}, which would be "
+                f"published: exclude that name, or pass this one to --include-column (column=`{one.option}`)"
+            )
+    return found, table

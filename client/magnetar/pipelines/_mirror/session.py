@@ -23,10 +23,11 @@ import psycopg
 
 from magnetar.pipelines._mirror.continuity import SLOT_LSNS_MAX, finds
 from magnetar.pipelines._mirror.database import Database, FoundTable, TableChanged, TableRefused
+from magnetar.pipelines._mirror.ended_topics import mark_left_topics
 from magnetar.pipelines._mirror.pgoutput import Begin, Change, Commit, Event, Relation, Truncate, parse
 from magnetar.pipelines._mirror.replication import ChangeStream, change_stream, exported_snapshot
 from magnetar.pipelines._mirror.run import Created, MirrorRun
-from magnetar.pipelines._mirror.selection import excluding
+from magnetar.pipelines._mirror.selection import excluding, similar_column_notices
 from magnetar.pipelines._mirror.state import Landmark, MirrorFailed, MirrorState, Position, TableState
 from magnetar.pipelines._mirror.table_writer import NeedsSnapshot, TableWriter
 from magnetar.pipelines._mirror.tables import Table
@@ -98,11 +99,12 @@ class MirrorSession:
         self._state = await self._store.load()
         await self._check_slot(identity)
         self._state.exclusions = await run.selection.exclusions(self._database, self._state.exclusions, tables)
-        run.report_once(run.selection.notices(self._state.exclusions))
+        run.report_once(run.selection.notices(self._state.exclusions, tables))
         for name, one in found.items():
             self._writers[one.table.oid] = TableWriter(one.table, TableTopic(run.client, name), run.counts)
             await self._writers[one.table.oid].topic.open(self._stack, created.topics)
         await self._check_history()
+        await mark_left_topics(run, {name: one.table for name, one in former.tables.items()}, found)
         created.publication |= not await self._database.has_publication()
         await self._open_tables()
         if await self._database.slot() is None:
@@ -228,6 +230,7 @@ class MirrorSession:
 
     def _excluding(self, table: Table) -> Table:
         self._state.exclusions, table = excluding(self._state.exclusions, table)
+        self._run.report_once(similar_column_notices(self._state.exclusions, table))
         return table
 
     async def _snapshot(self, writers: Sequence[TableWriter]) -> None:

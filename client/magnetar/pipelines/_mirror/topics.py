@@ -45,6 +45,18 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UNKNOWN_ROW = b"unknown"
 
 
+async def register_newest(client: Client, topic: str, text: str) -> int:
+    """Makes a schema the newest of a topic, and returns its id. The database decides, so any change is allowed."""
+    subject, schemas = f"{topic}{VALUE_SUFFIX}", client.admin.schemas
+    await schemas.compatibility(subject, "none")
+    registered = await schemas.register(subject, Schema.json(text))
+    if registered.version != (await schemas.describe(subject)).version:
+        # The table has returned to an earlier definition, which must become the newest version again.
+        await schemas.delete(subject, registered.version)
+        registered = await schemas.register(subject, Schema.json(text))
+    return registered.id
+
+
 class OwnTopic:
     """A topic to which only this process publishes.
 
@@ -167,15 +179,8 @@ class TableTopic(OwnTopic):
         await super().open(stack, created)
 
     async def use_schema(self, text: str) -> None:
-        """Registers the schema of the following rows. The database decides how it changes, so any change is allowed."""
-        subject, schemas = f"{self.name}{VALUE_SUFFIX}", self._client.admin.schemas
-        await schemas.compatibility(subject, "none")
-        registered = await schemas.register(subject, Schema.json(text))
-        if registered.version != (await schemas.describe(subject)).version:
-            # The table has returned to an earlier definition, which must become the newest version again.
-            await schemas.delete(subject, registered.version)
-            registered = await schemas.register(subject, Schema.json(text))
-        self._prefix = prefix_of(registered.id)
+        """Registers the schema of the following rows."""
+        self._prefix = prefix_of(await register_newest(self._client, self.name, text))
 
     async def publish(
         self, key: str, row: bytes | None, operation: str, at: Position, time: datetime | None, new_key: str = ""

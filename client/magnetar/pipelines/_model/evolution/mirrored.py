@@ -13,3 +13,6 @@ OPERATION, POSITION = "postgres.operation", "postgres.position"
 
 NEW_KEY = "postgres.new-key"
 """A property of a tombstone: the key of the next row, which may be another spelling of the deleted key."""
+
+ENDED = "sourceEnded"
+"""A keyword of the newest schema of a topic that its mirror no longer writes to. Its value is the reason."""
