@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 import zstandard
 
+from magnetar.cli.framework.command import CommandFailed
 from magnetar.cli.input.errors import MalformedInput, NoSuchColumn
 from magnetar.cli.input.rows import ROW_BYTES_MAX, Format, SentAs
-from magnetar.cli.input.source import InputFailed, read_messages
+from magnetar.cli.input.source import InputFailed, read_files, read_messages
 from magnetar.cli.input.text_input import Reading, TextInput
 
 TABLE = 'id,name,city\n1,Ann,Zürich\n2,Bob,"New York, NY"\n3,Zoë,Paris\n'
@@ -399,3 +400,25 @@ async def test_skipped_rows_are_reported_however_the_input_ends(tmp_path, capsys
         async for _ in read_messages(str(tmp_path / "rows"), Reading(Format.csv), None, False):
             pass
     assert capsys.readouterr().err.count("1 row identical to the header") == 1
+
+
+async def sent(folder, files, reading, count=None):
+    for name, data in files.items():
+        (folder / name).write_bytes(data)
+    groups = read_files([str(folder / name) for name in files], reading, count, False)
+    return [payload async for payloads, _ in groups for payload in payloads]
+
+
+async def test_each_of_several_files_has_its_own_title_and_header(tmp_path):
+    files = {"a.csv": b"id,name\n1,Ann", "b.csv.gz": gzip.compress(b"Sales of May;\n\ncity;id\nRome;2\nOslo;3\n")}
+    rows = await sent(tmp_path, files, Reading(Format.csv, sent_as=SentAs.json), 2)
+    assert list(map(json.loads, rows)) == [{"id": "1", "name": "Ann"}, {"city": "Rome", "id": "2"}]
+    with pytest.raises(InputFailed, match=r"b.csv.gz has other columns.*--as json"):
+        await sent(tmp_path, files, Reading(Format.csv))
+    with pytest.raises(CommandFailed, match="no file was sent"):
+        await anext(read_files([str(tmp_path / "a.csv"), str(tmp_path / "c.csv")], Reading(), None, False))
+
+
+async def test_the_lines_of_a_file_that_is_named_compressed_are_decompressed(tmp_path):
+    files = {"a.gz": gzip.compress(b"a\n\xff\nc"), "b.zst": zstandard.compress(b"d\n"), "plain.gz": b"e"}
+    assert await sent(tmp_path, files, Reading()) == [b"a", b"\xff", b"c", b"d", b"e"]

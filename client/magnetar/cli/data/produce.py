@@ -34,7 +34,7 @@ from magnetar.cli.framework.output import emit_json, note
 from magnetar.cli.framework.position import parse_time
 from magnetar.cli.framework.quantities import parse_period
 from magnetar.cli.input.rows import Format, Group, SentAs
-from magnetar.cli.input.source import InputFailed, read_messages
+from magnetar.cli.input.source import InputFailed, read_files
 from magnetar.cli.input.text_input import Reading
 
 if TYPE_CHECKING:
@@ -59,6 +59,9 @@ CompressionOption = Annotated[
     Compression, typer.Option("--compression", "-z", help="Compress messages in transit and in storage.")
 ]
 
+FilesArgument = Annotated[
+    list[str] | None, typer.Argument(help="Files, each with its own csv header. The default, -, is standard input.")
+]
 FormatOption = Annotated[Format, typer.Option(help="Format of the input. The header of a csv file is not sent.")]
 SentAsOption = Annotated[
     SentAs, typer.Option("--as", help="Send a csv row as its text, or as an object with the column names.")
@@ -87,7 +90,7 @@ AfterOption = Annotated[
 
 def produce(
     topic: TopicArgument,
-    file: Annotated[str, typer.Argument(help="A file, or - for standard input.")] = "-",
+    file: FilesArgument = None,
     message: MessageOption = None,
     key: Annotated[str | None, typer.Option("--key", "-k", help="The key of --message.")] = None,
     delete: DeleteOption = None,
@@ -110,11 +113,11 @@ def produce(
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Sends each line, CSV row or JSON object as one message, and waits until all of them are stored."""
-    due = _due_time(at, after)
+    due, files = _due_time(at, after), file or ["-"]
     if delete:
-        others = message, file != "-", key is not None, key_column, count, due, idempotency_key
+        others = message, files != ["-"], key is not None, key_column, count, due, idempotency_key
         return _delete(topic, delete, others, output, server, timeout, dry_run=dry_run)
-    _check_usage(file, message, key, key_column, format, sent_as, delimiter, header, schema)
+    _check_usage(files, message, key, key_column, format, sent_as, delimiter, header, schema)
     reading = Reading(format, key_column, sent_as, _codec(encoding), _separator(delimiter), header)
     stored, reused = _Stored(), list[int]()
 
@@ -123,7 +126,7 @@ def produce(
 
         if message:
             return _texts(message, key)
-        return read_messages(file, replace(reading, message_bytes_max=MESSAGE_BYTES_MAX), count, progress)
+        return read_files(files, replace(reading, message_bytes_max=MESSAGE_BYTES_MAX), count, progress)
 
     async def send(client: Client) -> None:
         producer = client.producer(topic, compression=compression.value, max_pending_bytes=PENDING_BYTES_MAX)
@@ -232,7 +235,7 @@ def _messages(count: int) -> str:
 
 
 def _check_usage(
-    file: str,
+    files: list[str],
     message: list[str] | None,
     key: str | None,
     key_column: str | None,
@@ -243,7 +246,7 @@ def _check_usage(
     schema: bool,
 ) -> None:
     """Raises CommandFailed for options that make no sense together."""
-    if message and file != "-":
+    if message and files != ["-"]:
         raise CommandFailed("--message cannot be combined with a file: leave out the file", EXIT_USAGE)
     if not message and key is not None:
         raise CommandFailed("--key needs --message: for a file, use --key-column", EXIT_USAGE)

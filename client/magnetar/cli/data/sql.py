@@ -50,7 +50,9 @@ def sql(
     memory: Annotated[
         str | None, typer.Option(help="Memory limit of the query. Default: a quarter of the machine's memory.")
     ] = None,
-    output: Annotated[Format, typer.Option(help="Print a table, JSON lines, CSV or a Parquet file.")] = Format.table,
+    output: Annotated[
+        Format, typer.Option(help="Print a table, JSON lines, CSV, CSV without formulas, or a Parquet file.")
+    ] = Format.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:

@@ -24,11 +24,15 @@ PARQUET_GROUP_ROWS = 20_480
 
 _CLEAR_SCREEN = "\x1b[H\x1b[2J"
 
+_BYTE_ORDER_MARK = "\ufeff"
+"""Without it, Excel does not read a CSV file as UTF-8."""
+
 
 class Format(enum.StrEnum):
     table = "table"
     json = "json"
     csv = "csv"
+    spreadsheet = "spreadsheet"
     parquet = "parquet"
 
 
@@ -80,20 +84,21 @@ class ResultPrinter:
             shutil.copyfileobj(file, sys.stdout.buffer)
 
     def _texts(self, result: DuckDBPyRelation) -> Iterator[str]:
-        from magnetar.pipelines._adhoc.formats import csv_line, json_lines, pages_of
+        from magnetar.pipelines._adhoc.formats import csv_line, json_lines, pages_of, spreadsheet_line
 
         if self._format is Format.json:
             yield from map(json_lines, pages_of(result, parses_json=True))
         elif self._format is Format.table:
             yield from self._table(result)
         else:
+            line = csv_line if self._format is Format.csv else spreadsheet_line
             if self._header is None:
                 self._header = result.columns
-                yield csv_line(self._header)
+                yield ("" if self._format is Format.csv else _BYTE_ORDER_MARK) + line(self._header)
             elif self._header != result.columns:
                 raise CommandFailed("the columns of new rows differ from the CSV header: select the columns by name")
             for rows in pages_of(result, parses_json=False):
-                yield "".join(csv_line(list(row.values())) for row in rows)
+                yield "".join(line(list(row.values())) for row in rows)
 
     def _table(self, result: DuckDBPyRelation) -> Iterator[str]:
         """Yields aligned lines.

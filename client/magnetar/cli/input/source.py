@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
+from dataclasses import replace
 
 from magnetar.cli.framework.command import EXIT_ERROR, EXIT_USAGE, CommandFailed
 from magnetar.cli.framework.output import note
 from magnetar.cli.framework.progress import progress_bar
 from magnetar.cli.input.errors import MalformedInput, NoSuchColumn
-from magnetar.cli.input.rows import Format, Group
+from magnetar.cli.input.rows import Format, Group, SentAs
 from magnetar.cli.input.text_input import Reading, TextInput
 
 STDIN = 0
@@ -21,15 +22,45 @@ BINARY: int = getattr(os, "O_BINARY", 0)
 """The flag for opening a file so that Windows does not convert its line endings, or 0 on other systems."""
 READ_BYTES = 1 << 20
 TABLE_ENDINGS = (".csv", ".tsv", ".csv.gz", ".csv.zst")
+COMPRESSED_ENDINGS = (".gz", ".zst")
 
 
 class InputFailed(CommandFailed):
     """The input cannot be read any further. Everything yielded before this error can be sent."""
 
 
-async def read_messages(file: str, reading: Reading, count: int | None, progress: bool) -> AsyncIterator[Group]:
+async def read_files(files: Sequence[str], reading: Reading, count: int | None, progress: bool) -> AsyncIterator[Group]:
+    """Like `read_messages`, for one file after another. The encoding and the header are found anew in each."""
+    if len(files) > 1:
+        _check_readable(files)
+    first: Sequence[str] | None = None
+    for file in files:
+        if count == 0 and len(files) > 1:
+            return
+        if len(files) > 1:
+            note(f"reading {file}")
+        text = TextInput(replace(reading, is_named_compressed=file.lower().endswith(COMPRESSED_ENDINGS)))
+        async with aclosing(read_messages(file, reading, count, progress, text)) as groups:
+            async for group in groups:
+                if (first := first or text.column_names) != text.column_names and reading.sent_as is SentAs.text:
+                    raise InputFailed(
+                        f"{file} has other columns than the earlier files: send named values with --as json"
+                    )
+                count = None if count is None else count - len(group[0])
+                yield group
+
+
+def _check_readable(files: Sequence[str]) -> None:
+    for file in files:
+        if file != "-" and (os.path.isdir(file) or not os.access(file, os.R_OK)):
+            raise CommandFailed(f"cannot read {file or 'a file without a name'}, so no file was sent")
+
+
+async def read_messages(
+    file: str, reading: Reading, count: int | None, progress: bool, text: TextInput | None = None
+) -> AsyncGenerator[Group, None]:
     """Yields at most `count` messages from a file, or from standard input for `-`. Raises InputFailed."""
-    text = TextInput(reading)
+    text = text or TextInput(reading)
     left = count
     messages = 0
     with (

@@ -28,6 +28,8 @@ class Reading:
     separator: bytes | None = None
     header_line: int | None = None
     message_bytes_max: int = ROW_BYTES_MAX
+    is_named_compressed: bool = False
+    """Whether the name of the file says that it is compressed. Other lines are sent byte for byte."""
 
 
 class TextInput:
@@ -61,13 +63,21 @@ class TextInput:
             message_bytes_max=reading.message_bytes_max,
         )
 
+    @property
+    def column_names(self) -> list[str]:
+        """The lowercase names in the header. The list is empty until it is known, and for other formats than CSV."""
+        return [] if self._rows.header is None else [name.lower() for name in self._rows.header.names]
+
     def feed(self, data: bytes) -> Iterator[Group]:
         """Yields groups of messages, which may be empty. Raises MalformedInput after the last readable message."""
-        if not self._is_text and not self.has_content:
+        is_packed = self._reading.is_named_compressed
+        if not self._is_text and not self.has_content and not is_packed:
             self._begins_as = _seems_to_be(data)
         self.has_content = self.has_content or bool(data.strip())
         if not self._is_text:
-            yield from self._split(data, end=not data)
+            for block in [data] if not is_packed else self._unpacker.feed(data) if data else self._unpacker.end():
+                yield from self._split(block)
+            yield from self._split(b"", end=not data)
             return
         try:
             for block in self._unpacker.feed(data) if data else self._unpacker.end():

@@ -15,6 +15,11 @@ from magnetar.pipelines._sql.query_results import rows_of, target_type
 
 PAGE_ROWS = 2048
 
+_NUMBER = re.compile(r"-?\d+(\.\d+)?([eE][-+]?\d+)?")
+
+_FORMULA = re.compile(r"""(?:^|(?<=[;\t\r\n]))(?=[ "]*[-=+@\uff0b\uff0d\uff1d\uff20])|^(?=[\t\r\n])""")
+"""The places where a formula may begin. A spreadsheet that expects another separator also ignores the quotes."""
+
 Row = dict[str, Any]
 
 
@@ -64,6 +69,21 @@ def csv_line(values: Sequence[Any]) -> str:
     """Returns a line of CSV. NULL is an empty field, and empty text is `""`, as in PostgreSQL and DuckDB."""
     texts = (None if value is None else cell_text(value) for value in values)
     return ",".join("" if text is None else _csv_field(text) for text in texts) + "\n"
+
+
+def spreadsheet_line(values: Sequence[Any]) -> str:
+    """Like `csv_line`, but puts an apostrophe before text that a spreadsheet would take for a formula.
+
+    That includes text after a semicolon, a tab or a line break, where some spreadsheets begin a new cell.
+    """
+    return ",".join("" if value is None else _spreadsheet_field(value) for value in values) + "\n"
+
+
+def _spreadsheet_field(value: Any) -> str:
+    text = cell_text(value)
+    if not isinstance(value, str) and _NUMBER.fullmatch(text):
+        return text
+    return quoted(_FORMULA.sub("'", text))
 
 
 def _csv_field(text: str) -> str:
