@@ -64,3 +64,17 @@ groups:
         annotations:
           summary: "rows were deleted before pipeline {{ $labels.pipeline }} could read them"
           description: Its results lack these rows. Check the time to live and the backlog quota of its input topics.
+      - alert: MagnetarPipelineMirrorEnded
+        expr: max by (pipeline, topic) (magnetar_pipeline_mirror_ended) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "pipeline {{ $labels.pipeline }} reads {{ $labels.topic }}, which is no longer mirrored"
+          description: The pipeline's log has the reason. Read the table's new topic, or mirror the table again.
+      - alert: MagnetarPipelineHeartbeatMissing
+        expr: min by (pipeline, topic) (magnetar_pipeline_heartbeat_age_seconds) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the last heartbeat of Debezium in {{ $labels.topic }} is {{ $value | humanizeDuration }} old"
+          description: Unless the pipeline lags, the connector has failed. Check its status and log in Kafka Connect.

@@ -259,6 +259,9 @@ CASES: list[tuple[dict[str, str], dict[str, str], list[str]]] = [
     ({"unavailable_targets": IS_1}, {}, ["TableUnavailable"]),
     ({"dead_letters_total": "0x100 1x20"}, {}, ["DeadLetters"]),
     ({"missing_rows_total": "0x100 1x20"}, {}, ["MissingRows"]),
+    ({"mirror_ended": "0x100 1x20"}, {}, ["MirrorEnded"]),
+    ({"heartbeat_age_seconds": "10x120", "mirror_ended": IS_0}, {}, []),
+    ({"heartbeat_age_seconds": RISES}, {}, ["HeartbeatMissing"]),
     (NEW, {}, []),
     (NEW | {"dead_letters_total": "_x110 4x10"}, {}, ["DeadLetters"]),  # Before the first scrape.
     (NEW | {"missing_rows_total": "_x110 4x10"}, {}, ["MissingRows"]),
@@ -301,6 +304,7 @@ def test_each_alert_fires_for_its_reason(tmp_path: Path) -> None:
 
 
 def test_the_alerts_use_metrics_that_a_pipeline_exports() -> None:
-    families = RunCollector("p", lambda: RunStatistics(behind=0)).collect()
+    statistics = RunStatistics(behind=0, ended_mirrors={"t": False}, heartbeats_at={"t": 0.0})
+    families = RunCollector("p", lambda: statistics).collect()
     exported = {sample.name for family in families for sample in family.samples}
     assert set(re.findall(r"\bmagnetar_[a-z_]+", RULES.read_text())) <= exported

@@ -53,6 +53,18 @@ def test_csv_tells_a_json_string_from_a_json_number(magnetar, server):
     assert ran.out == 'a,b\n"""1""",1\n'
 
 
+def test_output_for_spreadsheets_has_no_formulas_and_keeps_numbers(magnetar, server):
+    query = """SELECT '=1+1' AS "@a", -2.50 AS b, ' -x' AS c, 'a;+b' AS d, 'é-1' AS e, NULL AS f"""
+    plain, safe = (magnetar.run("sql", query, "--output", one, "-s", server).out for one in ("csv", "spreadsheet"))
+    assert plain == "@a,b,c,d,e,f\n=1+1,-2.5, -x,a;+b,é-1,\n"
+    assert safe == """\ufeff"'@a","b","c","d","e","f"\n"'=1+1",-2.5,"' -x","a;'+b","é-1",\n"""
+
+
+def test_a_division_of_decimals_gets_a_notice(magnetar, server):
+    ran = magnetar.call("sql", "SELECT price / 2 FROM rows", "--column", "price=DECIMAL(9,2)", "-s", server)
+    assert (ran.code, "write price * 0.5, which is exact" in ran.err) == (0, True)
+
+
 def test_parquet_keeps_sums_of_integers_and_intervals_exact(magnetar, server, tmp_path):
     query = "SELECT sum(id) AS total, [total] AS listed, sum(price) AS price, to_microseconds(1) AS span FROM rows"
     with (tmp_path / "out").open("wb") as file:

@@ -105,11 +105,11 @@ async def test_a_query_that_names_a_renamed_column_stops_instead_of_reading_null
 async def test_a_value_without_a_type_stops_the_copy_until_a_remedy_is_chosen(shop, remedy):
     sink = twins(shop, "id int PRIMARY KEY, v numeric", "(1, 0.5)")
     await shop.copy(sink)
-    shop.sql("UPDATE t SET v = 'NaN'", "UPDATE t SET v = 2")
+    shop.sql("UPDATE t SET v = 'NaN'")
     with pytest.raises(MagnetarError, match=r'v has type DECIMAL.*columns={"v": "VARCHAR"}.*dead-letter'):
         await shop.copy(sink)
     await shop.copy(sink, **remedy)
-    assert rows(shop, "c") == [("(1,2)",)]
+    assert rows(shop, "c") == [("(1,NaN)" if "columns" in remedy else "(1,0.5)",)]
 
 
 @pytest.mark.parametrize("step", ["query", "function", "running"])

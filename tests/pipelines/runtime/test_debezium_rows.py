@@ -11,6 +11,7 @@ import pytest
 from magnetar.client import MagnetarError, connect, sync
 from magnetar.pipelines import DuckDB, Pipeline
 from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._runtime.metrics import RunCollector
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines.reading import read_sql, read_table
 from testing.forked_standalone import standalone
@@ -123,6 +124,26 @@ async def test_a_copy_continues_past_new_headers_repeated_messages_and_requested
     first, second = HISTORY[1:]
     messages = [('{"id":1}', ROW), first, row(2, None, 2, "last"), second, first, second, row(3, 20, 3, "last")]
     assert sorted(await copy(*messages, notice("heartbeat d c", 30, 4))) == [(1, 5), (2, 5), (3, 5)]
+
+
+async def test_a_connector_that_has_fallen_silent_is_noticed_after_a_restart(copy, monkeypatch):
+    def ages():
+        found = RunCollector("p", lambda: run.statistics).collect()
+        return [one.value for family in found for one in family.samples if "heartbeat_age" in one.name]
+
+    def report(line):
+        reports.append((line, ages()))
+
+    await copy(*HISTORY)
+    pipeline = Pipeline(copy.topic)
+    pipeline.each(copy.topic, name="nothing")(lambda row: None)
+    for silent_s, expected in ((600, 0), (0.001, 1)):
+        monkeypatch.setattr("magnetar.pipelines._runtime.stale_inputs.SILENT_S", silent_s)
+        reports, run = [], PipelineRun(copy.client, pipeline, wait=False, report=report)
+        await run.run()
+        assert [0 < age < 600 for line, found in reports if "no heartbeat" in line for age in found] == [
+            True
+        ] * expected
 
 
 async def test_a_step_that_is_no_copy_passes_all_notices(copy):

@@ -12,13 +12,14 @@ import pyarrow as pa
 import pytest
 
 from magnetar.client import InvalidArgument
-from magnetar.pipelines import Delta, Postgres
+from magnetar.pipelines import Delta, Pipeline, Postgres
 from magnetar.pipelines._model.functions import StepResult
 from magnetar.pipelines._model.json_values import to_json
 from magnetar.pipelines._model.value_types import BIGINT, VARCHAR
 from magnetar.pipelines._runtime.sink_writer import SinkWriter
 from magnetar.pipelines._state.outbox import add_results
 from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.sink_tables import TableWatch
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.sinks import SinkRejected
 from testing.tables import FILES, postgres_table, use_catalogue
@@ -39,7 +40,8 @@ class Target:
         """Starts the pipeline, writes these results, and returns the reasons for those that were rejected."""
         sink, reasons = self.table.sink, []
         columns = ResultColumns(self.state, {sink.name: sink})
-        writer = SinkWriter(sink, "w", self.state, columns, print, lambda: True, "dead")
+        watch = TableWatch(Pipeline("p"), sink.name, self.state, print)
+        writer = SinkWriter(sink, "w", self.state, columns, print, watch, lambda: True, "dead")
         await writer.open(pytest.fail)
         if declared:
             columns.declare(sink.name, declared)
@@ -111,7 +113,8 @@ async def test_a_column_that_the_user_has_changed_takes_other_values(target):
 async def test_columns_that_a_sink_created_grow_without_a_restart(target):
     sink, rows = target.table.sink, []
     columns = ResultColumns(target.state, {sink.name: sink})
-    writer = SinkWriter(sink, "w", target.state, columns, print, lambda: True)
+    watch = TableWatch(Pipeline("p"), sink.name, target.state, print)
+    writer = SinkWriter(sink, "w", target.state, columns, print, watch, lambda: True)
     await writer.open(pytest.fail)
     for id, (type, total, weight) in enumerate(
         [((8, 2), "9.99", 3), ((12, 2), "1234567.89", 4), ((14, 4), "0.0001", 2.5)]

@@ -61,6 +61,10 @@ NoRebuildOption = Annotated[
     list[str] | None,
     typer.Option("--no-rebuild", metavar="STEP", help="Apply a new or edited step only to new rows."),
 ]
+RebuildOption = Annotated[
+    list[str] | None,
+    typer.Option("--rebuild", metavar="STEP", help="First compute all results of a step again from the stored input."),
+]
 HttpPortOption = Annotated[
     int | None,
     typer.Option(
@@ -92,6 +96,7 @@ def run(
     ] = False,
     drop: DropOption = None,
     no_rebuild: NoRebuildOption = None,
+    rebuild: RebuildOption = None,
     http_port: HttpPortOption = None,
     http_host: HttpHostOption = "127.0.0.1",
     memory: MemoryOption = None,
@@ -113,8 +118,8 @@ def run(
                 emit_text(row.decode())
         return
     if dry_run:
-        found = run_with_client(server, timeout, lambda client: preview(client, pipeline, drop or (), no_rebuild or ()))
-        show_preview(pipeline, found, output)
+        choices = drop or (), no_rebuild or (), rebuild or ()
+        show_preview(pipeline, run_with_client(server, timeout, lambda one: preview(one, pipeline, *choices)), output)
         return
     # Probes must get a response while this process is still waiting for the cluster.
     monitoring = None if http_port is None else _serve_monitoring(pipeline.name, http_host, http_port)
@@ -125,7 +130,7 @@ def run(
         progress = RunProgress()
         running = PipelineRun(
             client, pipeline, start=position, drop=drop or (), memory=memory, wait=wait, close_windows=close_windows,
-            no_rebuild=no_rebuild or (), report=progress.note,
+            no_rebuild=no_rebuild or (), rebuild=rebuild or (), report=progress.note,
         )  # fmt: skip
         if monitoring is not None:
             monitoring.run = running
@@ -139,11 +144,18 @@ def run(
                 await asyncio.wait([following])
         return running
 
-    ended = run_with_client(server, timeout, body, waits=wait)
+    _show_totals(run_with_client(server, timeout, body, waits=wait), output)
+
+
+def _show_totals(ended: PipelineRun, output: Output) -> None:
+    pipeline, statistics = ended.pipeline, ended.statistics
     if output is Output.json:
         emit_json({"pipeline": pipeline.name, "rows": ended.rows, "results": ended.results})
     else:
-        later = STILL_OPEN if ended.statistics.has_open_windows else ""
+        rebuilt = (
+            f"; rebuilt {number_of(statistics.rebuilds, 'step')} with {number_of(statistics.rebuilt_results, 'result')}"
+        )
+        later = (rebuilt if statistics.rebuilds else "") + (STILL_OPEN if statistics.has_open_windows else "")
         note(f"{pipeline.name}: {number_of(ended.rows, 'row')}, {number_of(ended.results, 'result')}{later}")
 
 

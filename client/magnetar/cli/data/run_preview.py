@@ -24,7 +24,9 @@ class Preview(NamedTuple):
     columns: PipelineColumns
 
 
-async def preview(client: Client, pipeline: Pipeline, drop: Collection[str], no_rebuild: Collection[str]) -> Preview:
+async def preview(
+    client: Client, pipeline: Pipeline, drop: Collection[str], no_rebuild: Collection[str], rebuild: Collection[str]
+) -> Preview:
     from magnetar.client import InvalidArgument
     from magnetar.pipelines._tools.admin import describe_pipeline
     from magnetar.pipelines._tools.preview import preview_pipeline
@@ -33,7 +35,7 @@ async def preview(client: Client, pipeline: Pipeline, drop: Collection[str], no_
         former = await describe_pipeline(client, pipeline.name)
     except InvalidArgument:
         former = None
-    return Preview(former, *await preview_pipeline(client, pipeline, drop, no_rebuild))
+    return Preview(former, *await preview_pipeline(client, pipeline, drop, no_rebuild, rebuild))
 
 
 def show_preview(pipeline: Pipeline, found: Preview, output: Output) -> None:

@@ -32,6 +32,7 @@ from magnetar.pipelines._model.columns import OWN, check_type
 from magnetar.pipelines._model.sql.enum_order import with_enum_order
 from magnetar.pipelines._model.sql.hidden_columns import hiding
 from magnetar.pipelines._model.value_types import quoted
+from magnetar.pipelines._sql.decimal_division import division_notice
 from magnetar.pipelines._sql.opaque_fields import checked_guards, enum_columns, opaque_names
 from magnetar.pipelines._sql.queries import SETTINGS
 
@@ -80,6 +81,7 @@ class QuerySession:
         self.connection = stack.enter_context(_connect(self.folder, options.memory))
         self._streams = {scan: _Stream(scan) for scan in scans}
         self._reported: set[str] = set()
+        self._examined: int | None = None
         stack.callback(self._close_streams)
         self._planner = stack.enter_context(self.connection.cursor())
         """Columns can change while `connection` runs the query, so the query is checked on another connection."""
@@ -167,7 +169,8 @@ class QuerySession:
             raise
         finally:
             self._close_streams()
-        for remark in (one for scan in self.scans for one in self._remarks(scan.rows) if one not in self._reported):
+        remarks = [*(one for scan in self.scans for one in self._remarks(scan.rows)), *self._division_remarks()]
+        for remark in (one for one in remarks if one not in self._reported):
             self._reported.add(remark)
             self._options.report(remark)
         return self.connection.table(RESULT)
@@ -176,9 +179,19 @@ class QuerySession:
         for stream in self._streams.values():
             stream.close()
 
+    def _division_remarks(self) -> list[str]:
+        """Returns the notice for a division of decimals. The query is examined again only if the columns change."""
+        if self._examined == self._version or self.statement.describes or self.statement.summarizes:
+            return []
+        self._examined = self._version
+        notice = division_notice(self._planner, self._query, [scan.rows.input for scan in self.scans])
+        return [notice] if notice else []
+
     def _remarks(self, rows: TopicRows) -> Iterator[str]:
         if rows.skipped:
             yield f"left out {rows.skipped:,} of the messages, for example: {rows.first_skipped}"
+        if ended := rows.columns.schema.ended:
+            yield f"{rows.of.topic} is no longer mirrored, so its rows are out of date: {ended}"
         if hidden := sorted(rows.columns.hidden):
             yield (
                 "the query does not see some fields, because their names are not valid in SQL or differ from a column "

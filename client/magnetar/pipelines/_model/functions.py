@@ -48,12 +48,14 @@ class StepFailed(MagnetarError):
     The message is always one line without control characters, even if it quotes text from a row.
     """
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, *, _row: InputRow | None = None) -> None:
+        self._row = _row
+        """The row for which a query has failed, if a single row is the cause."""
         super().__init__("".join(one if one.isprintable() else repr(one)[1:-1] for one in text))
 
 
 class NeedsRebuild(InvalidArgument):
-    """The stored state of a running query does not fit the query or its columns."""
+    """The stored state of a running query does not fit the query or its columns, or a keyed table is missing."""
 
 
 class InputRow(NamedTuple):

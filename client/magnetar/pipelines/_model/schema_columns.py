@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from magnetar.client._schema.avro_duration import read_duration
 from magnetar.client.schema import DECIMAL_TITLE, Schema
-from magnetar.pipelines._model.evolution.mirrored import TABLE
+from magnetar.pipelines._model.evolution.mirrored import ENDED, TABLE
 from magnetar.pipelines._model.protobuf_columns import ProtobufTypes
 from magnetar.pipelines._model.topic_schema import NO_RULES, NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import (
@@ -103,8 +103,10 @@ def columns_in(schema: Schema, named: Mapping[str, Schema]) -> TopicSchema:
         return ProtobufTypes(named, PARTS_MAX).of(schema)
     if schema.type not in ("AVRO", "JSON"):
         return NO_SCHEMA
-    found = (_AvroTypes if schema.type == "AVRO" else _JsonTypes)(named).of(json.loads(schema.text))
-    return TopicSchema(found.fields, found.shape) if found.fields else NO_SCHEMA
+    document = json.loads(schema.text)
+    found = (_AvroTypes if schema.type == "AVRO" else _JsonTypes)(named).of(document)
+    ended = str(document.get(ENDED, "")) if found.shape.source_type == TABLE else ""
+    return TopicSchema(found.fields, found.shape, ended=ended) if found.fields else NO_SCHEMA
 
 
 def _record(fields: Mapping[str, _Part]) -> _Part:

@@ -58,6 +58,8 @@ class TopicSchema:
     shape: Shape = NO_RULES
     accepts: Callable[[object], bool] | None = field(default=None, compare=False)
     """Returns whether a decoded row is valid. None if every row that can be decoded is valid."""
+    ended: str = field(default="", compare=False)
+    """Why a mirror no longer writes to the topic, or "" for any other topic."""
 
 
 NO_SCHEMA = TopicSchema()

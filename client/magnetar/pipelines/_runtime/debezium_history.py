@@ -64,6 +64,10 @@ def follow(known: Position | None, headers: Mapping[str, str]) -> Position | str
     return found._replace(token=token or known.token)
 
 
+def is_heartbeat(headers: Mapping[str, str]) -> bool:
+    return headers.get(NOTICE, "").split()[2:3] == ["heartbeat"]
+
+
 def stop_cause(headers: Mapping[str, str]) -> str:
     """Returns the cause in a notice that stops copies, or an empty string for any other message."""
     words = headers.get(NOTICE, "").split()

@@ -19,10 +19,10 @@ from magnetar.client import Message
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._model.json_values import DELETIONS, object_of
 from magnetar.pipelines._model.steps import EachStep, SqlStep
-from magnetar.pipelines._runtime.debezium_history import NOTICE, Position, follow, unsent_columns
+from magnetar.pipelines._runtime.debezium_history import NOTICE, Position, follow, is_heartbeat, unsent_columns
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.result_columns import ResultColumns
-from magnetar.pipelines._state.store import DEBEZIUM_COLUMNS, PipelineState
+from magnetar.pipelines._state.store import DEBEZIUM_COLUMNS, POSITIONS, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
 
 _HEADER = "__debezium.context.connectorName"
@@ -159,6 +159,9 @@ class DebeziumRows:
         if position != self._position(message):
             row = None if position is None else StateRow(json.dumps(position).encode())
             self._state.put(DEBEZIUM_COLUMNS, _shard_key(message), row)
+        if is_heartbeat(message.properties):
+            published = StateRow(b"%d" % message.batch.publish_time_us)
+            self._state.put(DEBEZIUM_COLUMNS, f"{message.topic} heartbeat", published)
         if is_notice(message) and (unsent := unsent_columns(message.properties)) != self._unsent(message.topic):
             self._state.put(DEBEZIUM_COLUMNS, f"{message.topic} unsent", StateRow(json.dumps(sorted(unsent)).encode()))
 
@@ -239,6 +242,19 @@ def _unsent_error(column: str, remedy: str) -> str:
 def is_notice(message: Message) -> bool:
     """Returns whether a message is a notice of `deploy/debezium.sql`. Steps never receive those."""
     return NOTICE in message.properties
+
+
+def last_heartbeat_us(state: PipelineState, topic: str) -> int | None:
+    """Returns the publish time of the last processed heartbeat, or None if the topic has had none."""
+    if not (known := state.rows(DEBEZIUM_COLUMNS)):
+        return None
+    if (stored := known.get(f"{topic} heartbeat")) is not None:
+        return int(stored.value)
+    # Earlier releases recorded only the token of a heartbeat, so the last message stands in for it.
+    for shard, row in state.rows(POSITIONS + topic).items():
+        if (position := known.get(f"{topic} {shard}")) is not None and Position(*json.loads(position.value)).token:
+            return int(json.loads(row.value).get("time", 0)) or None
+    return None
 
 
 def _shard_key(message: Message) -> str:

@@ -26,6 +26,7 @@ from magnetar.client.consumer import core_of
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime.compacted_topics import compacted, create_targets
 from magnetar.pipelines._runtime.edits.edit import Edit
+from magnetar.pipelines._runtime.edits.stored_input import StoredInput
 from magnetar.pipelines._runtime.missing_topics import find_missing_topics
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.own_topics import skip_former_results
@@ -37,20 +38,24 @@ from magnetar.pipelines._runtime.removed_steps import (
     report_lost_state,
     report_needless_drops,
 )
+from magnetar.pipelines._runtime.replaced_rows import ReplacedRows, RowWasReplaced, only_newest_matters
 from magnetar.pipelines._runtime.restores import date_positions, skip_used_numbers
 from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines._runtime.run_state import Role, RunOptions, RunStatistics
 from magnetar.pipelines._runtime.sources import PipelineSources
+from magnetar.pipelines._runtime.stale_inputs import StaleInputs
 from magnetar.pipelines._runtime.steps import StepsOfRun
 from magnetar.pipelines._runtime.topic_schemas import TopicSchemas, check_mirrored
 from magnetar.pipelines._state.changelog import RUN, PipelineLog, count_instances
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.counters import DEAD_LETTERS, MISSING_ROWS
+from magnetar.pipelines._state.processed_rows import processed_offsets
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import (
     COLUMNS,
     PIPELINE,
     POSITIONS,
+    SOURCE_KEYS,
     TABLES,
     PipelineState,
     names_in,
@@ -114,6 +119,7 @@ class PipelineInstance:
         self._stack = stack
         self._log = PipelineLog(client, pipeline.name, waiting.progressed)
         self._schemas = TopicSchemas(client)
+        self._stale = StaleInputs(client, statistics, options.report, stack)
         self._publishing: Publishing
         self._has_failed = self._rows_are_ahead = False
         self._steps: StepsOfRun
@@ -126,6 +132,31 @@ class PipelineInstance:
         return self._log.state
 
     async def run(self) -> None:
+        try:
+            await self._run()
+        except StepFailed as error:
+            await self._skip_if_replaced(error)
+            raise
+
+    async def _skip_if_replaced(self, error: StepFailed) -> None:
+        """Raises RowWasReplaced if a query has failed for a row that no longer matters. See `replaced_rows.py`."""
+        row, options = error._row, self._options
+        if row is None or options.stopping or not row.is_new or not only_newest_matters(self._pipeline, row):
+            return
+        if row.topic in options.replaced and row in options.replaced[row.topic]:
+            return  # Skipping has not helped.
+        stored, replaced = (
+            StoredInput(self._client, self._state, self._waiting),
+            ReplacedRows(self._pipeline, row.topic),
+        )
+        is_unread = row.offset >= processed_offsets(self._state, row.topic).get(row.shard, range(0)).stop
+        await replaced.read((stored.unread if is_unread else stored.whole)(row.topic, is_table=True))
+        if row in replaced:
+            options.replaced = {**options.replaced, row.topic: replaced}
+            options.report(f"queries skip the rows that newer rows have replaced, because one of them fails: {error}")
+            raise RowWasReplaced from None
+
+    async def _run(self) -> None:
         # This consumer tells other processes that an instance is running. It receives no messages.
         presence = self._client.stream_consumer(self._log.topic, subscription=RUN, create=False)
         with self._waiting.on("the pipeline's state is loaded"):
@@ -139,7 +170,8 @@ class PipelineInstance:
         await edit.survey()
         await edit.finish_earlier(self._store)
         await self._begin(self._options.drop, edit.rebuilt)
-        self._publishing.hold(edit.replaced_sinks)
+        edit.withdraw_from_missing_tables()
+        self._publishing.hold(edit.held_sinks)
         tables = self._pipeline.tables
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
         if not await self._open(tables, streams, state_epoch):
@@ -153,6 +185,7 @@ class PipelineInstance:
         if not await edit.release(self._commit_and_publish):
             return
         self._statistics.rebuilds += len(edit.rebuilt)
+        self._statistics.rebuilt_results += edit.results
         if self._pipeline.queries and not await self._learn_columns():
             await edit.report_retention()
             return
@@ -161,6 +194,23 @@ class PipelineInstance:
         await self._process(tables, streams, edit)
         await self._commit()
         await self._finish()
+        if not self._options.stopping:
+            await self._stale.finish(self._mirrored)
+
+    @property
+    def _mirrored(self) -> set[str]:
+        """The inputs that a mirror writes to, as far as that is known."""
+        queried = self._steps.queries.mirrored if self._steps.queries else ()
+        known = {*queried, *self._state.rows(SOURCE_KEYS)}
+        return known.intersection(self._pipeline.topics).difference(self._pipeline._own_topics)
+
+    def _check_inputs(self, *, is_idle: bool) -> None:
+        """Reports inputs that have gone stale, and the stored rows that no newer row has made fit."""
+        is_at_end = is_idle and (self._sources.behind == 0 or not self._options.wait)
+        self._stale.check_mirrors(self._mirrored)
+        self._stale.check_heartbeats(self._state, self._pipeline.topics, is_at_end=is_at_end)
+        if is_at_end and self._steps.queries is not None:
+            self._steps.queries.report_unfit_rows()
 
     async def _process(self, tables: Sequence[str], streams: Sequence[str], edit: Edit) -> None:
         """Processes rows until the run is stopped or, with `wait=False`, until the end of the input."""
@@ -183,6 +233,7 @@ class PipelineInstance:
             await self._forget_deletions()
             if edit.has_sweeps and not self._options.stopping and self._steps.has_reached(ends):
                 await edit.sweep(self._commit_and_publish)
+            self._check_inputs(is_idle=not changes and not messages)
             if not changes and not messages:
                 await self._commit_and_publish()
                 if not self._options.wait and self._steps.has_reached(ends) and await self._end_input():
@@ -389,6 +440,7 @@ class PipelineInstance:
         self._steps = StepsOfRun(
             self._pipeline, self._state, self._publishing.columns, subscription, self._statistics.counts
         )
+        self._steps.replaced = self._options.replaced
         self._sources = PipelineSources(self._client, subscription, self._steps, self._waiting, self._stack)
 
     # --- rows ---

@@ -23,6 +23,18 @@ class RunCollector(Collector):
         statistics = self._statistics()
         yield from self._health(statistics)
         yield from self._progress(statistics)
+        yield from self._inputs(statistics)
+
+    def _inputs(self, statistics: RunStatistics) -> Iterator[Metric]:
+        ages = {topic: max(0.0, time.time() - at) for topic, at in statistics.heartbeats_at.items()}
+        for name, text, values in (
+            ("mirror_ended", "Whether the mirror of an input no longer writes to it", statistics.ended_mirrors),
+            ("heartbeat_age_seconds", "Age of the last processed heartbeat of Debezium", ages),
+        ):
+            gauge = GaugeMetricFamily(f"magnetar_pipeline_{name}", text, labels=["pipeline", "topic"])
+            for topic, value in values.items():
+                gauge.add_metric([self._pipeline, topic], float(value))
+            yield gauge
 
     def _health(self, statistics: RunStatistics) -> Iterator[Metric]:
         received_at = statistics.received_at

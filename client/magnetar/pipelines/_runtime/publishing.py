@@ -21,6 +21,7 @@ from magnetar.pipelines._runtime.sink_writer import SinkWriter, dead_letter_topi
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import confirm, is_sink, results_waiting, unconfirmed
 from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.sink_tables import TableWatch, drop_pending
 from magnetar.pipelines._state.store import PIPELINE, RESULTS, UNAVAILABLE, PipelineState, targets_unavailable
 from magnetar.pipelines.pipeline import Pipeline
 
@@ -70,9 +71,12 @@ class Publishing:
         """The task that is sending results to topics."""
         self.columns = ResultColumns(state, pipeline.sinks, report)
         self._sinks = [
-            SinkWriter(sink, writer, state, self.columns, report, ends, dead_letter_topic(pipeline, name))
+            SinkWriter(
+                sink, writer, state, self.columns, report, TableWatch(pipeline, name, state, report), ends,
+                dead_letter_topic(pipeline, name),
+            )
             for name, sink in pipeline.sinks.items()
-        ]
+        ]  # fmt: skip
         self._commit: Callable[[], Awaitable[None]]
 
     @property
@@ -108,7 +112,7 @@ class Publishing:
         for target in filter(is_sink, results_waiting(self._state)):
             numbers = [int(number) for number in self._state.rows(RESULTS + target)]
             if target in drop:
-                confirm(self._state, target, numbers)
+                drop_pending(self._state, target)
             elif target not in names:
                 raise InvalidArgument(
                     f"{len(numbers):,} results are pending for {target}, but no step writes there: add the step "

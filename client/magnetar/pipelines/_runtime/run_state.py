@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
 
 from magnetar.client import Position
+from magnetar.pipelines._runtime.replaced_rows import ReplacedRows
 
 
 @dataclass(slots=True, kw_only=True)
@@ -23,6 +24,10 @@ class RunOptions:
     wait: bool
     report: Callable[[str], None]
     no_rebuild: Collection[str] = ()
+    rebuild: Collection[str] = ()
+    """The steps whose results are to be computed again. An instance clears this once it has done that."""
+    replaced: Mapping[str, ReplacedRows] = field(default_factory=dict)
+    """The rows that the queries skip, by topic. They are kept only if an instance ends with RowWasReplaced."""
     close_windows: bool = False
     stopping: bool = False
 
@@ -48,6 +53,7 @@ class RunStatistics:
     unavailable_targets: int = 0
     starts: int = 0
     rebuilds: int = 0
+    rebuilt_results: int = 0
     commits: int = 0
     commits_s: float = 0.0
     state_bytes: int = 0
@@ -58,6 +64,10 @@ class RunStatistics:
     """The windows of all queries have closed up to this time."""
     has_open_windows: bool = False
     """Whether the run ended with rows in windows that the next run will close."""
+    ended_mirrors: Mapping[str, bool] = field(default_factory=dict)
+    """For each mirrored input, whether its mirror has left it. Scrapes read it, so it is replaced and never changed."""
+    heartbeats_at: Mapping[str, float] = field(default_factory=dict)
+    """For each input from Debezium, the Unix time at which its last processed heartbeat was published."""
     dead_reported: int = 0
     dead_reported_at: float = -math.inf
 
@@ -65,4 +75,5 @@ class RunStatistics:
         """Forgets the values that only an active instance knows, so that a standby does not report them."""
         self.role = Role.STARTING
         self.behind = self.received_at = None
+        self.ended_mirrors, self.heartbeats_at = {}, {}
         self.unavailable_targets = self.pending_results = 0

@@ -20,6 +20,7 @@ from magnetar.client import (
 from magnetar.pipelines._model.functions import NeedsRebuild
 from magnetar.pipelines._runtime.instance import PipelineInstance
 from magnetar.pipelines._runtime.outage_monitor import CLOSE_S, OutageMonitor
+from magnetar.pipelines._runtime.replaced_rows import RowWasReplaced
 from magnetar.pipelines._runtime.run_state import Role, RunOptions, RunStatistics
 from magnetar.pipelines._runtime.steps import RESULTS, ROWS
 from magnetar.pipelines._state.changelog import create_state_topic, is_running
@@ -47,6 +48,7 @@ class PipelineRun:
         start: Where to start reading on the pipeline's first run. Defaults to the first stored message.
         drop: Steps and topics that were removed from the pipeline and whose state is to be deleted.
         no_rebuild: Steps whose edits apply only to new rows.
+        rebuild: Steps whose results are computed again from the stored input.
         memory: The memory limit for the tables and open windows of queries, such as `2GB`. Defaults to a quarter of the
             machine's memory.
         wait: If False, the run finishes once it has processed the stored messages, and does not stand by.
@@ -62,6 +64,7 @@ class PipelineRun:
         start: Position | None = None,
         drop: Collection[str] = (),
         no_rebuild: Collection[str] = (),
+        rebuild: Collection[str] = (),
         memory: str | None = None,
         wait: bool = True,
         close_windows: bool = False,
@@ -77,6 +80,7 @@ class PipelineRun:
             start=start,
             drop=drop,
             no_rebuild=no_rebuild,
+            rebuild=rebuild,
             memory=memory,
             wait=wait,
             report=report,
@@ -114,7 +118,7 @@ class PipelineRun:
     async def _run(self) -> None:
         outdated, rebuilds = "", 0
         while not self.options.stopping:
-            has_run = False
+            has_run, replaced = False, None
             try:
                 if await self._is_free():
                     has_run = True
@@ -123,13 +127,16 @@ class PipelineRun:
             except ProducerFenced:
                 self.waiting.on_response()
                 self.options.report("another instance has taken over; this one is on standby")
-            except NeedsRebuild as error:  # The schema of a topic has changed. The next instance rebuilds the step.
+            except RowWasReplaced:
+                replaced = self.options.replaced
+            except NeedsRebuild as error:  # A schema has changed, or a table is gone. The next instance rebuilds.
                 if str(error) == outdated and self.statistics.rebuilds == rebuilds:
                     raise
                 outdated, rebuilds = str(error), self.statistics.rebuilds
             except RetriableError as error:
                 self.waiting.failed(error)
                 await asyncio.sleep(RETRY_S)
+            self.options.replaced = replaced or {}
             if has_run:
                 # Reference cycles keep the instance's state and DuckDB's tables, and full collections are rare.
                 gc.collect()

@@ -29,9 +29,12 @@ from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.first_results import first_numbers
 from magnetar.pipelines._state.outbox import PLACEHOLDER, confirm, last_number, set_last_number
 from magnetar.pipelines._state.result_columns import ResultColumns, to_table
+from magnetar.pipelines._state.sink_tables import TableWatch
 from magnetar.pipelines._state.store import PIPELINE, RESET_FROM, RESULTS, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.sinks import Conflict, RowsRejected, Sink, SinkRejected, SinkUnavailable
+from magnetar.pipelines.sinks.column_types import marked_as_retyped
+from magnetar.pipelines.sinks.contents import Contents, TableMissing, observer
 
 WRITE_BYTES_MAX = 128 << 20
 """Maximum bytes of results in one write.
@@ -73,6 +76,7 @@ class SinkWriter:
     """Writes to one sink for the active instance. Everything except the write itself runs between groups of rows.
 
     Args:
+        watch: Notices that the table has lost its results.
         is_ending: Returns whether the pipeline is stopping, in which case an unavailable target is not waited for.
         dead_letters: The topic for results that the target rejects. Without one, such a result stops the run.
 
@@ -98,6 +102,7 @@ class SinkWriter:
         state: PipelineState,
         columns: ResultColumns,
         report: Callable[[str], None],
+        watch: TableWatch,
         is_ending: Callable[[], bool],
         dead_letters: str | None = None,
     ) -> None:
@@ -107,11 +112,14 @@ class SinkWriter:
         self.has = 0
         self.is_unavailable = self.is_held = False
         self.pending_bytes = 0
-        self._is_ending = is_ending
+        self._watch, self._is_ending = watch, is_ending
+        self._found = Contents.ROWS
+        """What the last attempt to write found in the table."""
         self._writer, self._state, self._columns, self._report = writer, state, columns, report
         self._counted = 0
         self._existing: set[str] = set()
         self._documents: list[str] = []
+        self._retyped: list[str] = []
         self._removed: set[str] = set()
         self._omitted: set[str] = set()
         self._is_missing = False
@@ -143,6 +151,7 @@ class SinkWriter:
 
         Raises:
             SinkRejected: The target cannot be read, and retrying will not help.
+            NeedsRebuild: The table is lost.
         """
         name = self.sink.name
         newest = last_number(self._state, name)
@@ -167,7 +176,11 @@ class SinkWriter:
         # as another path. Continue from the table's number.
         if has > newest:
             set_last_number(self._state, name, has)
-        self._report_gap(has, known)
+        self._watch.expect(max(has, known))
+        if not self.is_held:
+            self._watch.report_gap(has, known)
+            if max(has, known) and (read_contents := getattr(self.sink, "_contents", None)):
+                self._watch.found(await self._read(read_contents, when_unavailable) or Contents.ROWS)
         if has:
             self._columns.fix(name)
         self._note(has)
@@ -215,8 +228,11 @@ class SinkWriter:
         self._columns.fix(self.sink.name)
         types, firsts = dict(self._columns.types(self.sink.name)), first_numbers(self._state, self.sink.name)
         self._documents = self._columns.documents(self.sink.name)
+        self._retyped = self._columns.retyped(self.sink.name)
         self._omitted = self._removed & self._columns.dropped.get(self.sink.name, set())
-        self.task = asyncio.create_task(self._write(self._next_rows(), types, firsts))
+        results = self._next_rows()
+        self._watch.expect(max(self.has, results[0][0] - 1))
+        self.task = asyncio.create_task(self._write(results, types, firsts))
         return True
 
     def _start_creating(self) -> bool:
@@ -275,7 +291,7 @@ class SinkWriter:
             some = [(number, row) for number, row in results if start <= number < end][: self._rows_max]
             written = {name: type for name, type in types.items() if name not in later} or types
             try:
-                await asyncio.to_thread(self._write_once, written, has, some)
+                await self._write_watched(written, has, some)
                 self._pauses, self.is_unavailable, has = 1, False, some[-1][0]
                 self._rows_max = None if self._rows_max is None or has == last else 2 * len(some)
             except RowsRejected as error:
@@ -288,13 +304,28 @@ class SinkWriter:
                     break
                 if found == has:  # The conflict was with another writer of the same table.
                     await asyncio.sleep(random.uniform(0, RETRY_S))
-                self._report_gap(found, has)
+                self._watch.report_gap(found, has)
                 has = found
             except SinkUnavailable as error:
                 self.is_unavailable = True
                 if not await self._wait(error):
                     break
         return has
+
+    async def _write_watched(self, types: dict[str, str], has: int, results: list[tuple[int, StateRow]]) -> None:
+        """Makes one attempt to write. Raises NeedsRebuild if the table is lost, or the errors of `_write_once`."""
+        self._found = Contents.ROWS
+        observer.set(self._observe)  # This affects only the task of this write, whose context the thread inherits.
+        try:
+            await asyncio.to_thread(self._write_once, types, has, results)
+        finally:
+            self._watch.found(self._found)
+        self._watch.written([row for _, row in results])
+
+    def _observe(self, contents: Contents) -> None:
+        self._found = contents
+        if contents is Contents.MISSING and self._watch.must_exist:
+            raise TableMissing(self.sink.name)
 
     def _note_rejected(self, error: RowsRejected, results: list[tuple[int, StateRow]]) -> bool:
         """Records which results the target rejected. If that is unknown, halves the next write and returns False."""
@@ -324,6 +355,9 @@ class SinkWriter:
             if may_divide or (is_about_rows and self.dead_letters is not None):
                 raise
             skip = 'set errors="dead-letter" on the steps that write to it, ' if is_about_rows else ""
+            skip += "correct the rows of a table at their source and pass --rebuild STEP, " * (
+                is_about_rows and bool(self.sink.key)
+            )
             raise SinkRejected(
                 f"{error}; change the table, {skip}or delete all pending results with --drop '{self.sink.name}'"
             ) from None
@@ -336,14 +370,7 @@ class SinkWriter:
         omitted = self._omitted & self._removed & types.keys()
         table = table.drop_columns([name for name in omitted if table[name].null_count == len(table)])
         self._removed -= {*table.column_names}
-        return table
-
-    def _report_gap(self, has: int, known: int) -> None:
-        if has < known:
-            self._report(
-                f"{self.sink.name} has no results {has + 1} to {known}: "
-                "they were dropped, or the table was emptied, restored or replaced"
-            )
+        return marked_as_retyped(table, self._retyped)
 
     async def _read(
         self, read: Callable[[str], _T], when_unavailable: Callable[[], Awaitable[None]] | None = None

@@ -20,6 +20,7 @@ from magnetar.pipelines._model.steps import EachStep
 from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, TopicSchema
 from magnetar.pipelines._runtime.debezium_rows import DebeziumRows, is_notice
 from magnetar.pipelines._runtime.mirrored_rows import MirroredRows
+from magnetar.pipelines._runtime.replaced_rows import ReplacedRows
 from magnetar.pipelines._runtime.restores import offsets_reused
 from magnetar.pipelines._runtime.rows import ReceivedRows, of_one_batch, row_of
 from magnetar.pipelines._sql.watermark import NEVER
@@ -64,6 +65,7 @@ class StepsOfRun:
         queries: The SQL steps, or None if the pipeline has only functions.
         compacted: The compacted topics. A gap in their offsets does not mean that rows are missing.
         partitioned: The topics that have partitions.
+        replaced: The rows that the queries skip, by topic.
     """
 
     def __init__(
@@ -72,6 +74,7 @@ class StepsOfRun:
         self.queries: Queries | None = None
         self.compacted: Collection[str] = ()
         self.partitioned: set[str] = set()
+        self.replaced: Mapping[str, ReplacedRows] = {}
         self._pipeline, self._state, self._columns = pipeline, state, columns
         self._functions = {
             topic: [step for step in pipeline.functions if step.topic == topic] for topic in pipeline.topics
@@ -293,6 +296,8 @@ class StepsOfRun:
 
     def _query(self, topic: str, rows: Sequence[InputRow], results: dict[str, list[StepResult]]) -> None:
         assert self.queries is not None
+        if topic in self.replaced and not (rows := self.replaced[topic].remaining(rows)):
+            return
         found = self.queries.handle(topic, rows)
         for target, some in found.results:
             results.setdefault(target, []).extend(some)

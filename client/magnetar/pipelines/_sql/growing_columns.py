@@ -174,7 +174,7 @@ class GrowingColumns:
                     remedies.append("leave out strict=True to skip such rows")
                 elif not has_windows_only:
                     remedies.append('skip such rows with errors="dead-letter"')
-                raise StepFailed(f"{reason}; {', or '.join(remedies)} ({row.described})")
+                raise StepFailed(f"{reason}; {', or '.join(remedies)} ({row.described})", _row=row)
 
     def followed(self, columns: TopicColumns, schema: TopicSchema, *, has_rows: bool) -> TopicColumns:
         """Returns the columns for a new version of the schema. Raises StepFailed if a query cannot follow it.

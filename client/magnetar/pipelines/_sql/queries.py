@@ -25,6 +25,7 @@ from magnetar.pipelines._model.sql.message_columns import check_stored
 from magnetar.pipelines._model.steps import SqlStep, TableInput
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import NULL, ValueType, merged
+from magnetar.pipelines._sql.decimal_division import division_notice
 from magnetar.pipelines._sql.field_uses import guarded_fields
 from magnetar.pipelines._sql.growing_columns import GrowingColumns, Part, note_origins
 from magnetar.pipelines._sql.number_types import RowNumbers, SharedNumbers
@@ -146,6 +147,16 @@ class Queries:
         return [*self._tables, *(topic for topic in self._inputs if topic not in self._tables)]
 
     @property
+    def mirrored(self) -> list[str]:
+        """The topics with the rows of mirrored tables, or with the results of a query on such topics."""
+        return [topic for topic, columns in self._columns.items() if columns.is_mirrored]
+
+    def report_unfit_rows(self) -> None:
+        """Reports the stored rows that do not fit their tables. Call it when the tables have been read to the end."""
+        for table in self._tables.values():
+            table.report_unfit()
+
+    @property
     def without_columns(self) -> list[str]:
         """The topics whose columns are not known yet. Call `learn` for them first.
 
@@ -237,8 +248,12 @@ class Queries:
         self._growing[topic].check_renamed(found, full)
         found = self._growing[topic].with_decimals(found, full, self._results)
         found = replace(found, guarded=self._guarded_fields(topic, {**self._columns, topic: found}))
-        parts = self._growing[topic].parts(found, RowGroup(full))
-        unfit = [one for part in parts for one in part.unfit]
+        try:
+            unfit = [one for part in self._growing[topic].parts(found, RowGroup(full)) for one in part.unfit]
+        except StepFailed:
+            if not found.is_mirrored and topic not in self._tables:
+                raise
+            unfit = []  # The run stops when it reaches that row, unless a newer row has replaced it.
         if found.fixed or not found.is_mirrored:  # The first rows of a mirrored table may precede a migration.
             check_sample(topic, len(full), unfit)
         if isinstance(of, TableInput) and of.key is None:
@@ -484,6 +499,8 @@ class Queries:
         as_json = any(self._columns[topic].infers_nested for topic in one.step.topics)
         check_columns(one.step, self._result_types(one), self._results, strict=strict, nested_as_json=as_json)
         note_origins(self._connection, one.step, self._columns, self._results)
+        if notice := division_notice(self._connection, one.step.query, list(inputs_of(one.step, self._columns))):
+            self._results.report_once(f"{notice} (step=`{one.step.name}`)")
         if one.step.target in self._columns:
             self.add_columns(one.step.target, self._schema_of(one.step.target))
 
@@ -491,7 +508,10 @@ class Queries:
         try:
             return list(one.windows.types().items()) if isinstance(one, WindowStep) else one.types()
         except duckdb.Error as error:
-            raise InvalidArgument(explained(error, one.step, self._types_in(one.step))) from None
+            is_mirrored = {*one.step.topics} <= {*self.mirrored}
+            raise InvalidArgument(
+                explained(error, one.step, self._types_in(one.step), is_mirrored=is_mirrored)
+            ) from None
 
     def _check_fields(self, topic: str, *, with_stored_rows: bool) -> None:
         """Checks how the queries use a topic's fields. Raises InvalidArgument if a column must be declared.

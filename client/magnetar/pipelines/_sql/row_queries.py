@@ -157,7 +157,7 @@ class RowQuery:
             else:
                 index, reason = table[INDEX][0].as_py(), explained(error, self.step, self._columns)
                 if self.step.errors == "stop" or isinstance(error, NOT_OF_A_ROW):
-                    raise StepFailed(f"{reason} {rows[index].described}") from None
+                    raise StepFailed(f"{reason} {rows[index].described}", _row=rows[index]) from None
                 dead.setdefault(index, reason)
         else:
             yield output
@@ -227,7 +227,7 @@ def check_columns(
     results.declare(step.target, types, strict=strict)
 
 
-def explained(error: Exception, step: SqlStep, columns: Mapping[str, str]) -> str:
+def explained(error: Exception, step: SqlStep, columns: Mapping[str, str], *, is_mirrored: bool = False) -> str:
     """Returns a one-line error message with a suggested fix. `columns` has the types of the step's input columns."""
     text = re.sub(r"^[\w ]+ Error: ", "", str(error)).partition("\n")[0]
     if failure := function_failure(error):
@@ -252,10 +252,12 @@ def explained(error: Exception, step: SqlStep, columns: Mapping[str, str]) -> st
     elif missing:
         names = [one.name for one in step.inputs]
         kind = "stream" if len(names) == len(step.streams) == 1 else "stream or table"
-        text = (
-            f"{' and '.join(names)} has no column {missing[1]}; if rows will have it, declare it in the {kind} with "
-            f'columns={{"{missing[1]}": "VARCHAR"}}'
+        remedy = (
+            "a mirror sends no generated or excluded columns, so compute such a value in the query"
+            if is_mirrored
+            else f'if rows will have it, declare it in the {kind} with columns={{"{missing[1]}": "VARCHAR"}}'
         )
+        text = f"{' and '.join(names)} has no column {missing[1]}; {remedy}"
         if candidates := re.search(r"Candidate bindings:[ :]*(.+)", str(error)):
             similar = [name for name in candidates[1].replace('"', "").split(", ") if OWN not in name]
             text += f"; similar columns: {', '.join(similar)}" if similar else ""

@@ -22,7 +22,7 @@ from magnetar.pipelines._model.json_values import DELETIONS, from_json, key_text
 from magnetar.pipelines._model.steps import TableInput
 from magnetar.pipelines._model.value_types import ValueType, quoted
 from magnetar.pipelines._state.checkpoint import StateRow
-from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines._state.store import SOURCE_KEYS, PipelineState
 from magnetar.pipelines._state.table_order import put_if_newer
 
 KEY = f"{OWN}key"
@@ -52,6 +52,7 @@ class Table:
         """The columns of the table if DuckDB does not have its rows yet."""
         self._unfit: dict[str, str] = {}
         """The reason for each stored row that does not fit the columns, by key."""
+        self._reported_unfit = 0
         self._state = state
         self._space = f"table/{of.topic}"
         self._connection = connection
@@ -83,7 +84,6 @@ class Table:
         columns, self._unloaded = self._unloaded, None
         if columns is None or (self._has_keys and not self._is_joined):
             return
-        reported = len(self._unfit)
         for table, keys, _ in self._stored_rows(columns):
             column = None if self._has_keys else self._of.key
             if column is not None and keys != list(map(_key_of, table[column].to_pylist())):
@@ -94,6 +94,13 @@ class Table:
                 return
             self._insert(table, keys)
         self._has_keys = True
+        if not columns.is_mirrored and self._of.topic not in self._state.rows(SOURCE_KEYS):
+            # After a change of type, a mirror replaces its rows. Only those that remain are worth a report.
+            self.report_unfit()
+
+    def report_unfit(self) -> None:
+        """Reports the stored rows that do not fit the columns, if there are more of them than at the last call."""
+        reported, self._reported_unfit = self._reported_unfit, len(self._unfit)
         if len(self._unfit) > reported:
             self._report(
                 f"queries do not see {len(self._unfit):,} stored rows of a table: declare a type that fits them, or "

@@ -82,6 +82,8 @@ class Windows:
         """The statement that runs the query for several windows, "" if there is none, or None before it is built."""
         self._forced_us = NEVER
         """The time up to which windows close without waiting for the watermarks."""
+        self.limit_us: int | None = None
+        """The time after which no window closes, in a rebuild."""
 
     def use(self, stream: str, empty: pa.Table, columns: TopicColumns | None = None) -> None:
         """Sets the columns of a stream. Call it for each stream before the first rows, and then only on changes.
@@ -174,6 +176,7 @@ class Windows:
     def close(self, now_s: float) -> ClosedWindows | None:
         """Runs the query for the next windows that can close. Returns None if none can. Raises StepFailed."""
         reached = max(self.marks.reached(now_s), self._forced_us)
+        reached = reached if self.limit_us is None else min(reached, self.limit_us)
         if self._next_end is None or reached < self._next_end:
             self._closed(reached)
             return None

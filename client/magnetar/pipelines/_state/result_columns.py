@@ -56,6 +56,9 @@ TABLE_COLUMNS = "table-columns"
 DOCUMENT_COLUMNS = "document-columns"
 """The state space that lists, for each sink, the fields of its pending results that are marked as DOCUMENT."""
 
+RETYPED_COLUMNS = "retyped-columns"
+"""The state space that lists, for each sink, the decimal columns that the next write makes floating-point."""
+
 KEY_FORMS = "key-forms"
 """The state space that lists, for each step and topic, the forms in which results have written their inputs' keys."""
 
@@ -93,6 +96,8 @@ class ResultColumns:
         """For each target of a query on mirrored tables, the result columns that those tables have dropped."""
         self.forgotten: set[str] = set()
         """The sinks that were passed to `forget`. They have no former results."""
+        self.replaced: Collection[str] = ()
+        """The sinks whose rows are all being replaced by a rebuild."""
         self.from_debezium: set[str | None] = set()
         """The targets of the steps that have received messages of Debezium."""
         self._binary: set[tuple[str, str]] = set()
@@ -109,6 +114,26 @@ class ResultColumns:
         """Returns the fields of a sink's results whose text is that of JSON documents."""
         row = self._state.rows(DOCUMENT_COLUMNS).get(target)
         return [] if row is None else list(json.loads(row.value))
+
+    def retyped(self, target: str) -> list[str]:
+        """Returns the fields of a sink's results whose decimal columns become floating-point."""
+        row = self._state.rows(RETYPED_COLUMNS).get(target)
+        return [] if row is None else list(json.loads(row.value))
+
+    def _note_retyped(self, target: str, names: Collection[str]) -> None:
+        if (listed := sorted({*names})) != self.retyped(target):
+            self._state.put(RETYPED_COLUMNS, target, StateRow(json.dumps(listed).encode()) if listed else None)
+
+    def _may_retype(self, target: str, name: str) -> bool:
+        """Returns whether a decimal column is one that the pipeline created, and whose values a rebuild replaces."""
+        column = self._stored.get(target, {}).get(name.lower())
+        is_own = column is not None and column.widens and self._table_column(target, name) is None
+        return is_own and target in self.replaced and name not in key_columns(self._sinks[target].key)
+
+    def report_once(self, text: str) -> None:
+        if text not in self._reported:
+            self._reported.add(text)
+            self.report(text)
 
     def note_documents(self, target: str, names: Collection[str]) -> None:
         if target in self._sinks and not {*names} <= (known := {*self.documents(target)}):
@@ -163,6 +188,8 @@ class ResultColumns:
         }
         if self.documents(target) and not self._has_pending(target):
             self._state.put(DOCUMENT_COLUMNS, target, None)  # The steps may have changed, and note theirs again.
+        decimals = {column.name.lower() for column in columns if pa.types.is_decimal(column.type)}
+        self._note_retyped(target, [name for name in self.retyped(target) if name.lower() in decimals])
         if sorted(table) != listed:
             self._state.put(TABLE_COLUMNS, target, StateRow(json.dumps(sorted(table)).encode()))
         if types:
@@ -191,6 +218,9 @@ class ResultColumns:
             known = arrow_type(types[name]) if name in types else NULL
             if self._has_new_form(target, name, known, type, is_starting=strict):
                 known = NULL
+            elif type == DOUBLE and pa.types.is_decimal(known) and self._may_retype(target, name):
+                known = NULL
+                self._note_retyped(target, [*self.retyped(target), name])
             found = declared_type(known, type, widens=target not in self._fixed)
             if known == NULL and not self._widens(target):
                 found = with_full_precision(type)  # The source's column may grow, and this one cannot.

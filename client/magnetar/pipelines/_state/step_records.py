@@ -25,6 +25,7 @@ class StepRecord(NamedTuple):
         inputs: The fields of each `StreamInput` or `TableInput`. Only a table has the field `key`.
         key: The key columns of the results, if the program names them.
         functions: A digest of the code of each Python function that the query calls, by its lowercase name.
+        uses: Likewise, a digest of the constants and helpers that each function names. Earlier releases recorded none.
     """
 
     kind: Literal["function", "windows", "rows", "running", "changing"]
@@ -34,6 +35,7 @@ class StepRecord(NamedTuple):
     key: Sequence[str]
     deletes_unmatched: bool
     functions: Mapping[str, str]
+    uses: Mapping[str, str] = {}
 
     @property
     def streams(self) -> list[str]:
@@ -50,7 +52,7 @@ class StepRecord(NamedTuple):
     @classmethod
     def decode(cls, row: StateRow) -> StepRecord:
         found = json.loads(row.value)
-        return cls(*(found[name] for name in cls._fields))
+        return cls(**{name: found[name] for name in cls._fields if name in found})
 
 
 def step_records(state: PipelineState) -> dict[str, StepRecord]:

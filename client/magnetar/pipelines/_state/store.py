@@ -23,6 +23,7 @@ The state is divided into *spaces*, each of which maps keys to values:
 - `dropped`: A digest of the definition with which `--drop` last emptied a step, by step.
 - `counts`: The counters that `magnetar pipelines list` shows.
 - `target`: The number of the last result, by target.
+- `filled-after`: The number of the last result before a sink's table was filled anew, by sink.
 - `result/<target>`: The results that may not have been delivered, by number.
 
 Pure: this module does no I/O.
@@ -46,6 +47,8 @@ TABLE_KEYS, FUNCTIONS, TARGETS = "table-keys", "state/", "target"
 STEPS, FORMER_QUERIES, STAGED = "steps", "former-queries", "staged/"
 FORMER, FORMER_KEYS, FORMER_STEPS = "former/", "former/keys/", "former/steps/"
 
+FILLED_AFTER = "filled-after"
+
 RESET_FROM = "reset"
 """Key, in the `pipeline` space, that is `earliest` or `later` between a reset and the next start."""
 
@@ -59,7 +62,7 @@ SOURCE_KEYS = "source-keys"
 """The space with the key columns that the last row of each mirrored topic had."""
 
 DEBEZIUM_COLUMNS = "debezium-columns"
-"""The space with the last key columns and fields of each topic from Debezium, and each shard's source position."""
+"""The space with the last columns and heartbeat of each topic from Debezium, and each shard's source position."""
 
 CLOSED = "closed"
 """Key of the end of the last closed window. The same space holds the first needed row of each shard."""

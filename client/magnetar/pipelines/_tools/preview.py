@@ -33,14 +33,20 @@ class PipelineColumns:
 
 
 async def preview_pipeline(
-    client: Client, pipeline: Pipeline, drop: Collection[str] = (), no_rebuild: Collection[str] = ()
+    client: Client,
+    pipeline: Pipeline,
+    drop: Collection[str] = (),
+    no_rebuild: Collection[str] = (),
+    rebuild: Collection[str] = (),
 ) -> tuple[EditPlan, PipelineColumns]:
     """Returns what the next start would do with each step, and the columns. Raises InvalidArgument."""
     try:
         state = await read_state(client, pipeline.name)
     except TopicNotFound:
         state = PipelineState()
-    options = RunOptions(start=None, drop=drop, no_rebuild=no_rebuild, memory=None, wait=False, report=lambda _: None)
+    options = RunOptions(
+        start=None, drop=drop, no_rebuild=no_rebuild, rebuild=rebuild, memory=None, wait=False, report=lambda _: None
+    )
     survey = await Surveyor(client, pipeline, state, options, OutageMonitor(options.report)).survey()
     known = survey.columns if survey.columns.spaces else state  # Without an edit, the survey has no table keys.
     return survey.plan, await find_pipeline_columns(client, pipeline, known)

@@ -19,6 +19,9 @@ DECIMAL_DIGITS_MAX = 38
 TIMESTAMP, TIMESTAMP_UTC = pa.timestamp("us"), pa.timestamp("us", "UTC")
 TIME, INTERVAL = pa.time64("us"), pa.month_day_nano_interval()
 
+RETYPED = b"magnetar.retyped"
+"""Metadata key of a floating-point field whose decimal column takes that type, as a rebuild replaces its values."""
+
 Substitutes = Mapping[str, pa.DataType]
 """For each type that a kind of table lacks, by its Arrow name, the type that stores its values."""
 
@@ -165,12 +168,25 @@ def wider_columns(existing: Sequence[Column], rows: pa.Table) -> list[Column]:
     found = []
     for name, stored in matching_names(rows.column_names, columns).items():
         column, values = columns[stored], rows.column(name)
-        if _is_wider(values.type, column.type):
+        if is_retyped(rows.field(name), column.type):
+            found.append(column._replace(type=values.type))
+        elif _is_wider(values.type, column.type):
             try:
                 values.cast(column.type)
             except pa.ArrowInvalid:
                 found.append(column._replace(type=values.type))
     return found
+
+
+def marked_as_retyped(rows: pa.Table, names: Collection[str]) -> pa.Table:
+    for at, field in enumerate(rows.schema):
+        if field.name in names:
+            rows = rows.set_column(at, field.with_metadata({**(field.metadata or {}), RETYPED: b""}), rows.column(at))
+    return rows
+
+
+def is_retyped(field: pa.Field, stored: pa.DataType) -> bool:
+    return bool(RETYPED in (field.metadata or {}) and field.type == pa.float64() and pa.types.is_decimal(stored))
 
 
 def may_lose_values(wider: pa.DataType) -> bool:

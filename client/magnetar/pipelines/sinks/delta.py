@@ -22,6 +22,7 @@ import pyarrow as pa
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, RowsRejected, SinkRejected, SinkUnavailable, checked_key
 from magnetar.pipelines.sinks.column_types import INTERVAL, TIME, Column, columns_of, needed_columns, schema_of
+from magnetar.pipelines.sinks.contents import Contents, observe
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
 from magnetar.pipelines.sinks.kept_columns import check_not_kept, checked_replace, mark_of, replaced_columns
 from magnetar.pipelines.sinks.lake_widening import OWN_TABLE, wider_types, with_full_precision, with_widening
@@ -111,10 +112,17 @@ class Delta:
         except Exception as error:
             raise self._failure(error) from error
 
+    def _contents(self, writer: str) -> Contents:
+        try:
+            return _contents_of(self._table())
+        except Exception as error:
+            raise self._failure(error) from error
+
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one commit. See `Sink.write`."""
         try:
-            table = self._table() or self._created(rows.schema)
+            observe(partial(_contents_of, found := self._table()))
+            table = found or self._created(rows.schema)
             if self._number(table, writer) != after:
                 raise conflict(self.name)
             if wider := wider_types(_columns(table), rows, partial(_extremes, table)):
@@ -217,6 +225,10 @@ class Delta:
             case OSError() | DeltaError() if isinstance(error, OSError) or _STORAGE.search(str(error)):
                 return SinkUnavailable(f"{self.name}: {one_line(error)}")
         return SinkRejected(f"{self.name}: {one_line(error)}")
+
+
+def _contents_of(table: DeltaTable | None) -> Contents:
+    return Contents.MISSING if table is None else Contents.ROWS if table.file_uris() else Contents.EMPTY
 
 
 def _columns(table: DeltaTable) -> list[Column]:

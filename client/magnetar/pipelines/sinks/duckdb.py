@@ -19,6 +19,7 @@ import pyarrow as pa
 
 from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key, key_columns
 from magnetar.pipelines.sinks.column_types import Column, matching_names, may_lose_values, needed_columns, wider_columns
+from magnetar.pipelines.sinks.contents import Contents, observe
 from magnetar.pipelines.sinks.duckdb_changes import TableChanges, registered
 from magnetar.pipelines.sinks.duckdb_types import column_of, sql_type
 from magnetar.pipelines.sinks.fitting import changes_of
@@ -113,9 +114,21 @@ class DuckDB:
             widens = numbers.has_writers() and numbers.is_created_by_sink()
             return [column._replace(widens=widens) for column in self._columns(database, self._types(database))]
 
+    def _contents(self, writer: str) -> Contents:
+        if not os.path.exists(self._file):
+            return Contents.MISSING
+        with self._opened() as database:
+            return self._contents_in(database)
+
+    def _contents_in(self, database: duckdb.DuckDBPyConnection) -> Contents:
+        if not self._types(database):
+            return Contents.MISSING
+        return Contents.ROWS if database.execute(f"SELECT 1 FROM {self._table} LIMIT 1").fetchall() else Contents.EMPTY
+
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one transaction. See `Sink.write`."""
         with self._opened(create=True) as database:
+            observe(lambda: self._contents_in(database))
             has_triggers = self.key and database.execute(_HAS_TRIGGER, self._name_parts[1:]).fetchall()
             for order in [] if has_triggers else [Order.NET_EFFECT, Order.RUNS]:
                 try:

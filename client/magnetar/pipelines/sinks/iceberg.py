@@ -19,6 +19,7 @@ import pyarrow.compute as pc
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable, checked_key
 from magnetar.pipelines.sinks.column_types import INTERVAL, Column, columns_of, needed_columns, schema_of, storage_type
+from magnetar.pipelines.sinks.contents import Contents, observe
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
 from magnetar.pipelines.sinks.lake_widening import OWN_TABLE, keeps_values, wider_types, with_widening
 from magnetar.pipelines.sinks.local_files import sync_files
@@ -90,10 +91,17 @@ class Iceberg:
         except Exception as error:
             raise self._failure(error) from error
 
+    def _contents(self, writer: str) -> Contents:
+        try:
+            return _contents_of(self._loaded())
+        except Exception as error:
+            raise self._failure(error) from error
+
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one commit. See `Sink.write`."""
         try:
-            table = self._loaded(rows.schema)
+            observe(partial(_contents_of, found := self._loaded()))
+            table = found or self._loaded(rows.schema)
             assert table is not None
             if _number(table, writer) != after:
                 raise conflict(self.name)
@@ -173,6 +181,14 @@ class Iceberg:
             ):
                 return SinkRejected(f"{self.name}: {one_line(error)}")
         return SinkUnavailable(f"{self.name}: {one_line(error)}")
+
+
+def _contents_of(table: Table | None) -> Contents:
+    if table is None:
+        return Contents.MISSING
+    snapshot = table.current_snapshot()
+    is_empty = snapshot is None or (snapshot.summary is not None and snapshot.summary["total-records"] == "0")
+    return Contents.EMPTY if is_empty else Contents.ROWS
 
 
 def _columns(table: Table) -> list[Column]:

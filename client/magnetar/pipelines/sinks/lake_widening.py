@@ -14,7 +14,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from magnetar.pipelines.sinks.column_types import DECIMAL_DIGITS_MAX, Column, matching_names
+from magnetar.pipelines.sinks.column_types import DECIMAL_DIGITS_MAX, Column, is_retyped, matching_names
 
 WIDENING = "magnetar.widen-columns"
 OWN_TABLE = {WIDENING: "true"}
@@ -38,6 +38,8 @@ def wider_types(existing: Sequence[Column], rows: pa.Table, extremes: Callable[[
     columns, found = {one.name: one for one in existing if one.widens}, {}
     for name, stored in matching_names(rows.column_names, columns).items():
         values, type = rows.column(name), columns[stored].type
+        if is_retyped(rows.field(name), type):
+            found[stored] = values.type
         if (wider := _wider(type, values.type)) is None or _holds(type, values) or not _holds(wider, values):
             continue
         if keeps_values(type, wider) or _holds(wider, extremes(stored)):
@@ -47,7 +49,7 @@ def wider_types(existing: Sequence[Column], rows: pa.Table, extremes: Callable[[
 
 def keeps_values(type: pa.DataType, wider: pa.DataType) -> bool:
     """Returns whether only the precision of a decimal grows."""
-    return bool(pa.types.is_decimal(type) and type.scale == wider.scale)
+    return bool(pa.types.is_decimal(type) and pa.types.is_decimal(wider) and type.scale == wider.scale)
 
 
 def _wider(type: pa.DataType, needed: pa.DataType) -> pa.DataType | None:

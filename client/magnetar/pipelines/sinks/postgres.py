@@ -20,6 +20,7 @@ from magnetar.client._core.names import checked_name
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key, key_columns
 from magnetar.pipelines.sinks.column_types import Column, matching_names, may_lose_values, needed_columns, wider_columns
+from magnetar.pipelines.sinks.contents import Contents, observe
 from magnetar.pipelines.sinks.fitting import changes_of
 from magnetar.pipelines.sinks.kept_columns import check_not_kept, checked_replace, mark_of, replaced_columns
 from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
@@ -119,6 +120,12 @@ A domain is replaced by its base type, also in an array. The type money gets the
 
 _REQUIRED = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND (attnotnull OR attgenerated <> '')"
 
+_IS_VISIBLE = """
+SELECT relkind IN ('r', 'p') AND has_any_column_privilege(oid, 'SELECT') AND NOT row_security_active(oid)
+FROM pg_class WHERE oid = to_regclass($1)
+"""
+"""Returns whether the role sees all rows of a table, or no row if the table does not exist."""
+
 _NUMBERS_ACCESS = """
 SELECT
     to_regclass($1) IS NOT NULL,
@@ -202,6 +209,16 @@ class Postgres:
             required = {name for (name,) in database.execute(_REQUIRED, (self._table,))}
             return [one._replace(nullable=one.name not in required, widens=widens) for one in self._columns(database)]
 
+    def _contents(self, writer: str) -> Contents:
+        with self._connected() as database:
+            return self._contents_in(database)
+
+    def _contents_in(self, database: psycopg.Connection[Any], *, reads_rows: bool = True) -> Contents:
+        if (found := database.execute(_IS_VISIBLE, (self._table,)).fetchone()) is None:
+            return Contents.MISSING
+        is_empty = reads_rows and found[0] and not database.execute(f"SELECT 1 FROM {self._table} LIMIT 1").fetchall()
+        return Contents.EMPTY if is_empty else Contents.ROWS
+
     def _notices(self, writer: str) -> list[str]:
         """Returns what the operator should know at the start of a run."""
         if self.key is None:
@@ -227,6 +244,8 @@ class Postgres:
                 database.execute("SELECT pg_advisory_xact_lock(hashtext('magnetar'))")  # IF NOT EXISTS alone has races.
                 numbers, has_numbers = self._numbers(database)
                 columns = self._columns(database)
+            # Other programs often consume and delete appended rows, whose remains would make each search slow.
+            observe(lambda: self._contents_in(database, reads_rows=self.key is not None))
             if not has_numbers:
                 numbers.create()
             if not columns or (not after and not numbers.has_writers()):

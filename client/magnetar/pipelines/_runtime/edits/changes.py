@@ -5,19 +5,21 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-import inspect
 import json
 import re
-from collections.abc import Callable
 from dataclasses import asdict
-from hashlib import sha256
-from textwrap import dedent
-from typing import Any
+from weakref import WeakKeyDictionary
 
 from magnetar.pipelines._model.steps import EachStep, SqlStep
+from magnetar.pipelines._runtime.edits.function_digests import source_digest, uses_digest
 from magnetar.pipelines._state.step_records import StepRecord
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.sinks import key_columns
+
+OTHER_USES = "uses a constant or helper that"
+"""Follows the name of a function in a `changed_part`."""
+
+_uses: WeakKeyDictionary[Pipeline, dict[str, str]] = WeakKeyDictionary()
 
 
 def record_of(pipeline: Pipeline, step: EachStep | SqlStep) -> StepRecord:
@@ -27,7 +29,8 @@ def record_of(pipeline: Pipeline, step: EachStep | SqlStep) -> StepRecord:
     key = step.keys if step.is_running else key_columns(step.key if sink is None else sink.key)
     inputs = json.loads(json.dumps([asdict(one) for one in step.inputs]))
     functions = {name: code for name, code in code_digests(pipeline).items() if calls(step.query, name)}
-    record = StepRecord("rows", step.query, inputs, step.target, [*key], step.unmatched == "delete", functions)
+    uses = {name: uses_digests(pipeline)[name] for name in functions}
+    record = StepRecord("rows", step.query, inputs, step.target, [*key], step.unmatched == "delete", functions, uses)
     if step.is_running:
         return record._replace(kind="changing" if step.is_changing else "running")
     return record._replace(kind="windows") if step.every_us else record
@@ -35,7 +38,15 @@ def record_of(pipeline: Pipeline, step: EachStep | SqlStep) -> StepRecord:
 
 def code_digests(pipeline: Pipeline) -> dict[str, str]:
     """Returns a digest of each function that queries can call, by its lowercase name."""
-    return {name: _digest(one.function) for name, one in pipeline._python_functions.items()}
+    return {name: source_digest(one.function) for name, one in pipeline._python_functions.items()}
+
+
+def uses_digests(pipeline: Pipeline) -> dict[str, str]:
+    """Like `code_digests`, for what the functions name. It is computed once, before they can fill a cache."""
+    known = _uses.setdefault(pipeline, {})
+    for name in pipeline._python_functions.keys() - known.keys():
+        known[name] = uses_digest(pipeline._python_functions[name].function)
+    return known
 
 
 def calls(query: str, function: str) -> bool:
@@ -57,7 +68,9 @@ def changed_part(before: StepRecord, now: StepRecord) -> str | None:
     if now.deletes_unmatched and not before.deletes_unmatched:
         return "argument unmatched="
     known = (name for name, code in before.functions.items() if code and now.functions.get(name))
-    return next((f"function {name}" for name in known if before.functions[name] != now.functions[name]), None)
+    edited = [f"function {name}" for name in known if before.functions[name] != now.functions[name]]
+    edited += [f"function {name} {OTHER_USES}" for name, one in before.uses.items() if now.uses.get(name, one) != one]
+    return next(iter(edited), None)
 
 
 def has_other_casts(before: StepRecord, step: SqlStep) -> bool:
@@ -69,13 +82,3 @@ def has_other_casts(before: StepRecord, step: SqlStep) -> bool:
 
 def _inputs(record: StepRecord) -> list[tuple[str, str]]:
     return sorted((one["topic"], str(one.get("key", "stream"))) for one in record.inputs)
-
-
-def _digest(function: Callable[..., Any]) -> str:
-    """Returns a digest of a function's source without blank lines and comment lines, or "" if it has no source."""
-    try:
-        lines = inspect.getsource(function).splitlines()
-    except (OSError, TypeError):
-        return ""
-    code = "\n".join(line.rstrip() for line in lines if line.strip() and not line.lstrip().startswith("#"))
-    return sha256(dedent(code).encode()).hexdigest()[:16]

@@ -26,9 +26,10 @@ from magnetar.pipelines._runtime.removed_steps import note_tables
 from magnetar.pipelines._runtime.run_state import RunOptions
 from magnetar.pipelines._state import former_results as former
 from magnetar.pipelines._state.former_results import STAGED_TARGETS, SWEEPS, Work
-from magnetar.pipelines._state.outbox import is_sink, last_number, withdraw_rows
+from magnetar.pipelines._state.outbox import confirm, is_sink, last_number, withdraw_rows
 from magnetar.pipelines._state.processed_rows import Loss, find_loss
 from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.sink_tables import note_filled_anew
 from magnetar.pipelines._state.step_records import (
     StepRecord,
     forget_former_queries,
@@ -44,6 +45,7 @@ from magnetar.pipelines._state.store import (
     LAST_RESET,
     PIPELINE,
     RESET_FROM,
+    RESULTS,
     RUNNING,
     STAGED,
     STEPS,
@@ -65,7 +67,11 @@ Commit = Callable[[], Awaitable[None]]
 
 
 class Edit:
-    """The edits that one instance finds. Call `survey`, `finish_earlier`, `apply`, `release` and `sweep` in order."""
+    """The edits that one instance finds. Call `survey`, `finish_earlier`, `apply`, `release` and `sweep` in order.
+
+    Attributes:
+        results: The number of results that the rebuild has computed for the targets.
+    """
 
     def __init__(
         self, client: Client, pipeline: Pipeline, state: PipelineState, options: RunOptions, waiting: OutageMonitor
@@ -73,6 +79,7 @@ class Edit:
         self._client, self._pipeline, self._state = client, pipeline, state
         self._options, self._waiting = options, waiting
         self._survey: Survey
+        self.results = 0
         self._new: list[EachStep | SqlStep] = []
 
     async def survey(self) -> None:
@@ -99,8 +106,18 @@ class Edit:
         Their pending rows are withdrawn, because the edit may be the remedy for a row that the table has rejected.
         """
         plan = self._survey.plan
-        kept = {step.target for step in self._pipeline.steps if plan.is_after_reset or step not in plan.computed}
-        return {*filter(is_sink, plan.keyed)} - kept
+        kept = {step.target for step in self._pipeline.steps if plan.is_after_reset or step.name not in self.rebuilt}
+        return {*filter(is_sink, plan.keyed), *plan.refilled} - kept
+
+    @property
+    def held_sinks(self) -> set[str]:
+        """The sinks that must not be written until `apply` has returned. A write would hide that a table is lost."""
+        return self.replaced_sinks.union(self._survey.plan.lost)
+
+    def withdraw_from_missing_tables(self) -> None:
+        """Deletes the pending results of the lost tables that get all their rows again, maybe with other columns."""
+        for sink in self.replaced_sinks.intersection(self._survey.plan.lost):
+            confirm(self._state, sink, [*map(int, self._state.rows(RESULTS + sink))])
 
     @property
     def has_sweeps(self) -> bool:
@@ -154,10 +171,15 @@ class Edit:
                 self._options.report(f"{name} {action}: {reason}")
         formers = [one for target in sorted(plan.sweeps) for one in former_queries(self._state, target)]
         formers += [one for one in self._replaced() if one.target in plan.sweeps]
-        rebuild = None
-        if (plan.computed or plan.tables or formers) and (rebuild := await self._computed(results, formers)) is None:
+        formers = [one for one in formers if one.target not in results.forgotten]
+        rebuild, results.replaced = None, self.replaced_sinks
+        is_needed = plan.computed or plan.functions or plan.tables or formers
+        if is_needed and (rebuild := await self._computed(results, formers)) is None:
             return False
+        results.replaced = ()
         await self._carry_out(self._installed(rebuild, results.forgotten), commit)
+        self._options.rebuild = ()  # A restart after an outage must not repeat it.
+        self.results = 0 if rebuild is None or plan.is_after_reset else rebuild.result_count
         return True
 
     async def release(self, commit: Commit) -> bool:
@@ -187,13 +209,14 @@ class Edit:
         except Interrupted:
             return None
         except StepFailed as error:
-            raise StepFailed(f"the rebuild has failed, and has changed nothing: {error}") from None
+            raise StepFailed(f"the rebuild has failed, and has changed nothing: {error}", _row=error._row) from None
         # Retention may have deleted rows before the rebuild reached them.
-        streams = {one.topic for step in plan.computed for one in step.streams}
+        streams = {one.topic for step in plan.computed for one in step.streams} | {one.topic for one in plan.functions}
         for topic in sorted(streams.union(plan.tables)):
             with self._waiting.on("the stored rows of the topics are checked"):
                 loss = await find_loss(self._client, self._state, topic)
-            is_combined = any(step.is_running and topic in streams.intersection(step.topics) for step in plan.computed)
+            readers = (step for step in plan.computed if topic in streams.intersection(step.topics))
+            is_combined = any(step.is_running or step.every_us for step in readers)
             if loss is Loss.DELETED or (loss is Loss.COMPACTED and is_combined):
                 raise InvalidArgument(
                     f"rows of {topic} were {loss.value} during the rebuild, which has changed nothing: start the "
@@ -233,6 +256,8 @@ class Edit:
             state.put(COLUMNS, topic, None)
         for record in self._replaced():
             keep_former_query(state, record)
+        for sink in sorted({*plan.lost, *plan.refilled, *empty_sinks}):
+            note_filled_anew(state, sink)
         if rebuild is not None:
             self._complete(rebuild)
         former.set_targets(

@@ -4,7 +4,11 @@ A *keyed* step has results that replace each other by key. After an edit they mu
 all processed rows, so the step is rebuilt from those rows. If some of the rows are gone, the pipeline stops.
 
 Appended results, closed windows and the results of functions cannot be taken back, so their steps continue. A new query
-with a new target is filled from the processed rows if they exist.
+with a new target is filled from the processed rows if they exist. On request, such a step *refills* a table that has no
+rows. The queries of a table with a key are also rebuilt if the table is lost (see `_state/sink_tables.py`).
+
+Some edits may not change any result: another cast, or another value of a constant, which may be a password. They are
+*doubtful*, and cause a rebuild if that is possible, but never stop the pipeline for lack of input.
 
 Pure: this module does no I/O.
 """
@@ -18,10 +22,13 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from magnetar.pipelines._model.steps import EachStep, SqlStep
-from magnetar.pipelines._runtime.edits.changes import changed_part, has_other_casts, record_of
+from magnetar.pipelines._runtime.edits.changes import OTHER_USES, changed_part, has_other_casts, record_of
+from magnetar.pipelines._runtime.edits.refills import refill_obstacle
 from magnetar.pipelines._runtime.removed_steps import already_emptied, steps_with_state
+from magnetar.pipelines._state.counters import DEAD_LETTERS, counted
 from magnetar.pipelines._state.outbox import last_number
 from magnetar.pipelines._state.processed_rows import Loss
+from magnetar.pipelines._state.sink_tables import SinkTables
 from magnetar.pipelines._state.step_records import former_queries, step_records, stored_definitions
 from magnetar.pipelines._state.store import (
     FORMER_KEYS,
@@ -37,6 +44,8 @@ from magnetar.pipelines.sinks import key_columns
 
 NEW = "it is new"
 OTHER_CASTS = "its casts have changed"
+LOST = "its table is missing"
+REQUESTED = "--rebuild asks for it"
 
 
 class Action(StrEnum):
@@ -62,12 +71,15 @@ class Facts(NamedTuple):
         losses: The topics that lack some of their processed rows.
         compacted: The inputs and targets that are compacted.
         unfit: The running queries whose stored state does not fit them any more.
+        requested: The steps that `--rebuild` names.
     """
 
     changes: Mapping[str, str]
     losses: Mapping[str, Loss] = {}
     compacted: Collection[str] = ()
     unfit: Collection[str] = ()
+    tables: SinkTables = SinkTables()
+    requested: Collection[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +94,9 @@ class EditPlan:
         is_after_reset: Whether the pipeline is about to read its topics from the beginning. It then publishes all
             results anyway, so the computed queries only tell which former keys to delete.
         sweeps: The targets whose former keys are deleted.
+        functions: The functions that are called for the stored input.
+        refilled: The sinks without rows that get the results of computed steps which are not keyed.
+        lost: The sinks whose tables are lost.
     """
 
     steps: Mapping[str, StepPlan]
@@ -90,6 +105,9 @@ class EditPlan:
     tables: Sequence[str] = ()
     is_after_reset: bool = False
     sweeps: Collection[str] = field(default_factory=set)
+    functions: Sequence[EachStep] = ()
+    refilled: Collection[str] = ()
+    lost: Collection[str] = ()
 
     @property
     def refusals(self) -> list[str]:
@@ -105,13 +123,23 @@ def edited_steps(pipeline: Pipeline, state: PipelineState) -> dict[str, str]:
             found[step.name] = f"its {part} has changed"
         elif step.is_running and step.name not in definitions:
             found[step.name] = NEW if before is None else "it has no state"
-        elif before is not None and not step.streams and has_other_casts(before, step):
+        elif before is not None and _may_have_skipped(state, step) and has_other_casts(before, step):
             found[step.name] = OTHER_CASTS  # The state fits, but lacks the rows for which a cast has failed.
         elif before is None and not step.is_running and (records or _has_never_run(pipeline, state, step)):
             found[step.name] = NEW
         elif not step.is_running and not step.session and step.name in definitions:
             found[step.name] = "its query has changed"
     return found
+
+
+def _may_have_skipped(state: PipelineState, step: SqlStep) -> bool:
+    """Returns whether a failed cast may have left a row out, instead of stopping the run."""
+    is_plain = not step.streams or step.errors == "dead-letter"
+    return not step.every_us and (is_plain or counted(state, DEAD_LETTERS) > 0)
+
+
+def _is_doubtful(change: str | None) -> bool:
+    return change is not None and (change == OTHER_CASTS or OTHER_USES in change)
 
 
 def _has_never_run(pipeline: Pipeline, state: PipelineState, step: SqlStep) -> bool:
@@ -142,13 +170,17 @@ def plan_edit(
         computed = [step for step in copies if planner.has_former_results(step) and step.name not in no_rebuild]
         keyed = {step.target for step in computed}
         changing = {step.target for step in pipeline.queries if step.is_changing}
-        return EditPlan(steps, computed, keyed, is_after_reset=True, sweeps=keyed | changing)
+        return EditPlan(steps, computed, keyed, is_after_reset=True, sweeps=keyed | changing, lost=facts.tables.lost)
     computed = [step for step in pipeline.queries if steps[step.name].action is Action.REBUILD]
     keyed = {step.target for step in computed if planner.is_keyed(step)}
     # A changing query that starts with the first row has all its results too, although it needs no rebuild.
     whole = (one for one in pipeline.queries if one.is_changing and steps[one.name] == StepPlan(Action.START))
     sweeps = keyed if reset is not None else keyed | {step.target for step in whole}
-    return EditPlan(steps, computed, keyed, new_tables(pipeline, state), sweeps=sweeps)
+    functions = [step for step in pipeline.functions if steps[step.name].action is Action.REBUILD]
+    return EditPlan(
+        steps, computed, keyed, new_tables(pipeline, state), sweeps=sweeps, functions=functions,
+        refilled=planner.refilled, lost=facts.tables.lost,
+    )  # fmt: skip
 
 
 class _Planner:
@@ -160,6 +192,8 @@ class _Planner:
         self._pipeline, self._state, self._facts, self._no_rebuild = pipeline, state, facts, no_rebuild
         self._records, self._definitions = step_records(state), stored_definitions(state)
         self._dropped = {*drop} - (already_emptied(pipeline, state) & self._definitions.keys())
+        self._lost = () if RESET_FROM in state.rows(PIPELINE) else facts.tables.lost
+        self.refilled: set[str] = set()
         self._outdated: dict[str, str] = {}
         """The pipeline's own topics that have the results of a former query, each with the name of the edited step."""
 
@@ -181,13 +215,19 @@ class _Planner:
         if isinstance(step, EachStep):
             is_new = step.name not in self._records and (self._records or not self._read(step.topics))
             found = self._without_rebuild(step, NEW) if is_new else StepPlan(Action.CONTINUE)
+            found = self._plan_refill(step) or found
         else:
             found = self._plan_query(step, outdated)
             is_kept = step.is_running or step.session or step.name in self._dropped
             if step.name in self._definitions and not is_kept and found.action in (Action.START, Action.CONTINUE):
                 reason = f"the step no longer combines rows: undo the edit, or delete its state with --drop {step.name}"
                 found = StepPlan(Action.STOP, reason)
-        is_edited = step.name in self._facts.changes and step.name not in self._no_rebuild
+        if step.target in self._lost and found.action is Action.CONTINUE:
+            found = StepPlan(Action.CONTINUE, f"{LOST}, and gets only the step's new results")
+        change = self._facts.changes.get(step.name)
+        is_edited = found.action is Action.REBUILD or (
+            change is not None and not _is_doubtful(change) and step.name not in self._no_rebuild
+        )
         if (
             (is_edited or outdated)
             and step.target
@@ -215,6 +255,10 @@ class _Planner:
                 f"compute all results again with `magnetar pipelines reset {self._pipeline.name} --from earliest`, or "
                 f"apply the edit only to new rows with --no-rebuild {step.name}",
             )
+        if not is_keyed and (refill := self._plan_refill(step)) is not None:
+            return refill
+        if is_keyed and (change is None or _is_doubtful(change)):
+            change = REQUESTED if step.name in self._facts.requested else LOST if step.target in self._lost else change
         if (change := "--drop deletes its state" if is_dropped else change) is None:
             return StepPlan(Action.CONTINUE)
         has_former = is_keyed and self.has_former_results(step) and RESET_FROM not in self._state.rows(PIPELINE)
@@ -228,29 +272,64 @@ class _Planner:
             )
         if step.every_us or not (is_keyed or step.is_running or not last_number(self._state, step.target)):
             return self._without_rebuild(step, change)
-        return self._plan_rebuild(step, change, is_needed=is_keyed or step.name in self._definitions)
+        is_read_as_stream = step.target in self._pipeline._own_topics and step.target not in self._pipeline.tables
+        if _is_doubtful(change) and step.streams and is_read_as_stream:
+            return self._without_rebuild(step, change)  # A later step would count the results twice.
+        is_needed = (is_keyed or step.name in self._definitions) and not _is_doubtful(change)
+        return self._plan_rebuild(step, change, is_needed=is_needed)
+
+    def _plan_refill(self, step: EachStep | SqlStep) -> StepPlan | None:
+        """Plans the rebuild of a step that is not keyed. Returns None if it is neither requested nor needed."""
+        is_requested = step.name in self._facts.requested
+        if not (is_requested or (step.target in self._lost and isinstance(step, SqlStep))) or not self._read(
+            step.topics
+        ):
+            return None
+        if obstacle := refill_obstacle(self._pipeline, self._state, step, self._facts.tables, self._facts.requested):
+            return StepPlan(Action.STOP, f"the step cannot be rebuilt, because {obstacle}") if is_requested else None
+        change, sink = REQUESTED if is_requested else LOST, self._pipeline.sinks.get(step.target or "")
+        needs_all = sink is None or sink.key is None or (isinstance(step, SqlStep) and bool(step.every_us))
+        for topic in _streams(step):
+            loss = self._facts.losses.get(topic)
+            if loss is Loss.DELETED or (loss is Loss.COMPACTED and needs_all):
+                return self._without_input(step, change, topic, loss)
+        if sink is not None:
+            self.refilled.add(sink.name)
+        return StepPlan(Action.REBUILD, change)
+
+    def _without_input(self, step: EachStep | SqlStep, change: str, topic: str, loss: Loss) -> StepPlan:
+        is_running = isinstance(step, SqlStep) and step.is_running
+        if step.name in self._facts.unfit or (
+            change not in (LOST, REQUESTED) and step.name in self._definitions and not is_running
+        ):
+            remedy = f"undo the edit, or delete its state and count only new rows with --drop {step.name}"
+        elif change == LOST:
+            remedy = f"restore the table, or write only new results to it with --no-rebuild {step.name}"
+        elif change == REQUESTED:
+            remedy = "leave out --rebuild"
+        else:
+            remedy = f"undo the edit, or apply it only to new rows with --no-rebuild {step.name}"
+        return StepPlan(
+            Action.STOP,
+            f"the step needs a rebuild because {change}, but rows that the pipeline has read from {topic} were "
+            f"{loss.value}, so its results would be incomplete: {remedy}",
+        )
 
     def _plan_rebuild(self, step: SqlStep, change: str, *, is_needed: bool) -> StepPlan:
-        has_state = step.name in self._facts.unfit or (step.name in self._definitions and not step.is_running)
-        option = f"--drop {step.name}" if has_state else f"--no-rebuild {step.name}"
         for topic in _streams(step):
             loss = self._facts.losses.get(topic)
             if loss is Loss.DELETED or (loss is Loss.COMPACTED and step.is_running):
-                if not is_needed:
-                    return self._without_rebuild(step, change)
-                effect = "delete its state and count only new rows" if has_state else "apply it only to new rows"
-                return StepPlan(
-                    Action.STOP,
-                    f"the step needs a rebuild because {change}, but rows that the pipeline has read from {topic} were "
-                    f"{loss.value}, so its results would be incomplete: undo the edit, or {effect} with {option}",
+                return (
+                    self._without_input(step, change, topic, loss) if is_needed else self._without_rebuild(step, change)
                 )
-        if (sink := self._pipeline.sinks.get(step.target)) is not None and step.name not in self._dropped:
+        has_rows = step.target not in self._facts.tables.without_rows
+        if (sink := self._pipeline.sinks.get(step.target)) is not None and has_rows and step.name not in self._dropped:
             for key in self._former_keys(step.target):
                 if key and sink.key and {*key} != {*key_columns(sink.key)}:
                     return StepPlan(
                         Action.STOP,
                         f"the key of {step.target} has changed from ({', '.join(key)}), so its former rows cannot be "
-                        f"deleted: write to another table, or drop the table and run `magnetar pipelines reset`",
+                        "deleted: write to another table, or drop the table, which the next start then rebuilds",
                     )
         return StepPlan(Action.REBUILD, change)
 
@@ -281,7 +360,9 @@ class _Planner:
             return StepPlan(
                 Action.START, f"it lacks the rows that the pipeline has already read from {', '.join(read)}"
             )
-        return StepPlan(Action.CONTINUE, f"{change}, which applies only to new rows")
+        can_refill = isinstance(step, SqlStep) and step.target in self._pipeline.sinks and not self.is_keyed(step)
+        remedy = f"; to replace its results, drop its table and pass --rebuild {step.name}" if can_refill else ""
+        return StepPlan(Action.CONTINUE, f"{change}, which applies only to new rows{remedy}")
 
     def _read(self, topics: Sequence[str]) -> list[str]:
         """Returns those of the topics from which the pipeline has processed rows."""

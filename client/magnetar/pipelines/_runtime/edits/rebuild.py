@@ -5,6 +5,8 @@ Nothing is committed or published meanwhile. If a query fails or the process end
 1. Copy the tables, and bring the copies up to date.
 2. Run the former queries of the keyed targets, to find the keys that they have published.
 3. Run the new queries. A query that reads the results of another one as a table runs after it.
+   A query with windows computes those that the pipeline has closed, whose state then stays as it is.
+4. Call the functions.
 """
 
 from __future__ import annotations
@@ -17,13 +19,16 @@ from copy import copy
 from itertools import count, islice
 
 from magnetar.client import Client, InvalidArgument
-from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
+from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
 from magnetar.pipelines._model.json_values import object_of, to_json
-from magnetar.pipelines._model.steps import SqlStep
-from magnetar.pipelines._runtime.edits.changes import code_digests
+from magnetar.pipelines._model.steps import EachStep, SqlStep
+from magnetar.pipelines._runtime.debezium_rows import DebeziumRows
+from magnetar.pipelines._runtime.edits.changes import code_digests, uses_digests
 from magnetar.pipelines._runtime.edits.former_queries import former_steps
+from magnetar.pipelines._runtime.edits.refills import closed_until
 from magnetar.pipelines._runtime.edits.stored_input import StoredInput
 from magnetar.pipelines._runtime.edits.survey import Survey
+from magnetar.pipelines._runtime.mirrored_rows import MirroredRows
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.run_state import RunOptions
 from magnetar.pipelines._runtime.samples import registered_columns
@@ -41,6 +46,7 @@ from magnetar.pipelines._state.store import (
     LAST_RESET,
     PIPELINE,
     RESULT_KEYS,
+    STAGED,
     TABLE_KEYS,
     TABLES,
     PipelineState,
@@ -82,10 +88,15 @@ class Rebuild:
         self._client, self._pipeline, self._state, self._plan = client, pipeline, state, survey.plan
         self._options, self._waiting, self._input = options, waiting, StoredInput(client, state, waiting)
         self.built = _temporary(survey.columns, (COLUMNS, TABLE_KEYS))
-        new = {step.target for step in self._plan.computed if not last_number(state, step.target)}
-        self.targets = new.union(self._plan.keyed)
+        written = [*(step.target for step in self._plan.computed), *(step.target for step in self._plan.functions)]
+        new = {target for target in written if target and not last_number(state, target)}
+        self.targets = new.union(self._plan.keyed, self._plan.refilled)
         self._numbers, self._rows, self._reported_at = count(), 0, time.monotonic()
         self._loaded: set[str] = set()
+
+    @property
+    def result_count(self) -> int:
+        return sum(len(self.built.rows(STAGED + target)) for target in self.targets)
 
     async def compute(self, results: ResultColumns, formers: Iterable[StepRecord]) -> None:
         """Raises StepFailed, InvalidArgument or Interrupted. `results` checks the results against their targets."""
@@ -102,11 +113,44 @@ class Rebuild:
             waiting = [step for step in waiting if step not in ready]
             for topic in dict.fromkeys(one.topic for step in ready for one in step.tables):
                 await self._load(topic)
-            if skipped := await self._run(ready, self.built, results, self._stage):
-                self._options.report(
-                    f"the rebuild has skipped {skipped:,} stored rows that do not fit their columns or make a query "
-                    "fail, without publishing them as dead letters"
-                )
+            self._report_skipped(await self._run(ready, self.built, results, self._stage))
+        for function in self._plan.functions:
+            self._report_skipped(await self._call(function, results))
+
+    def _report_skipped(self, count: int) -> None:
+        if count:
+            self._options.report(
+                f"the rebuild has skipped {count:,} stored rows that do not fit their columns or make a step fail, "
+                "without publishing them as dead letters"
+            )
+
+    async def _call(self, step: EachStep, results: ResultColumns) -> int:
+        """Calls a function without state for the processed rows. Returns the number of rows that it has skipped."""
+        with self._waiting.on(f"the schema of {step.topic} is fetched"):
+            shape = (await registered_columns(self._client, step.topic)).shape
+        mirrored, skipped = MirroredRows(self._pipeline, self._state, results), 0
+        mirrored.use_schema(step.topic, shape)
+        [step] = DebeziumRows(self._pipeline, self._state, results).guarded([step])
+
+        def handle(rows: Sequence[InputRow]) -> None:
+            nonlocal skipped
+            for row in rows:
+                try:
+                    found, _ = call(step, row, FunctionState({}), results, shape)
+                except StepFailed:
+                    if step.errors == "stop":
+                        raise
+                    skipped += 1
+                else:
+                    mirrored.note_results(step, row, found)
+                    self._stage(step.target or "", found)
+
+        await self._feed(self._input.processed(step.topic), handle)
+        return skipped
+
+    def _remaining(self, topic: str, rows: Sequence[InputRow]) -> Sequence[InputRow]:
+        replaced = self._options.replaced.get(topic)
+        return rows if replaced is None else replaced.remaining(rows)
 
     async def _load(self, topic: str) -> None:
         """Fills a table with its current rows. A query that has already been rebuilt provides them as its results."""
@@ -120,7 +164,9 @@ class Rebuild:
         queries = await self._queries(self._pipeline.queries, self.built, ResultColumns(self.built, {}))
         if not is_replaced:
             read = self._input.whole if topic in self._plan.tables else self._input.unread
-            await self._feed(read(topic, is_table=True), lambda rows: queries.load_table(topic, rows))
+            await self._feed(
+                read(topic, is_table=True), lambda rows: queries.load_table(topic, self._remaining(topic, rows))
+            )
         await self._feed(self._staged_rows(topic), lambda rows: queries.load_table(topic, rows))
 
     async def _staged_rows(self, topic: str) -> AsyncGenerator[Sequence[InputRow], None]:
@@ -135,6 +181,7 @@ class Rebuild:
         """Collects the keys that a former query has published."""
         current = code_digests(self._pipeline)
         changed = [name for name, code in record.functions.items() if current.get(name) not in ("", code)]
+        changed += [name for name, one in record.uses.items() if uses_digests(self._pipeline).get(name) != one]
 
         def collect(target: str, results: Sequence[StepResult]) -> None:
             for result in results:
@@ -171,18 +218,37 @@ class Rebuild:
 
         def handle(topic: str, rows: Sequence[InputRow]) -> None:
             nonlocal skipped
-            found = queries.handle(topic, rows)
-            skipped += len(found.dead)
+            found = queries.handle(topic, rows if is_former else self._remaining(topic, rows))
+            skipped += len(found.dead) - found.late
             for target, some in found.results:
                 receive(target, some)
+            close_windows()
 
+        def close_windows() -> None:
+            while queries.windows and (closed := queries.close_windows(0.0)):
+                for target, some in closed:
+                    receive(target, some)
+
+        await self._limit_windows(queries)
         await asyncio.to_thread(begin)
         # Before a reset to the beginning, a former query may have read further than the pipeline has read since.
         was_reset = is_former and self._state.rows(PIPELINE).get(LAST_RESET) == StateRow(b"earliest")
         read = self._input.whole if self._plan.is_after_reset or was_reset else self._input.processed
         for topic in dict.fromkeys(one.topic for step in steps for one in step.streams):
             await self._feed(read(topic), lambda rows, topic=topic: handle(topic, rows))  # type: ignore[misc]
+        for step in queries.windows:
+            step.windows.close_all()
+        await asyncio.to_thread(close_windows)
         return skipped
+
+    async def _limit_windows(self, queries: Queries) -> None:
+        """Tells the steps with windows which shards there are, and which windows the pipeline has closed."""
+        for step in queries.windows:
+            step.windows.limit_us = closed_until(self._state, step.step)
+            for topic in step.topics:
+                with self._waiting.on(f"{topic} can be read"):
+                    shards = (await self._client.admin.topics.describe(topic)).shards
+                step.layout(topic, {one.shard: one.parents for one in shards})
 
     async def _queries(
         self, steps: Sequence[SqlStep], state: PipelineState, results: ResultColumns, *, is_former: bool = False
@@ -217,7 +283,8 @@ class Rebuild:
         """Keeps the results for a target. Of keyed results, only the last one of each key is kept."""
         sink = self._pipeline.sinks.get(target)
         columns = () if sink is None else key_columns(sink.key)
-        is_changing = all(step.is_changing for step in self._plan.computed if step.target == target)
+        writers = [step for step in self._plan.computed if step.target == target]
+        is_changing = target not in self._plan.refilled and bool(writers) and all(one.is_changing for one in writers)
         for result in results if target in self.targets else ():
             number = next(self._numbers)
             if target in self._plan.keyed and (key := _key_of(target, columns, result)) is not None:

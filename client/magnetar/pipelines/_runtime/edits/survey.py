@@ -19,6 +19,7 @@ from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import is_sink
 from magnetar.pipelines._state.processed_rows import find_loss
 from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.sink_tables import SinkTables, look_at_tables
 from magnetar.pipelines._state.step_records import stored_definitions
 from magnetar.pipelines._state.store import (
     COLUMNS,
@@ -60,22 +61,36 @@ class Surveyor:
         self._options, self._waiting, self._stored = options, waiting, stored_definitions(state)
         self._running = [step for step in pipeline.queries if step.is_running and step.name in self._stored]
         """The running queries that have state."""
+        self._tables = SinkTables()
 
     async def survey(self) -> Survey:
         """Raises InvalidArgument if a query does not fit its input."""
         pipeline, state = self._pipeline, self._state
+        self._check_requests()
+        self._tables = await look_at_tables(pipeline, state, self._options.rebuild)
         changes = await self._changed_definitions() | edited_steps(pipeline, state)
         is_dropped = any(step.name in self._options.drop for step in pipeline.queries)
         is_edited = changes or is_dropped or new_tables(pipeline, state) or RESET_FROM in state.rows(PIPELINE)
         has_run = self._stored or any(space.startswith((POSITIONS, TABLES, TARGETS)) for space in state.spaces)
-        if not (pipeline.queries and is_edited and has_run):
+        if not (((pipeline.queries and is_edited) or self._tables.lost or self._options.rebuild) and has_run):
             return Survey(self._plan(Facts(changes)), PipelineState())
         try:
             return await self._survey(changes, with_unread_fields=False)
         except InvalidArgument:  # An edited query may need a field that only the unread rows have.
             return await self._survey(changes, with_unread_fields=True)
 
+    def _check_requests(self) -> None:
+        names = [step.name for step in self._pipeline.steps]
+        for name in self._options.rebuild:
+            if name not in names:
+                raise InvalidArgument(
+                    f"--rebuild needs the name of a step: use one of {', '.join(names)} (step=`{name}`)"
+                )
+            if name in self._options.no_rebuild or name in self._options.drop:
+                raise InvalidArgument(f"--rebuild excludes --no-rebuild and --drop: remove one option (step=`{name}`)")
+
     def _plan(self, facts: Facts) -> EditPlan:
+        facts = facts._replace(tables=self._tables, requested=self._options.rebuild)
         return plan_edit(self._pipeline, self._state, facts, self._options.drop, self._options.no_rebuild)
 
     async def _survey(self, changes: Mapping[str, str], *, with_unread_fields: bool) -> Survey:

@@ -253,7 +253,8 @@ class RunningStep:
             reason = self._explained(error)
             if self.step.errors == "stop" or isinstance(error, NOT_OF_A_ROW):
                 remedy = "" if isinstance(error, (*NOT_OF_A_ROW, NullKey)) else '; errors="dead-letter" skips such rows'
-                raise StepFailed(f"{reason} {rows[indexes[0]].described}{remedy}") from None
+                row = rows[indexes[0]]
+                raise StepFailed(f"{reason} {row.described}{remedy}", _row=row) from None
         dead.setdefault(indexes[0], reason)
         # If the input is a table, the failing row still replaces the former row of its key. That former row must
         # therefore be removed from the results.

@@ -1,0 +1,151 @@
+"""Summarizes the Python functions of queries, so that the next start can tell whether they were edited.
+
+One digest covers the source of a function. A second covers what the function names, at any depth: plain values such as
+numbers, texts and containers of them, and the functions, classes and modules of the program. Installed libraries, the
+contents of files, and objects such as connections are left out.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import dis
+import inspect
+import re
+import sysconfig
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from fractions import Fraction
+from functools import partial
+from hashlib import sha256
+from textwrap import dedent
+from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any
+from uuid import UUID
+
+VALUES_MAX = 1_000_000
+DEPTH_MAX = 50
+"""Further or deeper values do not count."""
+
+_PLAIN = (type(None), int, float, complex, str, Decimal, Fraction, UUID, range, date, time, timedelta)
+_LIBRARY = sysconfig.get_path("stdlib")
+
+
+def source_digest(code: Any) -> str:
+    """Returns a digest of the source of a function or class without blank and comment lines, or "" if it has none."""
+    try:
+        lines = inspect.getsource(code).splitlines()
+    except (OSError, TypeError):
+        return ""
+    text = "\n".join(line.rstrip() for line in lines if line.strip() and not line.lstrip().startswith("#"))
+    return _digest(dedent(text))
+
+
+def uses_digest(function: Any) -> str:
+    """Returns a digest of the current values of the constants and helpers that a function names."""
+    return _Walk().digest(function, ())
+
+
+class _Walk:
+    """Visits each function and class once, in an order that is the same in every process."""
+
+    def __init__(self) -> None:
+        self._seen: dict[int, Any] = {}
+        self._left = VALUES_MAX
+
+    def digest(self, value: Any, names: Iterable[str], depth: int = 0) -> str:
+        """Summarizes a value. `names` are the attributes that the code which names the value may read."""
+        self._left -= 1
+        if self._left < 0 or depth > DEPTH_MAX or _is_proxy(value):
+            return ""
+        if isinstance(value, Enum):
+            return _digest(f"{value.name} {self.digest(value.value, (), depth + 1)}")
+        if isinstance(value, bytes):
+            return _digest(value.hex())
+        if isinstance(value, _PLAIN):
+            return _digest(hex(value) if isinstance(value, int) else f"{type(value).__name__} {value}")
+        if isinstance(value, set | frozenset):  # Their order differs between processes, so none may be cut off.
+            return _digest(" ".join(sorted(_Walk().digest(one, (), max(depth + 1, DEPTH_MAX - 2)) for one in value)))
+        if id(value) in self._seen:
+            return ""
+        if not isinstance(value, tuple | ModuleType):
+            self._seen[id(value)] = value
+        return _digest(" ".join(self.digest(part, used, depth + 1) for part, used in _parts(value, tuple(names))))
+
+
+def _parts(value: Any, names: tuple[str, ...]) -> Iterator[tuple[Any, tuple[str, ...]]]:
+    """Yields the values that make up a value, each with the attributes that may be read from it."""
+    parts: Iterable[Any] = ()
+    if isinstance(value, FunctionType) and _is_own(value.__code__.co_filename):
+        yield from _named_by(value)
+    elif isinstance(value, dict):
+        parts = (part for item in value.items() for part in item)
+    elif isinstance(value, list | tuple):
+        parts = value
+    elif isinstance(value, re.Pattern):
+        parts = value.pattern, value.flags
+    elif isinstance(value, partial):
+        parts = value.func, value.args, value.keywords
+    elif isinstance(value, MethodType):
+        parts = value.__func__, value.__self__
+    elif isinstance(value, ModuleType):
+        is_own = _is_own(vars(value).get("__file__"))
+        parts = [vars(value)[name] for name in names if is_own and name in vars(value)]
+    elif isinstance(value, type):
+        members = [one for base in value.__mro__ if _is_own_class(base) for one in vars(base).items()]
+        parts = [one for name, one in members if not name.startswith("_") or isinstance(one, FunctionType)]
+    elif isinstance(value, staticmethod | classmethod):
+        parts = [value.__func__]
+    elif isinstance(value, property):
+        parts = [value.fget]
+    elif dataclasses.is_dataclass(value) and _is_own_class(type(value)):
+        parts = [type(value), *(getattr(value, one.name, None) for one in dataclasses.fields(value))]
+    elif isinstance(value, SimpleNamespace) or _is_own_class(type(value)):
+        parts = type(value), getattr(value, "__dict__", None)
+    elif callable(value):  # Decorators such as `functools.cache` keep the function here.
+        parts = [inspect.getattr_static(value, "__wrapped__", None)]
+    yield from ((part, names) for part in parts)
+
+
+def _named_by(function: FunctionType) -> Iterator[tuple[Any, tuple[str, ...]]]:
+    codes = list(_with_nested(function.__code__))
+    names = tuple(sorted({name for code in codes for name in code.co_names}))
+    loaded = {one.argval for code in codes for one in dis.get_instructions(code) if one.opname == "LOAD_GLOBAL"}
+    values = [source_digest(function.__code__), function.__defaults__, function.__kwdefaults__]
+    values += [function.__globals__[name] for name in sorted(loaded) if name in function.__globals__]
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # The variable has no value yet.
+            values.append(cell.cell_contents)
+    return ((value, names) for value in values)
+
+
+def _with_nested(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for one in code.co_consts:
+        if isinstance(one, CodeType):
+            yield from _with_nested(one)
+
+
+def _is_proxy(value: Any) -> bool:
+    """Returns whether `isinstance` could run code, as it does for Django's lazy settings."""
+    return any("__class__" in vars(base) for base in type(value).__mro__[:-1])
+
+
+def _is_own_class(kind: type) -> bool:
+    try:
+        return _is_own(inspect.getfile(kind))
+    except (OSError, TypeError):
+        return False
+
+
+def _is_own(file: str | None) -> bool:
+    """Returns whether a file belongs to the program instead of Python or an installed library."""
+    if not file or file.startswith(("<", _LIBRARY)):
+        return False
+    return re.search(r"[/\\](site|dist)-packages[/\\]", file) is None
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode(errors="backslashreplace")).hexdigest()[:16]

@@ -1,0 +1,81 @@
+"""The digest of what a function uses changes with the program, and with nothing else."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from magnetar.pipelines._runtime.edits import function_digests
+from magnetar.pipelines._runtime.edits.function_digests import uses_digest
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.step_records import StepRecord
+
+PROGRAM = """
+import dataclasses, enum, functools, re, threading
+from decimal import Decimal
+
+RATE, UNUSED = Decimal("0.15"), 101
+LANDS = {"north": {"no", "se", "fi", "dk"}, "limit": [102]}
+PATTERN, LOCK = re.compile("x103"), threading.Lock()
+
+class Size(enum.Enum):
+    SMALL = 104
+
+@dataclasses.dataclass
+class Settings:
+    bonus: int
+    def doubled(self):
+        return self.bonus * 105
+
+class Lazy:
+    __class__ = property(lambda self: 1 / 0)
+
+SETTINGS, LAZY = Settings(106), Lazy()
+
+@functools.cache
+def helper(n, step=107):
+    # comment 108
+    return 109 if n < 0 else helper(n - step)
+
+def points(n):
+    with LOCK:
+        return [RATE * one for one in (LANDS, LAZY, PATTERN, Size.SMALL, SETTINGS.doubled(), helper(n))]
+"""
+
+
+def digest(path, text):
+    path.write_text(text)
+    namespace = {"__name__": path.stem, "__file__": str(path)}
+    module = sys.modules[path.stem] = type(sys)(path.stem)
+    vars(module).update(namespace)
+    try:
+        exec(compile(text, str(path), "exec"), vars(module))
+        return uses_digest(module.points)
+    finally:
+        del sys.modules[path.stem]
+
+
+@pytest.mark.parametrize("value", ["0.15", '"fi"', *map(str, range(101, 110))])
+def test_only_values_and_code_that_the_function_reaches_count(tmp_path, value):
+    edited = PROGRAM.replace(value, "7")
+    is_same = digest(tmp_path / "before.py", PROGRAM) == digest(tmp_path / "after.py", edited)
+    assert is_same == (value in ("101", "108"))
+
+
+@pytest.mark.slow
+def test_the_digest_is_the_same_in_every_process(tmp_path):
+    loading = f"import runpy; print(runpy.run_path({function_digests.__file__!r})['uses_digest'](points))"
+    (path := tmp_path / "steps.py").write_text(PROGRAM + loading)
+    found = {subprocess.check_output([sys.executable, path], env=os.environ | {"PYTHONHASHSEED": one}) for one in "123"}
+    assert len(found) == 1
+
+
+def test_a_record_of_an_earlier_release_has_no_such_digest():
+    stored = (
+        b'{"kind": "rows", "query": "", "inputs": [], "target": "t", "key": [], "deletes_unmatched": false, '
+        b'"functions": {"f": "00"}}'
+    )
+    assert StepRecord.decode(StateRow(stored)).uses == {}

@@ -1,0 +1,328 @@
+"""One step is rebuilt if its table is gone or on request, and the other steps repeat nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections import Counter
+from contextlib import suppress
+from functools import partial
+from itertools import count
+
+import duckdb
+import pytest
+
+from magnetar.client import InvalidArgument, connect
+from magnetar.pipelines import Delta, DuckDB, Iceberg, Parquet, Pipeline
+from magnetar.pipelines._runtime import instance, runner
+from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines._state.changelog import PipelineLog
+from magnetar.pipelines._tools.preview import preview_pipeline
+from testing.forked_standalone import standalone
+
+pytestmark = pytest.mark.slow
+
+PATIENCE_S = 120.0
+TOTALS = "SELECT shop, sum(price) AS spent FROM orders GROUP BY ALL"
+
+_numbers = count()
+
+
+class Killed(Exception):
+    """Takes the place of SIGKILL within this process."""
+
+
+class Table:
+    """A sink's table, as another program sees it."""
+
+    def __init__(self, kind, folder, name):
+        self.kind, self.path, self.name = kind, folder / name, name
+
+    def sink(self, key=None):
+        match self.kind:
+            case "duckdb":
+                return DuckDB(self.path, "t", key)
+            case "parquet":
+                return Parquet(self.path)
+        sink = Delta(str(self.path), key) if self.kind == "delta" else Iceberg(f"shop.{self.name}", key)
+        sink.pause_s = 0.0
+        return sink
+
+    def _opened(self):
+        from deltalake import DeltaTable
+        from pyiceberg.catalog import load_catalog
+
+        return DeltaTable(self.path) if self.kind == "delta" else load_catalog().load_table(f"shop.{self.name}")
+
+    def _sql(self, statement):
+        with duckdb.connect(self.path) as database:
+            return database.execute(statement).fetchall()
+
+    def rows(self):
+        if self.kind in ("duckdb", "parquet"):
+            found = (
+                self._sql("FROM t") if self.kind == "duckdb" else duckdb.sql(f"FROM '{self.path}/*.parquet'").fetchall()
+            )
+            return sorted(found)
+        table = (
+            self._opened().to_pyarrow_table(engine="datafusion")
+            if self.kind == "delta"
+            else self._opened().scan().to_arrow()
+        )
+        return sorted(tuple(row.values()) for row in table.to_pylist())
+
+    def drop(self):
+        if self.kind == "duckdb":
+            self._sql("DROP TABLE t")
+        elif self.kind == "iceberg":
+            self._opened().catalog.drop_table(f"shop.{self.name}")
+        else:
+            shutil.rmtree(self.path)
+
+    def empty(self):
+        self._sql("TRUNCATE t") if self.kind == "duckdb" else self._opened().delete()
+
+
+class Shop:
+    def __init__(self, client, folder):
+        self.client, self.folder, self.name, self.reports = client, folder, f"repairs{next(_numbers)}", []
+        self._ids = count()
+
+    def table(self, kind="duckdb", name="results"):
+        return Table(kind, self.folder, name)
+
+    async def order(self, *orders):
+        """Publishes each order one minute after the one before."""
+        rows = [
+            {"id": (id := next(self._ids)), "shop": shop, "price": price, "at": f"2025-01-01T00:{id:02}:30Z"}
+            for shop, price in orders
+        ]
+        async with self.client.producer(self.name) as producer:
+            await producer.send_many([json.dumps(row).encode() for row in rows])
+
+    def pipeline(self, query=None, sink=None, columns=None, **options):
+        pipeline = Pipeline(self.name)
+        pipeline.stream(self.name, name="orders", time="at", columns=columns)
+        if query:
+            pipeline.sql(query, to=sink, name="step", **options)
+        return pipeline
+
+    async def run(self, pipeline, **options):
+        self.reports.clear()
+        await PipelineRun(self.client, pipeline, wait=False, report=self.reports.append, **options).run()
+
+    async def expire(self):
+        await self.client.admin.topics.policy(self.name, retention=0)
+        await self.client.admin.topics.split(self.name)
+
+        async def is_whole():
+            shards = (await self.client.admin.topics.describe(self.name)).shards
+            return any(one.start_offset == 0 < one.end_offset for one in shards)
+
+        async with asyncio.timeout(PATIENCE_S):
+            while await is_whole():  # noqa: ASYNC110
+                await asyncio.sleep(0.2)
+
+    def said(self, words):
+        return sum(words in line for line in self.reports)
+
+
+@pytest.fixture(scope="module")
+def server():
+    with standalone() as address:
+        yield address
+
+
+@pytest.fixture
+async def shop(server, monkeypatch, tmp_path):
+    monkeypatch.setattr(instance, "IDLE_S", 0.05)
+    monkeypatch.setattr(runner, "STANDBY_S", 0.02)
+    async with connect(server, timeout=PATIENCE_S) as client:
+        shop = Shop(client, tmp_path)
+        await shop.order(("a", 3), ("b", 7), ("a", 1))
+        await client.admin.topics.policy(shop.name, retention=3600)
+        yield shop
+
+
+@pytest.fixture(params=["duckdb", "delta", "iceberg"])
+def table(request, shop, monkeypatch, tmp_path):
+    if request.param == "iceberg":
+        from pyiceberg.catalog import load_catalog
+
+        options = {"uri": f"sqlite:///{tmp_path}/catalog.db", "warehouse": f"file://{tmp_path}"}
+        monkeypatch.setattr("pyiceberg.catalog.load_catalog", lambda: load_catalog("default", **options))
+    return shop.table(request.param)
+
+
+async def test_a_running_pipeline_fills_a_dropped_table_and_reports_an_emptied_one(shop, table):
+    async def until(condition):
+        async with asyncio.timeout(PATIENCE_S):
+            while not condition():
+                assert not running.done(), running.exception()
+                await asyncio.sleep(0.05)
+
+    await shop.run(pipeline := shop.pipeline(TOTALS, table.sink()))
+    run = PipelineRun(shop.client, pipeline, report=shop.reports.append)
+    running = asyncio.create_task(run.run())
+    await until(lambda: shop.said("is running") == 2)
+    table.drop()
+    await shop.order(("c", 5))
+    await until(lambda: shop.said("is running") == 3 and not run.statistics.pending_results)
+    assert (table.rows(), shop.said("step is rebuilt: its table is missing")) == ([("a", 4), ("b", 7), ("c", 5)], 1)
+    table.empty()
+    await shop.order(("c", 1))
+    await until(lambda: shop.said("run the pipeline with --rebuild step"))
+    run.stop()
+    await running
+    await shop.run(pipeline, rebuild=["step"])
+    assert table.rows() == [("a", 4), ("b", 7), ("c", 6)]
+
+
+async def test_a_sum_of_decimals_can_be_edited_into_an_average(shop, table):
+    for function in ("sum", "avg"):
+        query = f"SELECT 1 AS id, {function}(price) AS price FROM orders"
+        await shop.run(shop.pipeline(query, table.sink("id"), {"price": "DECIMAL(9,2)"}))
+    assert table.rows() == [(1, pytest.approx(11 / 3))]
+
+
+async def test_another_key_needs_only_a_dropped_table(shop):
+    def pipeline(columns):
+        found = shop.pipeline(f"SELECT {columns}, count(*) AS n FROM orders GROUP BY ALL", totals.sink())
+        found.sql("SELECT id FROM orders", to=archive.sink())
+        return found
+
+    totals, archive = shop.table(), shop.table(name="archive")
+    await shop.run(pipeline("shop"))
+    with pytest.raises(InvalidArgument, match="drop the table, which the next start then rebuilds"):
+        await shop.run(pipeline("shop, price"))
+    totals.drop()
+    plan, _ = await preview_pipeline(shop.client, pipeline("shop, price"))
+    assert [str(one.action) for one in plan.steps.values()] == ["is rebuilt", "continues"]
+    await shop.run(pipeline("shop, price"))
+    assert (totals.rows(), archive.rows()) == ([("a", 1, 1), ("a", 3, 1), ("b", 7, 1)], [(0,), (1,), (2,)])
+
+
+@pytest.mark.parametrize("key", ["id", None])
+async def test_a_rebuild_is_completed_once_wherever_the_process_is_killed(shop, monkeypatch, key):
+    async def killing(log):
+        await commit(log)
+        if next(commits) == last:
+            raise Killed
+
+    table, commit = shop.table(), PipelineLog.commit
+    await shop.run(pipeline := shop.pipeline("SELECT id FROM orders", table.sink(key)))
+    for last in range(1, 4):
+        table.drop()
+        commits, options = count(1), {} if key else {"rebuild": ["step"]}
+        with monkeypatch.context() as patch, suppress(Killed):
+            patch.setattr(PipelineLog, "commit", killing)
+            await shop.run(pipeline, **options)
+        try:
+            await shop.run(pipeline, **options)
+        except InvalidArgument as error:
+            assert "still has rows" in str(error)  # noqa: PT017
+        assert table.rows() == [(0,), (1,), (2,)], last
+
+
+def with_points(shop, table, rate):
+    def points(price: int) -> int:
+        return price * rate
+
+    found = shop.pipeline()
+    found.function(points)
+    found.sql(TOTALS.replace("(price)", "(points(price))"), to=table.sink(), name="step")
+    return found
+
+
+@pytest.mark.long
+async def test_without_its_input_a_dropped_table_stops_the_pipeline_and_a_constant_does_not(shop):
+    pipeline = partial(with_points, shop, table := shop.table())
+    await shop.run(pipeline(1))
+    await shop.expire()
+    await shop.run(pipeline(2))
+    assert shop.said("uses a constant or helper that has changed, which applies only to new rows") == 1
+    table.drop()
+    with pytest.raises(InvalidArgument, match=r"its table is missing.*were deleted.*--no-rebuild step"):
+        await shop.run(pipeline(2))
+    await shop.run(pipeline(2), no_rebuild=["step"])
+    assert shop.said("its table is missing, and gets only the step's new results") == 1
+    await shop.order(("c", 1))
+    await shop.run(pipeline(2))
+    assert table.rows() == [("c", 2)]
+
+
+@pytest.mark.parametrize("kind", ["duckdb", "parquet"])
+async def test_appended_results_are_rebuilt_on_request_into_a_table_without_rows(shop, kind):
+    table = shop.table(kind)
+    await shop.run(shop.pipeline("SELECT price FROM orders", table.sink()))
+    await shop.run(edited := shop.pipeline("SELECT 2 * price AS price FROM orders", table.sink()))
+    assert shop.said("drop its table and pass --rebuild step") == 1
+    with pytest.raises(InvalidArgument, match="still has rows"):
+        await shop.run(edited, rebuild=["step"])
+    with pytest.raises(InvalidArgument, match="use one of step"):
+        await shop.run(edited, rebuild=["stpe"])
+    table.drop()
+    await shop.run(edited)
+    assert shop.said("has no results 1 to 3") == 1
+    await shop.order(("c", 5))
+    await shop.run(edited, rebuild=["step"])
+    assert (table.rows(), shop.said("has no results")) == ([(2,), (6,), (10,), (14,)], 0)
+
+
+async def test_a_topic_never_gets_appended_results_twice(shop):
+    await shop.run(pipeline := shop.pipeline("FROM orders", f"{shop.name}-copy"))
+    with pytest.raises(InvalidArgument, match="each result twice"):
+        await shop.run(pipeline, rebuild=["step"])
+
+
+@pytest.mark.parametrize("key", ["minute", None])
+async def test_closed_windows_are_rebuilt_and_open_ones_continue(shop, key):
+    def pipeline(factor):
+        query = f"SELECT minute(window_start) AS minute, {factor} * sum(price) AS spent FROM orders GROUP BY ALL"
+        return shop.pipeline(query, table.sink(key), every="2 minutes")
+
+    table = shop.table()
+    await shop.client.admin.topics.split(shop.name)
+    await shop.order(("a", 2), ("a", 4))
+    await shop.run(pipeline(1), close_windows=True)
+    await shop.order(("late", 100), ("a", 5))
+    await shop.run(pipeline(1))
+    assert table.rows() == [(0, 10), (2, 3), (4, 4)]
+    table.drop()
+    await shop.run(pipeline(10), rebuild=[] if key else ["step"])
+    assert table.rows() == [(0, 100), (2, 30), (4, 1040)]  # The row was late only because its window was forced.
+    await shop.order(("a", 1))
+    await shop.run(pipeline(10), close_windows=True)
+    assert table.rows()[3:] == [(6, 60)]
+
+
+async def test_a_function_is_called_again_only_on_request(shop):
+    table, pipeline, calls = shop.table(), Pipeline(shop.name), Counter()
+
+    @pipeline.each(shop.name, to=table.sink("shop"))
+    def newest(order):
+        calls[order["id"]] += 1
+        return {"shop": order["shop"], "price": order["price"]}
+
+    await shop.run(pipeline)
+    table.drop()
+    await shop.run(pipeline)
+    assert (shop.said("run the pipeline with --rebuild newest"), calls.total()) == (1, 3)
+    await shop.run(pipeline, rebuild=["newest"])
+    assert table.rows() == [("a", 1), ("b", 7)]
+
+
+async def test_an_edited_constant_rebuilds_the_query_that_reads_it(shop):
+    table = shop.table()
+    for rate, rebuilds in ((1, 0), (10, 1), (10, 0)):
+        await shop.run(with_points(shop, table, rate))
+        assert (table.rows(), shop.said("is rebuilt")) == ([("a", 4 * rate), ("b", 7 * rate)], rebuilds)
+
+
+async def test_try_cast_brings_back_the_dead_letters_of_a_stream(shop):
+    table = shop.table()
+    for cast in ("CAST", "TRY_CAST"):
+        query = f"SELECT shop, count(*) AS n, sum({cast}(if(id = 0, shop, '1') AS INT)) AS s FROM orders GROUP BY ALL"
+        await shop.run(shop.pipeline(query, table.sink(), errors="dead-letter"))
+    assert table.rows() == [("a", 2, 1), ("b", 1, 1)]
