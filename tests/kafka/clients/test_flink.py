@@ -43,7 +43,9 @@ async def test_the_query_of_the_manual_reads_the_table_that_is_printed_for_it(bo
     async with native.producer("visits") as producer:
         await producer.send_many([line.encode() for line in rows.splitlines() if line.startswith("{")])
     described = await describe_topic(native, "visits")
-    (tmp_path / "views.sql").write_text(flink_table(described, "visited_at", bootstrap, checks_fields=True) + query)
+    (tmp_path / "views.sql").write_text(
+        flink_table(described, "visited_at", bootstrap, checks_fields=True) + "\n" + query
+    )
     opened = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "util")]
     program = PROGRAM.parent / "FlinkQuery.java"
     command = ("java", "-Xmx900m", *opened, "-cp", f"{fetching.jars(*FLINK_SQL)}/*", program, tmp_path / "views.sql")

@@ -145,7 +145,7 @@ async def shop(server, monkeypatch, tmp_path):
         yield shop
 
 
-@pytest.fixture(params=["duckdb", "delta", "iceberg"])
+@pytest.fixture(params=["duckdb", "delta", pytest.param("iceberg", marks=pytest.mark.long)])
 def table(request, shop, monkeypatch, tmp_path):
     if request.param == "iceberg":
         from pyiceberg.catalog import load_catalog
@@ -203,6 +203,7 @@ async def test_another_key_needs_only_a_dropped_table(shop):
     assert (totals.rows(), archive.rows()) == ([("a", 1, 1), ("a", 3, 1), ("b", 7, 1)], [(0,), (1,), (2,)])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", ["id", None])
 async def test_a_rebuild_is_completed_once_wherever_the_process_is_killed(shop, monkeypatch, key):
     async def killing(log):
