@@ -22,6 +22,7 @@ from simulation.features.kafka import Kafka
 from simulation.features.leases import Leases
 from simulation.features.pulsar import Pulsar
 from simulation.features.quotas import Quotas
+from simulation.features.rebuild import Rebuild
 from simulation.features.recreation import Recreation
 from simulation.features.resharding import Resharding
 from simulation.features.schedules import Schedules
@@ -68,6 +69,7 @@ FEATURES: dict[str, type[Feature]] = {
         Recreation,
         Accusations,
         Detection,
+        Rebuild,
     )
 }
 """A run calls its features in this order, so each comes after those that it needs."""
@@ -130,6 +132,10 @@ EXCLUDED = {
             for name in ("shared", "geo-drills", "balancing", "availability", "detection-drills", "races")
         ],
         "this workload has a cluster of its own",
+    ),
+    **dict.fromkeys(
+        [("rebuild", name) for name in ("geo", "geo-drills", "races", "balancing", "availability", "detection-drills")],
+        "its operator does not expect a rebuild",
     ),
     **dict.fromkeys(combinations(TRANSITIONS, 2), "a run has one transition"),
 }

@@ -78,6 +78,16 @@ class MetadataServer:
         self.rng = random.Random(seed)
         self.boundaries: Boundaries | None = None
         self.moments: Moments | None = None
+        self.is_lost = False
+        self.lagging: set[str] = set()
+        """The processes whose watches deliver nothing, although their leases are renewed."""
+        self.applied: list[tuple[int, str, Sequence[Operation]]] | None = None
+        """If it is a list, it receives the revision, the process and the operations of each transaction."""
+
+    def replace(self, store: MemoryStore) -> None:
+        """Puts another store in place of the lost one. Calls of earlier processes never reach it."""
+        self.store, self.is_lost, self.lagging = store, False, set()
+        self.faults.stale.clear()
 
     def fall_behind(self, name: str, prefix: str) -> None:
         """From now on this process reads these keys as they are at this moment."""
@@ -110,6 +120,7 @@ class SimulatedMetadata:
         self._network = server.network
         self._process = process
         self._closed = False
+        self._first_store = server.store
         self._reads = Batcher(self._read_one, self._read_all, AnyRequests)
         self._txns = Batcher(self._txn_one, self._send_batch, IndependentTxns)
 
@@ -161,6 +172,8 @@ class SimulatedMetadata:
         result = await self._server.store.txn(compares, operations)
         if result.succeeded and self._server.moments is not None:
             self._server.moments.reached(self._process.name, operations, applied=True)
+        if result.succeeded and self._server.applied is not None:
+            self._server.applied.append((result.revision, self._process.name, operations))
         if result.succeeded and self._server.boundaries is not None:
             self._server.boundaries.applied(self._process.name, operations)
         return result
@@ -217,6 +230,8 @@ class SimulatedMetadata:
         self, name: str, what: object, work: Callable[[], Coroutine[Any, Any, T]], response: asyncio.Future[T]
     ) -> None:
         server = self._server
+        if server.is_lost or (server.applied is not None and server.store is not self._first_store):
+            return
 
         def performed(result: T | None, error: Exception | None) -> None:
             succeeded = result.succeeded if isinstance(result, TxnResult) else error is None
@@ -282,7 +297,7 @@ class SimulatedWatch:
     # At the store.
 
     def _begin(self, prefix: str, from_revision: int) -> None:
-        if self._far_end is None:
+        if self._far_end is None and not self._server.is_lost:
             self._far_end = self._server.store.watch(prefix, from_revision=from_revision)
             asyncio.get_running_loop().create_task(self._forward(), name=f"watch {prefix}")
 
@@ -293,12 +308,14 @@ class SimulatedWatch:
             self._far_end.end()
 
     async def _forward(self) -> None:
-        server = self._server
+        server, store = self._server, self._server.store
         async for event in self._far_end:
             if isinstance(event, Changes) and server.rng.random() < server.faults.reset:
                 event = Reset()
-            while self._process.name in server.faults.behind:  # noqa: ASYNC110  # waiting costs nothing
+            while self._process.name in server.faults.behind | server.lagging:  # noqa: ASYNC110  # it costs nothing
                 await asyncio.sleep(LOOK_S)
+            if server.is_lost or (server.applied is not None and server.store is not store):
+                return
             self._pipe.send(self._arrived, event)
             if isinstance(event, Reset):
                 self._far_end.end()

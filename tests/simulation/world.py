@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,11 +30,13 @@ from simulation.rpc import Listeners, SimulatedChannel, SimulatedRpc, server_at
 from simulation.transcript import Transcript
 
 from magnetar.bookie.bookie import Bookie
+from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.broker.broker import Broker
 from magnetar.broker_api.api import ProtocolHandler
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.client.client import Client
+from magnetar.ledger.barrier import BarrierStore
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.ledger.transport.probe import keep_confirming
 from magnetar.managed_log.cursors.cursor import Cursor
@@ -41,6 +44,7 @@ from magnetar.managed_log.settings import LogSettings
 from magnetar.managed_log.tier_access import TierSettings
 from magnetar.metadata.cluster.instance import join_cluster
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import METADATA_COPY
 from magnetar.metadata.model.records import BookieRegistration, Drained, PlacementPolicy, Policy, RackMode
 from magnetar.metadata.store import MetadataError
 from magnetar.node.registration import IdInUse
@@ -84,6 +88,8 @@ class Shape:
     gc_interval_s: float = 10.0
     rest_after_s: float = 3600.0
     trim_interval_s: float = 5.0
+    has_copies: bool = False
+    """Whether bookies copy the metadata and brokers wait for those copies, which slows a run down."""
     has_peer: bool = False
     """Whether the run has a second cluster of the same shape."""
 
@@ -133,6 +139,7 @@ class World:
         self.rng = random.Random(f"world {seed}")
         self.hosts: dict[str, Host] = {}
         self.disks: dict[str, SimulatedDisk] = {}
+        self.copies: dict[str, MemoryCopyStore] = defaultdict(MemoryCopyStore)
         self.clients: dict[str, Process] = {}
         self._registries: list[CollectorRegistry] = []
         self._gone: dict[Process, asyncio.Future[None]] = {}
@@ -398,6 +405,7 @@ class World:
             crash=lambda message: self._die(name, process, message),
             open_store=disk.open,
             lock=NoLock,
+            copy=self.copies[name] if shape.has_copies else None,
         )
         self.reachable.handlers[name] = (process, bookie.handlers)
         return bookie if self.with_workers is None else await self.with_workers(name, process, bookie)
@@ -423,6 +431,9 @@ class World:
             rng=random.Random(f"directory {name} {self.seed} {self.loop.time()}"),
         )
         await directory.start()
+        if shape.has_copies:
+            metadata = BarrierStore(metadata, self.keyspace, directory, shape.ack_quorum, {METADATA_COPY})
+            await metadata.start()
         settings = BrokerSettings(
             id=name,
             cluster=CLUSTER,

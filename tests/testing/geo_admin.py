@@ -9,6 +9,9 @@ from typing import Any
 import grpc.aio
 from google.protobuf.message_factory import GetMessageClass
 
+from magnetar.bookie.metadata_copy.rebuild_task import Options, Sources, rebuild
+from magnetar.bookie.metadata_copy.service import CopyService
+from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.metadata.cluster.backup_task import back_up, restore
 from magnetar.metadata.model.records import LinkState, TopicRecord
 from magnetar.metadata.store import Put, RangeResult
@@ -127,6 +130,20 @@ async def restore_backup(site: Site, past: MemoryStore) -> None:
     await back_up(Snapshot(), "test", file, version="1", now_us=site.now_us())
     await _stop_servers(site)
     await restore(site.store, file, now_us=site.now_us())
+    await _start_servers(site)
+
+
+async def rebuild_from_bookies(site: Site) -> None:
+    """Loses the site's metadata, rebuilds it from copies that its bookies make first, and restarts its servers."""
+    copies = {name: MemoryCopyStore() for name in site.bookies}
+    await site.clients.aclose()
+    await site.brokers.pop().stop()
+    for name, copy in copies.items():
+        await site.bookies[name].stop()
+        await (await site.start_bookie(name, copy=copy)).copy_follower.check_current()
+    await _stop_servers(site)
+    sources = Sources(list(copies), lambda name: CopyService(name, copies[name]), lambda _: "")
+    assert (await rebuild(site.store, sources, Options(has_servers=False), now_us=site.now_us())).is_exact
     await _start_servers(site)
 
 

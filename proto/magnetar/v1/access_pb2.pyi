@@ -100,10 +100,12 @@ class ChangeGrantRequest(_message.Message):
     def __init__(self, grant: _Optional[_Union[Grant, _Mapping]] = ..., revoke: bool = ..., dry_run: bool = ...) -> None: ...
 
 class ChangeGrantResponse(_message.Message):
-    __slots__ = ("grants",)
+    __slots__ = ("grants", "warning")
     GRANTS_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
-    def __init__(self, grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ...) -> None: ...
+    warning: str
+    def __init__(self, grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., warning: _Optional[str] = ...) -> None: ...
 
 class ListGrantsRequest(_message.Message):
     __slots__ = ("principal", "topic", "granted_by", "after", "limit")
@@ -158,12 +160,14 @@ class ConfigureAccessRequest(_message.Message):
     def __init__(self, mode: _Optional[_Union[AccessMode, str]] = ..., dry_run: bool = ...) -> None: ...
 
 class ConfigureAccessResponse(_message.Message):
-    __slots__ = ("mode", "obstacles")
+    __slots__ = ("mode", "obstacles", "warning")
     MODE_FIELD_NUMBER: _ClassVar[int]
     OBSTACLES_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
     mode: AccessMode
     obstacles: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, mode: _Optional[_Union[AccessMode, str]] = ..., obstacles: _Optional[_Iterable[str]] = ...) -> None: ...
+    warning: str
+    def __init__(self, mode: _Optional[_Union[AccessMode, str]] = ..., obstacles: _Optional[_Iterable[str]] = ..., warning: _Optional[str] = ...) -> None: ...
 
 class CreateTokenRequest(_message.Message):
     __slots__ = ("name", "expires_us", "dry_run")
@@ -202,10 +206,12 @@ class RevokeTokenRequest(_message.Message):
     def __init__(self, token_id: _Optional[str] = ..., dry_run: bool = ...) -> None: ...
 
 class RevokeTokenResponse(_message.Message):
-    __slots__ = ("token",)
+    __slots__ = ("token", "warning")
     TOKEN_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
     token: Token
-    def __init__(self, token: _Optional[_Union[Token, _Mapping]] = ...) -> None: ...
+    warning: str
+    def __init__(self, token: _Optional[_Union[Token, _Mapping]] = ..., warning: _Optional[str] = ...) -> None: ...
 
 class WhoAmIRequest(_message.Message):
     __slots__ = ()

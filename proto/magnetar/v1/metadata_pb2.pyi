@@ -225,7 +225,7 @@ class TimestampBounds(_message.Message):
     def __init__(self, max_ms: _Optional[int] = ..., ahead_ms: _Optional[int] = ...) -> None: ...
 
 class ShardRecord(_message.Message):
-    __slots__ = ("shard_id", "topic", "state", "epoch", "owner", "first_slot", "last_slot", "parents", "start_offset", "segments", "first_page", "pages", "next_ledger", "cursor_ledger", "next_cursor", "inline_cursors", "created_us", "floor_time_us", "kept_from", "lost_ends", "restored_ends", "merged_at", "compaction", "archive", "exclusive_epoch", "exclusive", "added")
+    __slots__ = ("shard_id", "topic", "state", "epoch", "owner", "first_slot", "last_slot", "parents", "start_offset", "segments", "first_page", "pages", "next_ledger", "cursor_ledger", "next_cursor", "inline_cursors", "created_us", "floor_time_us", "kept_from", "lost_ends", "restored_ends", "kept_ends", "merged_at", "compaction", "archive", "exclusive_epoch", "exclusive", "added")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -247,6 +247,7 @@ class ShardRecord(_message.Message):
     KEPT_FROM_FIELD_NUMBER: _ClassVar[int]
     LOST_ENDS_FIELD_NUMBER: _ClassVar[int]
     RESTORED_ENDS_FIELD_NUMBER: _ClassVar[int]
+    KEPT_ENDS_FIELD_NUMBER: _ClassVar[int]
     MERGED_AT_FIELD_NUMBER: _ClassVar[int]
     COMPACTION_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
@@ -274,13 +275,14 @@ class ShardRecord(_message.Message):
     kept_from: int
     lost_ends: int
     restored_ends: _containers.RepeatedCompositeFieldContainer[RestoredEnd]
+    kept_ends: int
     merged_at: int
     compaction: CompactionState
     archive: ArchiveRange
     exclusive_epoch: int
     exclusive: bool
     added: bool
-    def __init__(self, shard_id: _Optional[int] = ..., topic: _Optional[str] = ..., state: _Optional[_Union[ShardState, str]] = ..., epoch: _Optional[int] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., parents: _Optional[_Iterable[int]] = ..., start_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., first_page: _Optional[int] = ..., pages: _Optional[int] = ..., next_ledger: _Optional[int] = ..., cursor_ledger: _Optional[int] = ..., next_cursor: _Optional[int] = ..., inline_cursors: _Optional[bytes] = ..., created_us: _Optional[int] = ..., floor_time_us: _Optional[int] = ..., kept_from: _Optional[int] = ..., lost_ends: _Optional[int] = ..., restored_ends: _Optional[_Iterable[_Union[RestoredEnd, _Mapping]]] = ..., merged_at: _Optional[int] = ..., compaction: _Optional[_Union[CompactionState, _Mapping]] = ..., archive: _Optional[_Union[ArchiveRange, _Mapping]] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ..., added: bool = ...) -> None: ...
+    def __init__(self, shard_id: _Optional[int] = ..., topic: _Optional[str] = ..., state: _Optional[_Union[ShardState, str]] = ..., epoch: _Optional[int] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., parents: _Optional[_Iterable[int]] = ..., start_offset: _Optional[int] = ..., segments: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., first_page: _Optional[int] = ..., pages: _Optional[int] = ..., next_ledger: _Optional[int] = ..., cursor_ledger: _Optional[int] = ..., next_cursor: _Optional[int] = ..., inline_cursors: _Optional[bytes] = ..., created_us: _Optional[int] = ..., floor_time_us: _Optional[int] = ..., kept_from: _Optional[int] = ..., lost_ends: _Optional[int] = ..., restored_ends: _Optional[_Iterable[_Union[RestoredEnd, _Mapping]]] = ..., kept_ends: _Optional[int] = ..., merged_at: _Optional[int] = ..., compaction: _Optional[_Union[CompactionState, _Mapping]] = ..., archive: _Optional[_Union[ArchiveRange, _Mapping]] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ..., added: bool = ...) -> None: ...
 
 class RestoredEnd(_message.Message):
     __slots__ = ("skips", "offset")

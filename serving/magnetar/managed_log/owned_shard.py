@@ -501,6 +501,7 @@ class OwnedShard:
         """Stops all activity but lets the change in progress finish, so that the caller can keep using `metadata`."""
         if self.released is None:
             self._end(released)
+            self.metadata.confirms_nothing = True
             await self.metadata.update(lambda: None)
             self._cancel_tasks()
 

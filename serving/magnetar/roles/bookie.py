@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry
 
@@ -14,6 +16,7 @@ from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.bookie.storage.failure_file import check_no_failure, noting
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.metadata.cluster.access_mode import FollowedMode
+from magnetar.metadata.cluster.restore_watch import RestoreWatch
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Authorizer, certificates_only
@@ -24,8 +27,12 @@ from magnetar.repair.reachability import Reachability
 from magnetar.repair.workers import RepairWorkers
 from magnetar.roles.connections import bookie_directory
 from magnetar.roles.own_certificate import own_certificate
-from magnetar.roles.process import Ready, RoleError, join, run_role, start_http
+from magnetar.roles.process import Ready, RoleError, join, replacement_of, run_role, start_http
 from magnetar.roles.segment_lifetimes import segment_lifetimes
+from magnetar.roles.waiting_bookie import Waiting, wait_for_rebuild
+
+if TYPE_CHECKING:
+    from magnetar.node.tls import ServerCertificate
 
 
 def run_bookie(settings: BookieSettings, on_ready: Callable[[Ready], None], repair_bookie: str | None = None) -> None:
@@ -39,13 +46,15 @@ def run_bookie(settings: BookieSettings, on_ready: Callable[[Ready], None], repa
         RoleError: The bookie cannot start. Everything has been stopped.
     """
 
+    restores = RestoreWatch()
+
     async def start(parts: Stack) -> Ready:
-        return await _start(settings, repair_bookie, parts)
+        return await _start(settings, repair_bookie, parts, restores)
 
-    run_role(settings, start, on_ready, (BookieStartError,))
+    run_role(settings, start, on_ready, (BookieStartError,), restores.until_restored)
 
 
-async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Stack) -> Ready:
+async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Stack, restores: RestoreWatch) -> Ready:
     if repair_bookie not in (None, settings.id):
         raise RoleError(
             f"--repair-bookie names another bookie: give it the id of the bookie that you start (id=`{settings.id}` "
@@ -58,12 +67,14 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
     started: list[Bookie] = []
     repairing: list[RepairWorkers] = []
 
+    waiting = Waiting(f"bookie {settings.id} is starting")
+
     def problems() -> list[str]:
-        return started[0].problems() if started else [f"bookie {settings.id} is starting"]
+        return started[0].problems() if started else [waiting.reason]
 
     def rollout_problems() -> list[str]:
         if not repairing:
-            return [f"bookie {settings.id} is starting"]
+            return [waiting.reason]
         gaps = ["the bookie lost entries and has not yet determined which ones"] if started[0].unknown_below else []
         return [*started[0].rollout_problems(), *gaps, *repairing[0].replicator.rollout_problems()]
 
@@ -76,13 +87,12 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
         problems,
         parts,
         context,
-        lambda: any(mode.is_enforced for mode in modes),
+        lambda: modes[0].is_enforced if modes else waiting.is_enforced,
         rollout_problems=rollout_problems,
     )
     tls = None if certificate is None else certificate.channel_tls
-    store, keyspace = await join(settings, parts, tls)
-    if repair_bookie is not None and await store.get(keyspace.cookie(repair_bookie)) is None:
-        raise RoleError(f"there is no bookie {repair_bookie} to repair: start it without --repair-bookie")
+    store, keyspace = await _join(settings, repair_bookie, parts, certificate, waiting)
+    await restores.start(store, keyspace, replacement_of(store, settings, tls))
     modes.append(FollowedMode(store, keyspace))
     authorizer = await _authorizer(settings.cluster, modes[0], parts)
     copy = RocksCopyStore(settings.data_dir)
@@ -113,6 +123,24 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
     repairing.append(workers)
     parts.push("repair", workers.stop)
     return Ready("bookie", settings.id, bookie.address, http, settings.cluster, is_enforced=modes[0].is_enforced)
+
+
+async def _join(
+    settings: BookieSettings,
+    repair_bookie: str | None,
+    parts: Stack,
+    certificate: ServerCertificate | None,
+    waiting: Waiting,
+) -> tuple[MetadataStore, Keyspace]:
+    """Joins the cluster. A bookie that has run before never creates one, and waits if its cluster is lost."""
+    has_run = os.path.isdir(settings.data_dir / "store")  # noqa: ASYNC240
+    tls = None if certificate is None else certificate.channel_tls
+    store, keyspace = await join(settings, parts, tls, may_create=not has_run)
+    if has_run:
+        await wait_for_rebuild(settings, store, keyspace, certificate, waiting)
+    if repair_bookie is not None and await store.get(keyspace.cookie(repair_bookie)) is None:
+        raise RoleError(f"there is no bookie {repair_bookie} to repair: start it without --repair-bookie")
+    return store, keyspace
 
 
 async def follow_reachability(bookie: Bookie, store: MetadataStore, keyspace: Keyspace) -> Reachability:

@@ -10,8 +10,12 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.broker.broker import Broker
 from magnetar.http_api.schemas import SchemaRest
+from magnetar.ledger.barrier import BarrierStore
+from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.transport.probe import keep_confirming
+from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.cluster.last_seen import LastSeenRecords
+from magnetar.metadata.cluster.restore_watch import RestoreWatch
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
@@ -24,7 +28,7 @@ from magnetar.roles.identity_provider import identity_provider
 from magnetar.roles.last_seen import keep_last_seen
 from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
 from magnetar.roles.own_certificate import own_certificate
-from magnetar.roles.process import Ready, join, run_role, start_http, with_cluster_defaults
+from magnetar.roles.process import Ready, join, replacement_of, run_role, start_http, with_cluster_defaults
 from magnetar.runtime.supervisor import Supervisor
 
 if TYPE_CHECKING:
@@ -36,13 +40,15 @@ if TYPE_CHECKING:
 def run_broker(settings: BrokerSettings, on_ready: Callable[[Ready], None]) -> None:
     """Runs a broker until SIGINT or SIGTERM. If the broker cannot start, stops everything and raises RoleError."""
 
+    restores = RestoreWatch()
+
     async def start(parts: Stack) -> Ready:
-        return await _start(settings, parts)
+        return await _start(settings, parts, restores)
 
-    run_role(settings, start, on_ready, (AuditFileError,))
+    run_role(settings, start, on_ready, (AuditFileError,), restores.until_restored)
 
 
-async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
+async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch) -> Ready:
     registry = new_registry()
     started: list[Broker] = []
 
@@ -63,10 +69,12 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
     )
     tls = None if certificate is None else certificate.channel_tls
     store, keyspace = await join(settings, parts, tls)
+    await restores.start(store, keyspace, replacement_of(store, settings, tls))
     settings = await with_cluster_defaults(settings, store, keyspace)
     directory = await bookie_directory(
         settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None
     )
+    store = await with_barrier(settings, store, keyspace, directory, parts)
     kafka = kafka_server(settings, store, keyspace, registry, certificate)
     pulsar = pulsar_server(settings, registry, certificate)
     broker = await Broker.start(
@@ -101,6 +109,20 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
         broker.access.mode is AccessMode.ENFORCE,
         "" if pulsar is None else pulsar.address,
     )
+
+
+async def with_barrier(
+    settings: BrokerSettings, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, parts: Stack
+) -> MetadataStore:
+    """Returns the store through which a broker waits until bookies have copied its changes."""
+    features = EnabledFeatures(store, keyspace, lambda: None)
+    await features.read()
+    tasks = Supervisor(structlog.get_logger("magnetar.ledger"))
+    tasks.keep_running(features.follow, "follow the feature level")
+    parts.push_tasks("barrier", tasks)
+    copied = BarrierStore(store, keyspace, bookies, settings.ack_quorum, features)
+    await copied.start()
+    return copied
 
 
 def kafka_server(

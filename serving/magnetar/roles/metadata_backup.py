@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_endpoints import is_encrypted, parse_endpoints
@@ -17,15 +18,19 @@ from magnetar.metadata.backends.etcd_survivor import Survivor
 from magnetar.metadata.cluster import backup_task
 from magnetar.metadata.cluster.backup import BackupUnusable
 from magnetar.metadata.cluster.backup_task import Backup, BackupError
+from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.store import MetadataError, MetadataUnavailable
 from magnetar.node.logs import configure_logging
 from magnetar.node.settings import NAME_PATTERN
+from magnetar.rpc.channel import ChannelTls
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.runtime.waits import Wait, reporting
 from magnetar.v1.tier_pb2 import TierLocation
 
 __all__ = ["Backup", "BackupFailed", "EtcdUser", "back_up", "check", "restore"]
+
+T = TypeVar("T")
 
 
 class BackupFailed(Exception):
@@ -43,12 +48,12 @@ def back_up(file: Path, url: str, tls_dir: str, cluster: str, user: EtcdUser | N
         found = await backup_task.back_up(store, name, file, version=VERSION, now_us=wall_clock_us(), may_lag=may_lag)
         return replace(found, survivor=store.endpoint) if isinstance(store, Survivor) else found
 
-    return _run(url, tls_dir, user, work, without_quorum=work)
+    return run_with_store(url, tls_dir, user, work, without_quorum=work)
 
 
 def check(file: Path) -> Backup:
     """Verifies a backup by reading all of it. Raises BackupFailed."""
-    with _translating_errors():
+    with translating_errors():
         return backup_task.check_backup(file)
 
 
@@ -87,26 +92,31 @@ def restore(
         if not re.fullmatch(NAME_PATTERN, name):
             raise BackupFailed(f"this is not the id of a bookie; separate ids with commas: id=`{name}`")
     check(file)  # Check the file before waiting for the store.
-    return _run(url, tls_dir, user, work)
+    return run_with_store(url, tls_dir, user, work)
 
 
-def _run(
+def operator_tls(tls_dir: str) -> ChannelTls:
+    """Reads an operator's certificate. Raises BackupFailed."""
+    from magnetar.node.tls import TlsError, channel_tls_in
+
+    try:
+        return channel_tls_in(Path(tls_dir))
+    except TlsError as refused:
+        raise BackupFailed(str(refused)) from None
+
+
+def run_with_store(
     url: str,
     tls_dir: str,
     user: EtcdUser | None,
-    work: Callable[[EtcdMetadata], Awaitable[Backup]],
-    without_quorum: Callable[[Survivor], Awaitable[Backup]] | None = None,
-) -> Backup:
-    async def run() -> Backup:
-        tls = None
-        if tls_dir:
-            from magnetar.node.tls import TlsError, channel_tls_in
+    work: Callable[[EtcdMetadata], Awaitable[T]],
+    without_quorum: Callable[[Survivor], Awaitable[T]] | None = None,
+) -> T:
+    """Connects to the store and returns the result of `work`. Raises BackupFailed."""
 
-            try:
-                found = channel_tls_in(Path(tls_dir))
-            except TlsError as refused:
-                raise BackupFailed(str(refused)) from None
-            tls = lambda: found  # noqa: E731 - a function is what the store asks for
+    async def run() -> T:
+        found = operator_tls(tls_dir) if tls_dir else None
+        tls = None if found is None else lambda: found
         try:
             with reporting(lambda: Wait("a connection to the metadata store")):
                 store = await EtcdMetadata.open(url, tls=tls, user=user)
@@ -124,15 +134,15 @@ def _run(
             return await work(store)
 
     configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
-    with _translating_errors():
+    with translating_errors():
         return asyncio.run(run())
 
 
 @contextmanager
-def _translating_errors() -> Iterator[None]:
+def translating_errors() -> Iterator[None]:
     try:
         yield
-    except (BackupUnusable, BackupError, MetadataError) as refused:
+    except (BackupUnusable, BackupError, MetadataError, DamagedRecord) as refused:
         raise BackupFailed(str(refused)) from None
     except OSError as error:
         raise BackupFailed(f"{(error.strerror or str(error)).lower()} (file=`{error.filename}`)") from None

@@ -18,6 +18,7 @@ from magnetar.metadata.backends.etcd_channel import NoMetadataStore
 from magnetar.metadata.backends.etcd_login import EtcdUser
 from magnetar.metadata.cluster.access_mode import read_mode
 from magnetar.metadata.cluster.instance import isolates_tenants_by_default, join_cluster
+from magnetar.metadata.cluster.restore_watch import RESTORING, OpenReplacement
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
@@ -45,6 +46,7 @@ from magnetar.rpc.channel import ChannelTls
 __all__ = ["SETTINGS", "Ready", "RoleError", "SettingsError", "exposed", "load", "run_role"]
 
 METADATA_WAIT_S_MIN = 1.0
+RESTORED_STOP_S = 2.0
 NAME_ANOTHER = "set its address with --set metadata=etcd://HOST:PORT"
 
 SETTINGS: dict[str, type[Listening]] = {
@@ -117,6 +119,8 @@ def run_role(
             if ready is not None:
                 on_ready(ready)
                 broken = await unless_stopped(until_broken(), stop)
+                if broken == RESTORING:
+                    parts.stop_s = lambda: RESTORED_STOP_S  # There is no store in which shards could be handed off.
                 if broken is not None:
                     raise RoleError(broken)
         except expected as error:
@@ -204,7 +208,7 @@ def http_for_others(settings: Listening, port: int) -> str:
 
 
 async def join(
-    settings: Joining, parts: lifecycle.Stack, tls: Callable[[], ChannelTls] | None = None
+    settings: Joining, parts: lifecycle.Stack, tls: Callable[[], ChannelTls] | None = None, *, may_create: bool = True
 ) -> tuple[MetadataStore, Keyspace]:
     """Connects to the metadata store, and returns the store and this cluster's keyspace.
 
@@ -212,25 +216,37 @@ async def join(
     it holds another cluster.
     """
     keyspace = Keyspace(settings.cluster)
-    user = EtcdUser(settings.metadata_user, Path(settings.metadata_password_file)) if settings.metadata_user else None
     try:
-        open_s = max(settings.metadata_wait_s, METADATA_WAIT_S_MIN)
-        store = await EtcdMetadata.open(
-            settings.metadata, open_s=open_s, tls=tls, known_key=keyspace.instance(), user=user
-        )
+        store = await _open_store(settings, max(settings.metadata_wait_s, METADATA_WAIT_S_MIN), tls)
     except MetadataUnavailable as error:
         raise RoleError(f"{error}; start one with `magnetar metadata`, or {NAME_ANOTHER}") from None
     except NoMetadataStore as error:
         raise RoleError(f"{error}; {NAME_ANOTHER}") from None
     parts.push("metadata", store.close)
     is_secure = bool(settings.internal_listen)
-    await join_cluster(store, keyspace, new_cluster=settings.new_cluster, is_secure=is_secure)
+    await join_cluster(store, keyspace, new_cluster=settings.new_cluster, is_secure=is_secure, may_create=may_create)
     if not is_secure and await read_mode(store, keyspace) is AccessMode.ENFORCE:
         raise RoleError(
             "this cluster enforces access control, so its servers call each other only over TLS: set internal_listen "
             f"and tls_dir (cluster=`{settings.cluster}`)"
         )
     return store, keyspace
+
+
+async def _open_store(settings: Joining, open_s: float, tls: Callable[[], ChannelTls] | None) -> EtcdMetadata:
+    user = EtcdUser(settings.metadata_user, Path(settings.metadata_password_file)) if settings.metadata_user else None
+    known_key = Keyspace(settings.cluster).instance()
+    return await EtcdMetadata.open(settings.metadata, open_s=open_s, tls=tls, known_key=known_key, user=user)
+
+
+def replacement_of(store: MetadataStore, settings: Joining, tls: Callable[[], ChannelTls] | None) -> OpenReplacement:
+    """Returns the function with which a `RestoreWatch` reads a store that has replaced the one that `join` opened."""
+
+    async def open_replacement() -> MetadataStore | None:
+        may_be_replaced = isinstance(store, EtcdMetadata) and store.may_be_replaced
+        return await _open_store(settings, METADATA_WAIT_S_MIN, tls) if may_be_replaced else None
+
+    return open_replacement
 
 
 async def with_cluster_defaults(settings: BrokerSettings, store: MetadataStore, keyspace: Keyspace) -> BrokerSettings:

@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.metadata_copy.rocksdb import RocksCopyStore
-from magnetar.bookie.storage.cookies import OLD_METADATA, BookieStartError
+from magnetar.bookie.storage.cookies import LOST_METADATA, OLD_METADATA, BookieStartError
 from magnetar.broker.broker import Broker
 from magnetar.http_api.schemas import SchemaRest
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
@@ -39,7 +39,7 @@ from magnetar.node.settings_loading import SettingsError, assigned_values, make_
 from magnetar.node.telemetry import HttpServer, new_registry
 from magnetar.node.wording import number_of
 from magnetar.roles.bookie import repair_workers
-from magnetar.roles.broker import kafka_server, pulsar_server
+from magnetar.roles.broker import kafka_server, pulsar_server, with_barrier
 from magnetar.roles.errors import StandaloneError
 from magnetar.roles.identity_provider import identity_provider
 from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
@@ -157,7 +157,10 @@ def run_standalone(
                 if broken is not None:
                     raise StandaloneError(broken)
         except START_ERRORS as error:
-            raise StandaloneError(str(error).replace(OLD_METADATA, MIXED_DIRECTORY)) from None
+            lost = f"the metadata is lost: run `magnetar cluster restore --from-bookies {standalone.data_dir}`"
+            raise StandaloneError(
+                str(error).replace(OLD_METADATA, MIXED_DIRECTORY).replace(LOST_METADATA, lost)
+            ) from None
         finally:
             await parts.close_in_time()
 
@@ -228,11 +231,12 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
     security = await _security(standalone, store, keyspace, registry, parts)
     settings = await with_cluster_defaults(_broker_settings(standalone, count, security), store, keyspace)
     certificate = security.certificate if security else await own_certificate("broker", settings, registry, parts)
-    kafka = kafka_server(settings, store, keyspace, registry, certificate)
+    copied = await with_barrier(settings, store, keyspace, directory, parts)
+    kafka = kafka_server(settings, copied, keyspace, registry, certificate)
     pulsar = pulsar_server(settings, registry, certificate)
     broker = await Broker.start(
         settings,
-        store,
+        copied,
         keyspace,
         directory,
         registry=registry,

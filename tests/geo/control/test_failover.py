@@ -15,14 +15,26 @@ from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer
 from magnetar.metadata.model.records import LinkState
 from magnetar.metadata.store import Put
 from magnetar.node.rpc import RpcError, unavailable
-from magnetar.v1 import common_pb2
+from magnetar.v1 import common_pb2, geo_pb2
 from testing.broker_world import eventually
 from testing.faulty_store import hang_after, lose_reply
-from testing.geo_admin import add_peer, call, enable, paired, refused, restore_backup, roll_back, topic_when, until
+from testing.geo_admin import (
+    add_peer,
+    call,
+    enable,
+    paired,
+    rebuild_from_bookies,
+    refused,
+    restore_backup,
+    roll_back,
+    topic_when,
+    until,
+)
 from testing.geo_links import copied, numbers, open_shards, publish
 from testing.geo_subscriptions import BILLING, acknowledge, has_backlog, select, subscribe, trim
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 
+ACTIVE = {"mode": geo_pb2.GEO_MODE_ACTIVE_ACTIVE}
 PEERS = {"a": GeoPeer("b", "b", "/b"), "b": GeoPeer("a", "a", "/a")}
 STEPS = st.tuples(st.sampled_from("ab"), st.sampled_from(["fail over", "disable", "mode", "send", "receive"]))
 
@@ -180,6 +192,34 @@ async def test_a_restored_primary_that_is_kept_replaces_the_copy_of_the_standby(
     await copied(west, 3)
     assert await numbers(west) == [0, 1, 2]
     assert not (await east.broker.topics.read(TOPIC)).record.geo.is_diverged
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", [{}, ACTIVE], ids=["one-way", "active-active"])
+@pytest.mark.parametrize("rebuilt", ["east", "west"])
+async def test_a_rebuilt_cluster_keeps_its_messages_and_replicates_once_a_copy_is_chosen(regions, rebuilt, mode):
+    east, west = regions.east, regions.west
+    await enable(regions, **mode)
+    await publish(east, [0, 1])
+    await copied(west, 2)
+    await paired(regions)
+    site = getattr(regions, rebuilt)
+    await rebuild_from_bookies(site)
+    assert await numbers(site) == [0, 1]
+    assert "this cluster was restored" in (await call(site, "DescribeGeo")).peer_problem
+    if site is east:
+        await call(east, "FailOver", accept_loss=True)
+    await publish(east, [2])
+    await add_peer(site)
+    await eventually(lambda: not site.record().is_restored)
+    await until(lambda: topic_is_stopped(regions))
+    await call(west, "ReseedTopic", topic=TOPIC, accept_loss=True)
+    await copied(west, 3)
+    assert await numbers(west) == [0, 1, 2]
+
+
+async def topic_is_stopped(regions):
+    return any([(await site.broker.topics.read(TOPIC)).record.geo.conflict for site in (regions.east, regions.west)])
 
 
 async def test_a_topic_of_a_restored_cluster_that_the_peer_never_had_is_simply_copied(regions: Regions) -> None:

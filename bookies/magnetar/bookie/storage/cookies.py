@@ -61,6 +61,10 @@ _INCOMPLETE_BELOW = "limbo_floor"
 GAPS_KNOWN_BELOW = "gaps_known_below"
 """The keys of the records that the store keeps about the bookie itself."""
 
+LOST_METADATA = (
+    "the metadata store does not have this bookie's cluster, and the bookie has no usable copy of it: check the "
+    "setting `metadata`, or run `magnetar cluster restore` with a backup or with --from-bookies and another bookie"
+)
 OLD_METADATA = (
     "the metadata is older than this bookie's data, as after a return to a snapshot: stop all brokers and bookies, run "
     "`magnetar cluster backup`, and restore that file into an empty store with `magnetar cluster restore`"
@@ -107,6 +111,8 @@ async def establish_identity(
 async def _establish(
     entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str, is_reverted: bool
 ) -> Identity:
+    if _COOKIE in entries.meta and await metadata.get(keyspace.instance()) is None:
+        raise BookieStartError(LOST_METADATA)  # A new cluster in the store would block the restore.
     instance_id = await cluster_instance(metadata, keyspace)
     known = await metadata.get(keyspace.cookie(bookie_id))
     registered = None if known is None else decode_cookie(known.value)
@@ -142,7 +148,8 @@ def _check_instance(instance_id: str, local: Cookie | None, registered: Cookie |
         if cookie is not None and cookie.instance_id != instance_id:
             raise BookieStartError(
                 f"the cookie in the {source} belongs to another cluster: cookie=`{cookie.instance_id}` "
-                f"cluster=`{instance_id}`; use a metadata store and a data directory of the same cluster"
+                f"cluster=`{instance_id}`; use a metadata store and a data directory of the same cluster, or "
+                "`magnetar cluster restore` if the metadata was lost"
             )
 
 

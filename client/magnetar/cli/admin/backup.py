@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple, TypedDict
 
 import typer
 
@@ -12,6 +12,7 @@ from magnetar.cli.admin.archives import AllowHttpOption, EndpointOption, RegionO
 from magnetar.cli.framework.command import EXIT_ERROR, EXIT_USAGE, DryRunOption, Output, OutputOption, fail
 from magnetar.cli.framework.output import Size, emit_facts, emit_json, note
 from magnetar.cli.framework.waiting import WaitNotes
+from magnetar.cli.servers import rebuild
 from magnetar.cli.servers.role_process import needs_server
 from magnetar.runtime.waits import listening
 
@@ -23,7 +24,10 @@ MetadataOption = Annotated[
     str, typer.Option("--metadata", metavar="URL", help="URL of the metadata store, as in the servers' settings.")
 ]
 TlsOption = Annotated[
-    str, typer.Option("--tls-dir", metavar="DIR", help="For etcds://: directory with tls.crt, tls.key and ca.crt.")
+    str,
+    typer.Option(
+        "--tls-dir", metavar="DIR", help="For etcds:// and bookies: directory with tls.crt, tls.key and ca.crt."
+    ),
 ]
 UserOption = Annotated[str, typer.Option("--metadata-user", metavar="NAME", help="User name for etcd.")]
 PasswordFileOption = Annotated[
@@ -43,6 +47,19 @@ GenerationOption = Annotated[
         "--generation", min=0, max=GENERATION_MAX, help="The number that a bookie asks for after a second restore."
     ),
 ]
+FromBookiesOption = Annotated[
+    str | None,
+    typer.Option(
+        "--from-bookies",
+        metavar="HOST:PORT",
+        help="Rebuild from the bookies' copies, starting with these addresses or a standalone server's data directory.",
+    ),
+]
+AtOption = Annotated[str, typer.Option("--at", metavar="TIME", help="Rebuild the metadata as it was at this time.")]
+PlainBookiesOption = Annotated[
+    bool, typer.Option("--plain-bookies", help="Use --tls-dir only for the metadata store, and not for the bookies.")
+]
+CancelOption = Annotated[bool, typer.Option("--cancel", help="Give up an unfinished rebuild, and keep the old store.")]
 DEFAULT_METADATA = "etcd://127.0.0.1:2379"
 
 
@@ -82,7 +99,7 @@ def backup(
 
 
 def restore(
-    file: FileArgument,
+    file: Annotated[Path | None, typer.Argument(metavar="[FILE]", help="The compressed backup file.")] = None,
     metadata: MetadataOption = DEFAULT_METADATA,
     joined: Annotated[
         str,
@@ -103,50 +120,115 @@ def restore(
         bool, typer.Option("--skip-archives", help="Restore without the object store, if it is permanently lost.")
     ] = False,
     accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Confirm that an old backup can lose keys of compacted topics.")
+        bool, typer.Option("--accept-loss", help="Confirm that an old backup or missing bookies can lose data.")
     ] = False,
     generation: GenerationOption = 0,
     user: UserOption = "",
     password_file: PasswordFileOption = None,
+    from_bookies: FromBookiesOption = None,
+    at: AtOption = "",
+    plain_bookies: PlainBookiesOption = False,
+    cancel: CancelOption = False,
 ) -> None:
-    """Restores a backup into an empty metadata store. Stop all brokers and bookies first."""
-    with needs_server():
-        from magnetar.roles import metadata_backup as copies
-    from magnetar.client._admin.archives import location_of
-
+    """Rebuilds lost metadata from the bookies, or restores a backup file into an empty metadata store."""
+    if (file is None) == (from_bookies is None):
+        fail("give either a backup FILE or --from-bookies; see magnetar cluster restore --help", EXIT_USAGE)
+    if from_bookies is None and (at or plain_bookies or cancel):
+        fail("--at, --plain-bookies and --cancel need --from-bookies", EXIT_USAGE)
+    if from_bookies is not None and (joined or tier or generation):
+        fail("the bookies' copies need no --joined, --tier or --generation: remove the option", EXIT_USAGE)
     if tier and skip_archives:
         fail("--tier and --skip-archives contradict each other: use only one of them", EXIT_USAGE)
     if not tier and (region or endpoint or allow_http):
         fail("--region, --endpoint and --allow-http describe a store: give its URL with --tier", EXIT_USAGE)
-    location = location_of(tier, region, endpoint, allow_http) if tier else None
-    names = [name.strip() for name in joined.split(",")] if joined else []
+    with needs_server():
+        from magnetar.roles import metadata_backup as copies
+    store = _Store(metadata, tls_dir, _etcd_user(user, password_file))
+    choices = _Choices(dry_run=dry_run, accept_loss=accept_loss, skip_archives=skip_archives)
     try:
-        with listening(WaitNotes()):
-            found = copies.restore(
-                file,
-                metadata,
-                tls_dir,
-                names,
-                dry_run=dry_run,
-                location=location,
-                skip_archives=skip_archives,
-                accept_loss=accept_loss,
-                generation=generation,
-                user=_etcd_user(user, password_file),
-            )
+        if file is not None:
+            _restore_file(file, store, choices, joined, (tier, region, endpoint, allow_http), generation, output)
+        elif from_bookies is not None and cancel:
+            _cancel(from_bookies, "" if plain_bookies else tls_dir, dry_run=dry_run)
+        elif from_bookies is not None:
+            _rebuild(from_bookies, "" if plain_bookies else tls_dir, store, choices, at, output)
     except copies.BackupFailed as failed:
         fail(str(failed), EXIT_ERROR)
+
+
+class _Store(NamedTuple):
+    url: str
+    tls_dir: str
+    user: EtcdUser | None
+
+
+class _Choices(TypedDict):
+    dry_run: bool
+    accept_loss: bool
+    skip_archives: bool
+
+
+def _restore_file(
+    file: Path,
+    store: _Store,
+    choices: _Choices,
+    joined: str,
+    tier: tuple[str, str, str, bool],
+    generation: int,
+    output: Output,
+) -> None:
+    from magnetar.client._admin.archives import location_of
+    from magnetar.roles import metadata_backup
+
+    location = location_of(*tier) if tier[0] else None
+    names = [name.strip() for name in joined.split(",")] if joined else []
+    with listening(WaitNotes()):
+        found = metadata_backup.restore(
+            file, store.url, store.tls_dir, names, location=location, generation=generation, user=store.user, **choices
+        )
     _show(found, output)
-    if not dry_run:
+    if not choices["dry_run"]:
         note(
             "magnetar: start all bookies, including those that joined after the backup, and then the brokers: any "
             "bookie may hold the last messages of a topic"
         )
-        if found.tier_url:
-            note("magnetar: tiering is paused: unless this is a rehearsal, run `magnetar tier resume --take-over`")
+        _warn_of_tiering(found)
     _warn_of_archives(found)
     _warn_of_access(found)
     _warn_of_schedules(found)
+
+
+def _rebuild(bookies: str, bookies_tls_dir: str, store: _Store, choices: _Choices, at: str, output: Output) -> None:
+    from magnetar.roles import metadata_rebuild
+
+    sources, progress = rebuild.bookies_in(bookies), rebuild.ProgressNotes()
+    options = metadata_rebuild.Options(at_us=rebuild.time_us_in(at), **choices)
+    with listening(WaitNotes()):
+        if isinstance(sources, Path):
+            rebuilt = metadata_rebuild.rebuild_standalone(sources, options, progress)
+        else:
+            rebuilt = metadata_rebuild.rebuild(sources, bookies_tls_dir, *store, options, progress)
+    rebuild.show(rebuilt, output, dry_run=options.dry_run)
+    if not options.dry_run:
+        note("magnetar: start the servers that have exited, unless a supervisor does that")
+        _warn_of_tiering(rebuilt.backup)
+    if not rebuilt.is_exact:
+        _warn_of_archives(rebuilt.backup)
+        _warn_of_schedules(rebuilt.backup)
+
+
+def _cancel(bookies: str, tls_dir: str, *, dry_run: bool) -> None:
+    from magnetar.roles import metadata_rebuild
+
+    if dry_run:
+        fail("--cancel has no dry run: remove one of the two options", EXIT_USAGE)
+    rebuild.warn_of_missing(metadata_rebuild.cancel(rebuild.bookies_in(bookies), tls_dir))
+    note("magnetar: the bookies follow their metadata store again")
+
+
+def _warn_of_tiering(found: Backup) -> None:
+    if found.tier_url:
+        note("magnetar: tiering is paused: unless this is a rehearsal, run `magnetar tier resume --take-over`")
 
 
 def _etcd_user(name: str, password_file: Path | None) -> EtcdUser | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -147,6 +148,7 @@ class AccessTokens(AdminCalls):
         """
         request = access_pb2.RevokeTokenRequest(token_id=id, dry_run=dry_run)
         response = await self._call("RevokeToken", request, access_pb2.RevokeTokenResponse)
+        _warn(response.warning)
         return AccessToken(*_token_fields(response.token))
 
 
@@ -213,6 +215,7 @@ class AccessControl(AdminCalls):
         )
         request = access_pb2.ChangeGrantRequest(grant=grant, revoke=revoke, dry_run=dry_run)
         response = await self._call("ChangeGrant", request, access_pb2.ChangeGrantResponse)
+        _warn(response.warning)
         return [_grant(one) for one in response.grants]
 
     async def list(
@@ -286,7 +289,13 @@ class AccessControl(AdminCalls):
         if mode is not None:
             request.mode = _MODES[mode]
         response = await self._call("ConfigureAccess", request, access_pb2.ConfigureAccessResponse)
+        _warn(response.warning)
         return AccessStatus(_name_of(_MODES, response.mode), tuple(response.obstacles))
+
+
+def _warn(warning: str) -> None:
+    if warning:
+        logging.getLogger("magnetar.client.access").warning(warning)
 
 
 def _action(name: str) -> access_pb2.Action:

@@ -156,6 +156,11 @@ class EtcdMetadata:
             raise
         return store
 
+    @property
+    def may_be_replaced(self) -> bool:
+        """Whether this connection has ever refused a store. Only a new connection can read such a store."""
+        return self._channel.may_be_replaced
+
     async def get(self, key: str) -> KeyValue | None:
         self._channel.check_open()
         if not key:

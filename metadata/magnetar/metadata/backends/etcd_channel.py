@@ -610,6 +610,11 @@ class EtcdChannel:
             else:
                 self._failed(index, NoResponse("no connection in time: check the name servers and the firewall"))
 
+    @property
+    def may_be_replaced(self) -> bool:
+        """Whether a response has ever come from another store than the first one, or from an older state of it."""
+        return self._identity.has_rejected
+
     def _new_connection(self, index: int) -> Connection:
         tls = None if self._tls is None else self._tls()
         return Connection(index, self._choice.endpoints[index], self._identity, tls, self._login)

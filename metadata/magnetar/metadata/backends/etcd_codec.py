@@ -67,11 +67,13 @@ class StoreIdentity:
     def __init__(self) -> None:
         self.cluster_id = 0
         self.revision = 0
+        self.has_rejected = False
 
     def check(self, header: pb.ResponseHeader) -> None:
         if not header.cluster_id:
             raise BadResponse("the server is not an etcd: its response has no cluster id")
         if self.cluster_id and header.cluster_id != self.cluster_id:
+            self.has_rejected = True
             raise BadResponse(
                 "the server belongs to another etcd cluster: use endpoints of one cluster only: "
                 f"cluster=`{header.cluster_id:x}` expected=`{self.cluster_id:x}`"
@@ -83,6 +85,7 @@ class StoreIdentity:
         if header.revision < 1:
             raise BadResponse(f"the server's response has no revision: revision=`{header.revision}`")
         if header.revision < asked_at:
+            self.has_rejected = True
             raise BadResponse(
                 "the server's revision is lower than one that it reported earlier: if etcd was restored from a "
                 "snapshot, stop all bookies and brokers, and use `magnetar cluster restore`: "

@@ -206,8 +206,12 @@ def first_records(keyspace: Keyspace, skips: int = 1) -> dict[str, bytes]:
     return {**counters, keyspace.schema_next(): _skipped_few(FIRST_ID, skips), keyspace.level(): level}
 
 
-def restored(keyspace: Keyspace, record: Record, bookies: Iterable[str] = (), skips: int = 1) -> Record:
+def restored(
+    keyspace: Keyspace, record: Record, bookies: Iterable[str] = (), skips: int = 1, *, is_exact: bool = False
+) -> Record:
     """Returns the record as a restore stores it. `bookies` lists all bookies of the cluster.
+
+    After an exact rebuild, consumers can still acknowledge the messages that they received before it.
 
     Raises BackupUnusable or UnknownKey.
     """
@@ -226,6 +230,7 @@ def restored(keyspace: Keyspace, record: Record, bookies: Iterable[str] = (), sk
                 shard = decode_shard(value)
                 owner = shard.owner and replace(shard.owner, session=shard.owner.session | SESSIONS_FROM)
                 shard = replace(shard, restored_ends=with_restore(shard.restored_ends, skips))
+                shard = replace(shard, kept_ends=shard.kept_ends + epochs) if is_exact else shard
                 lost_ends = shard.lost_ends + epochs
                 value = encode_shard(replace(shard, epoch=shard.epoch + epochs, owner=owner, lost_ends=lost_ends))
             case KeyKind.SHARD_LEDGER:

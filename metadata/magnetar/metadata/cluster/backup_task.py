@@ -42,6 +42,7 @@ from magnetar.metadata.cluster.backup import (
     skips,
 )
 from magnetar.metadata.cluster.backup_archives import ArchiveCatchUp, missing_skips, unknown_archives
+from magnetar.metadata.cluster.ids import FIRST_ID
 from magnetar.metadata.model.access_codec import decode_mode
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.codec import (
@@ -52,6 +53,7 @@ from magnetar.metadata.model.codec import (
     decode_text,
     decode_topic,
     encode_cookie,
+    encode_counter,
     encode_restored,
     parse_record,
 )
@@ -264,6 +266,7 @@ async def restore(
     skip_archives: bool = False,
     accept_loss: bool = False,
     generation: int = 0,
+    is_exact: bool = False,
 ) -> Backup:
     """Restores a backup, and returns once the store has all records.
 
@@ -278,6 +281,7 @@ async def restore(
         accept_loss: Whether to restore a backup that has compacted topics, although bookies may have deleted the
             ledgers that it lists. Compaction deletes ledgers with keys that were written long before the backup.
         generation: The lowest generation that the restored cluster may have (see `backup.py`).
+        is_exact: Whether the file has every change that the cluster has relied on, as the bookies' newest copy does.
     """
     contents = _read(file, now_us)
     own_generation = contents.next_ledger // IDS_SKIPPED
@@ -289,7 +293,7 @@ async def restore(
         with _reading_archives():
             missing = await missing_skips(open_store(tier.location), tier.store_id, own_generation, contents.topics)
         more_skips = max(more_skips, missing)
-    contents = replace(_read(file, now_us, more_skips) if more_skips > 0 else contents, tier=tier)
+    contents = replace(_read(file, now_us, more_skips) if more_skips > 0 else contents, tier=tier, is_exact=is_exact)
     if not dry_run:
         return await _fill(store, file, contents, joined, now_us, interrupted, skip_archives=skip_archives)
     with TemporaryDirectory(prefix="magnetar-restore-") as folder:
@@ -324,11 +328,14 @@ async def _fill(
     filling = _Filling(store, unchanged(keyspace.restored(), begun.revision))
     if interrupted:
         await _remove_rest(filling, store, keyspace)
+    of_restores = dict.fromkeys((keyspace.restored(), keyspace.restore_id(), keyspace.exact_since()), b"")
     with _opened(file) as lines:
         parse_header(next(lines))
         for record in parse_records(keyspace, lines):
-            key, value = restored(keyspace, record, bookies, contents.skips)
-            if key not in contents.early and key not in (keyspace.restored(), keyspace.restore_id(), keyspace.tier()):
+            key, value = restored(keyspace, record, bookies, contents.skips, is_exact=contents.is_exact)
+            if key in of_restores:
+                of_restores[key] = value
+            elif key not in contents.early and key != keyspace.tier():
                 await filling.add(Put(key, value))
     await filling.add(Put(keyspace.restore_id(), uuid.uuid4().hex.encode()))
     for key, value in (contents.early | cookies).items():
@@ -339,6 +346,8 @@ async def _fill(
         result = result if skip_archives else await _catch_up(filling, store, tier, result)
         tier.state = TIER_STATE_RESTORED
         await filling.add(Put(keyspace.tier(), tier.SerializeToString()))
+    for change in _as_exact(keyspace, contents, of_restores) if contents.is_exact else ():
+        await filling.add(change)
     await filling.add(Put(instance, contents.early[instance]))
     try:
         await filling.flush()
@@ -348,6 +357,14 @@ async def _fill(
             # second attempt would be rejected.
             raise
     return result
+
+
+def _as_exact(keyspace: Keyspace, contents: _Contents, earlier: dict[str, bytes]) -> Iterator[Put | Delete]:
+    """Yields the changes that keep only the precautions of earlier restores, whose records `earlier` has."""
+    first_of_generation = max(FIRST_ID, (contents.next_ledger // IDS_SKIPPED - contents.skips) * IDS_SKIPPED)
+    yield Put(keyspace.exact_since(), earlier[keyspace.exact_since()] or encode_counter(first_of_generation))
+    mark = earlier[keyspace.restored()]
+    yield Put(keyspace.restored(), mark) if mark else Delete(keyspace.restored())
 
 
 def _check_loss(compacted: Collection[str], *, is_accepted: bool) -> None:
@@ -495,6 +512,7 @@ class _Contents:
     topics: dict[tuple[str, int], int]
     compacted: set[str]
     skips: int
+    is_exact: bool = False
 
     @property
     def next_ledger(self) -> int:

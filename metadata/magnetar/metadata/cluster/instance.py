@@ -22,9 +22,14 @@ class ForeignStore(MetadataError):
 
 
 async def join_cluster(
-    store: MetadataStore, keyspace: Keyspace, *, new_cluster: bool = False, is_secure: bool = False
+    store: MetadataStore,
+    keyspace: Keyspace,
+    *,
+    new_cluster: bool = False,
+    is_secure: bool = False,
+    may_create: bool = True,
 ) -> str:
-    """Returns the cluster's instance id, creating the cluster if the store is empty.
+    """Returns the cluster's instance id. A missing cluster is created, or gives "" if `may_create` is false.
 
     Raises ForeignStore, ClusterTooNew or MetadataUnavailable.
 
@@ -41,6 +46,8 @@ async def join_cluster(
                 f"the metadata store belongs to another cluster: join that one with --set cluster={held}, "
                 f"or create this one beside it with --set new_cluster=true (cluster=`{keyspace.cluster}`)"
             )
+    if not may_create and await store.get(keyspace.instance()) is None:
+        return ""
     return await cluster_instance(store, keyspace, is_secure=is_secure)
 
 

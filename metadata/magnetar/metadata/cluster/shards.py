@@ -15,6 +15,9 @@ Every change is one compare-and-set transaction (`txns/shards.py`). If the trans
    first attempt may still be in flight, but both attempts compare the same revisions, so at most one is applied.
 5. In any other case, another broker or task has written the records, so the ownership or the claim is lost.
 
+An applied change is not used before enough bookies have copied it (`barrier.py`). Until then its outcome counts as
+unknown.
+
 A caller that is cancelled between sending and reading does not know what is stored. A later read cannot settle the
 question, because the transaction may be applied after that read. ShardMetadata then rejects further changes, and the
 caller must load and claim the shard again.
@@ -31,6 +34,7 @@ from enum import Enum
 from types import MappingProxyType
 from typing import Self, TypeVar
 
+from magnetar.metadata.cluster.barrier import Copied, CopiedStore
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_counter, decode_ledger, decode_page
 from magnetar.metadata.model.keyspace import COUNTER_LEDGER, Keyspace
@@ -162,6 +166,8 @@ class ShardMetadata:
         self._mark = b""
         self._session: Owner | None = None
         self._lost: OwnershipLost | None = None
+        self.confirms_nothing = False
+        """Set when the shard is about to be deleted. Changes then stop waiting at the barrier."""
         self._outcome_unknown = False
 
     @classmethod
@@ -207,6 +213,7 @@ class ShardMetadata:
         expected = record.owner == session and record.epoch == epoch
         if not expected or not found.ledgers.keys() <= fresh or not _all_open(found.ledgers.values()):
             raise ClaimLost(record.owner, "the shard was not handed off to this session")
+        await found.wait_until_copied()
         found._become_owner(session, found._rng.randbytes(MARK_BYTES), found._snapshot)
         return found
 
@@ -444,13 +451,14 @@ class ShardMetadata:
             txn = commit_txn(self._keyspace, self._snapshot, change, outside, self._mark)
             result = await self._send(txn, silence)
             if result is not None and result.succeeded:
-                self._adopt(snapshot_after(self._keyspace, self._snapshot, txn, result.revision))
+                after = snapshot_after(self._keyspace, self._snapshot, txn, result.revision)
+                await self._adopt_when_copied(after, change, silence)
                 break
             snapshot = await silence.retry(self._read)
             verdict = await self._classify(snapshot, txn, silence)
             if verdict is _Verdict.APPLIED:
                 if snapshot is not None:
-                    self._adopt(snapshot)
+                    await self._adopt_when_copied(snapshot, change, silence)
                 break
             if verdict is _Verdict.FOREIGN:
                 self._lose(snapshot)
@@ -459,6 +467,27 @@ class ShardMetadata:
                 await silence.pause()
         self._outcome_unknown = False
         self._become_owned_by(None if change.delete_shard else change.record.owner)
+
+    async def _adopt_when_copied(self, after: ShardSnapshot, change: ShardChange, silence: _Silence) -> None:
+        """Waits at the barrier. A change that gives the shard away leaves that to the new owner."""
+        owner, quorum = after.record.owner, _ack_quorum(after.ledgers.values())
+        is_own = owner is not None and owner.broker_id == self.session.broker_id
+        matters = is_own and not self.confirms_nothing and (quorum or after.record.archive or self.record.archive)
+        if isinstance(self._store, CopiedStore) and matters:
+            relinks = quorum and (change.put_ledgers or after.record.cursor_ledger != self.record.cursor_ledger)
+            self._outcome_unknown = True
+            while (copied := await self._store.wait_for_copies(after.revision, quorum)) is not Copied.YES:
+                if self.confirms_nothing or (copied is Copied.TOO_FEW_BOOKIES and not relinks):
+                    break
+                await silence.pause(unknown=True)
+        self._adopt(after)
+
+    async def wait_until_copied(self) -> None:
+        """Waits at the barrier for open ledgers that another object has linked. Raises MetadataUnavailable."""
+        if not isinstance(self._store, CopiedStore) or not (quorum := _ack_quorum(self.ledgers.values())):
+            return
+        if await self._store.wait_for_copies(self.revision, quorum) is not Copied.YES:
+            raise MetadataUnavailable(f"too few bookies have copied the shard's record: shard=`{self.shard_id}`")
 
     def _become_owned_by(self, owner: Owner | None) -> None:
         assert self._session is not None
@@ -511,7 +540,9 @@ class ShardMetadata:
         return {record.ledger_id: record for record in records}
 
     async def predates_restore(self, ledger_id: int) -> bool:
-        """Returns whether the metadata was restored since the ledger was created. A restore skips many ledger ids."""
+        """Returns whether a restore since the ledger's creation may have lost changes. It skips many ledger ids."""
+        if (exact := await self._store.get(self._keyspace.exact_since())) is not None:
+            return ledger_id < decode_counter(exact.value)
         found = await self._store.get(self._keyspace.counter(COUNTER_LEDGER))
         return found is not None and decode_counter(found.value) - ledger_id >= IDS_SKIPPED
 
@@ -657,6 +688,11 @@ class _Silence:
 async def _read_snapshot(store: MetadataStore, keyspace: Keyspace, shard_id: int) -> ShardSnapshot | None:
     result = await store.range(keyspace.shard_prefix(shard_id))
     return parse_snapshot(keyspace, shard_id, result.items)
+
+
+def _ack_quorum(ledgers: Iterable[LedgerRecord]) -> int:
+    """Returns the highest ack quorum of the ledgers that can confirm entries, or 0 if there are none."""
+    return max((ledger.ack_quorum for ledger in ledgers if ledger.state is LedgerState.OPEN), default=0)
 
 
 def _all_open(ledgers: Iterable[LedgerRecord]) -> bool:

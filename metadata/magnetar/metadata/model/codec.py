@@ -218,6 +218,7 @@ def encode_shard(record: ShardRecord) -> bytes:
         floor_time_us=record.floor_time_us,
         kept_from=record.kept_from,
         lost_ends=record.lost_ends,
+        kept_ends=record.kept_ends,
         restored_ends=[pb.RestoredEnd(skips=end.skips, offset=end.offset) for end in record.restored_ends],
         archive=archive_to_message(record.archive) if record.archive.next else None,
         compaction=_compaction_to_message(record.compaction),
@@ -257,6 +258,7 @@ def decode_shard(data: bytes) -> ShardRecord:
         floor_time_us=message.floor_time_us,
         kept_from=message.kept_from,
         lost_ends=message.lost_ends,
+        kept_ends=message.kept_ends,
         restored_ends=tuple(
             RestoredEnd(end.skips, end.offset if end.HasField("offset") else None) for end in message.restored_ends
         ),

@@ -14,6 +14,7 @@ key                                 record                      written by      
 instance                            instance id, text           first server of the cluster, CAS    never
 restored                            Restored                    a restore, before all others        by an operator
 restore-id                          random text                 each restore                        never
+exact-since                         ledger id, decimal text     an exact rebuild                    by other restores
 level                               cluster's level, decimal    first server; any broker, CAS       never
 isolation                           empty; tenants are isolated first server of the cluster, CAS    never
 clock                               trusted time, decimal text  the broker of a single host         never
@@ -102,6 +103,7 @@ class KeyKind(Enum):
     INSTANCE = ("instance",)
     RESTORED = ("restored",)
     RESTORE_ID = ("restore-id",)
+    EXACT_SINCE = ("exact-since",)
     LEVEL = ("level",)
     CLOCK = ("clock",)
     TENANT_ISOLATION = ("isolation",)
@@ -280,6 +282,13 @@ class Keyspace:
 
     def restore_id(self) -> str:
         return self._key(KeyKind.RESTORE_ID)
+
+    def exact_since(self) -> str:
+        """Returns the key of the first ledger id since which every restore was an exact rebuild.
+
+        It exists only if the last restore was one.
+        """
+        return self._key(KeyKind.EXACT_SINCE)
 
     def level(self) -> str:
         return self._key(KeyKind.LEVEL)

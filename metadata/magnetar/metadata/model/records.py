@@ -307,6 +307,7 @@ class ShardRecord:
         exclusivity: The newest exclusivity of the topic that the shard enforces.
         restored_ends: One item for each restore of the metadata, oldest first (see `restored_ends.py`).
         merged_at: For a merged shard, the offset of its first message ever; 0 if an older broker wrote the record.
+        kept_ends: The part of `lost_ends` that exact rebuilds of the metadata have added, which reuse no offsets.
     """
 
     shard_id: int
@@ -335,6 +336,12 @@ class ShardRecord:
     exclusivity: Exclusivity = ALWAYS_SHARED
     restored_ends: tuple[RestoredEnd, ...] = ()
     merged_at: int = 0
+    kept_ends: int = 0
+
+    @property
+    def offset_reuses(self) -> int:
+        """A number that grows whenever an offset may have got another message."""
+        return self.lost_ends - self.kept_ends
 
     @property
     def log_start(self) -> int:

@@ -62,9 +62,9 @@ def sought(
 def is_from_before_restore(positions: int, shard: ShardRecord) -> bool:
     """Returns whether the shard was restored from a backup after a consumer received this value of `positions`.
 
-    The value includes the shard's `lost_ends`, to which each restore adds a multiple of EPOCHS_SKIPPED.
+    The value includes the shard's `offset_reuses`, to which such a restore adds a multiple of EPOCHS_SKIPPED.
     """
-    return positions // EPOCHS_SKIPPED < shard.lost_ends // EPOCHS_SKIPPED
+    return positions // EPOCHS_SKIPPED < shard.offset_reuses // EPOCHS_SKIPPED
 
 
 def seek_txn(keyspace: Keyspace, subscription_revision: int, topic_revision: int, record: SubscriptionRecord) -> Txn:

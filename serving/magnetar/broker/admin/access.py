@@ -27,6 +27,7 @@ from magnetar.broker.server.limits import page_size
 from magnetar.catalog.errors import checked_name, operation_refused, too_many_changes, topic_name
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
+from magnetar.metadata.cluster.barrier import access_warning
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.deletion import deleting
@@ -123,7 +124,8 @@ class AccessAdmin:
             if after is not None:
                 stored[_identity(grant)] = after
         shown = [grant for grant in stored.values() if _may_manage(grant, context)]
-        return pb.ChangeGrantResponse(grants=map(grant_to_message, shown))
+        warning = await access_warning(self._store) if request.revoke and not request.dry_run else ""
+        return pb.ChangeGrantResponse(grants=map(grant_to_message, shown), warning=warning)
 
     async def _stored(self, principal: str) -> list[GrantRecord]:
         """Reads the principal's grants from the store rather than from the watched copy.
@@ -219,7 +221,7 @@ class AccessAdmin:
     @rpc("ConfigureAccess", needs=Rule.OPERATE, changes=lambda request: request.mode)
     async def configure(self, request: pb.ConfigureAccessRequest, _context: Context) -> pb.ConfigureAccessResponse:
         key = self._keyspace.access_mode()
-        mode, blockers = self._view.mode, list[str]()
+        mode, blockers, warning = self._view.mode, list[str](), ""
         if request.mode != pb.ACCESS_MODE_UNSPECIFIED:
             try:
                 mode = mode_from_message(request.mode)
@@ -231,7 +233,8 @@ class AccessAdmin:
             if not request.dry_run:
                 written = await self._store.txn([], [Put(key, encode_mode(mode))])
                 await self._view.applied(written.revision)
-        return pb.ConfigureAccessResponse(mode=mode_to_message(mode), obstacles=blockers)
+                warning = await access_warning(self._store) if mode is AccessMode.ENFORCE else ""
+        return pb.ConfigureAccessResponse(mode=mode_to_message(mode), obstacles=blockers, warning=warning)
 
     async def _blockers(self, mode: AccessMode) -> list[str]:
         """Returns the reasons why the mode cannot be set yet, each with its remedy."""
@@ -352,7 +355,8 @@ class AccessAdmin:
                 if not written.succeeded:
                     raise too_many_changes("token", request.token_id)
                 await self._view.applied(written.revision)
-        return pb.RevokeTokenResponse(token=token_to_message(decode_token(found.value)))
+        warning = "" if request.dry_run else await access_warning(self._store)
+        return pb.RevokeTokenResponse(token=token_to_message(decode_token(found.value)), warning=warning)
 
 
 def _checked(message: pb.Grant, *, is_revoked: bool) -> GrantRecord:

@@ -24,7 +24,7 @@ from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
 from magnetar.catalog.placement import ReplicationsInUse
 from magnetar.ledger.ensemble import lacks_racks
 from magnetar.ledger.quorum import is_recoverable
-from magnetar.metadata.model.levels import NEWEST_LEVEL, Versions
+from magnetar.metadata.model.levels import FEATURE_LEVELS, METADATA_COPY, NEWEST_LEVEL, Versions
 from magnetar.metadata.model.records import (
     VACANT,
     BookieRegistration,
@@ -55,6 +55,7 @@ FULL_SOON_S = 24 * 3600
 
 UPGRADED = Versions(NEWEST_LEVEL, {})
 
+WITHOUT_COPIES = "; until then, bookies keep no copy of the metadata, and only a backup can replace a lost store"
 REPAIR_IS_OFF = "repair is switched off, so no ledger is re-replicated: run `magnetar cluster repair --on`"
 
 _COMMAND = re.compile("`(magnetar [^`]+)`")
@@ -295,10 +296,11 @@ class Findings:
         notices = _about("cluster", self.plain_metadata)
         notices += _about("cluster", self.failing_members) + _limited(self.slow_bookies, "bookie")
         if self.versions.possible_level > self.versions.level:
+            lacks_copies = self.versions.level < FEATURE_LEVELS[METADATA_COPY]
             notices.append(
                 Finding(
                     "all brokers support a higher feature level: once you are sure that you will not "
-                    "downgrade, run `magnetar cluster level --raise`"
+                    "downgrade, run `magnetar cluster level --raise`" + (WITHOUT_COPIES if lacks_copies else "")
                 )
             )
         if self.restored is not None:

@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import Protocol, runtime_checkable
 
 from magnetar.metadata import listing
+from magnetar.metadata.cluster.barrier import backend_of
 from magnetar.metadata.model.codec import decode_bookie, decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BookieRegistration, BrokerRegistration
@@ -56,6 +57,7 @@ class RemoteStore(Protocol):
 
 async def plain_metadata_ports(store: MetadataStore) -> list[str]:
     """Returns at most one notice per remedy, naming the plaintext ports that the metadata store advertises."""
+    store = backend_of(store)
     try:
         urls = await store.advertised_urls() if isinstance(store, RemoteStore) else []
     except MetadataError as error:

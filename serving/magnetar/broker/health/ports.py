@@ -17,6 +17,7 @@ from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata import listing
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_endpoints import parse_endpoints
+from magnetar.metadata.cluster.barrier import backend_of
 from magnetar.metadata.model.codec import decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BookieRegistration, BrokerRegistration
@@ -94,7 +95,7 @@ class PortChecks:
             encrypted = server.internal_address if settings.internal_listen else ""
             return pb.ServerPort(role=role, id=name, address=encrypted or server.address, is_tls=bool(encrypted))
 
-        endpoints = parse_endpoints(settings.metadata) if isinstance(self._store, EtcdMetadata) else ()
+        endpoints = parse_endpoints(settings.metadata) if isinstance(backend_of(self._store), EtcdMetadata) else ()
         return [
             *(pb.ServerPort(role="metadata", address=one, is_tls=not settings.plain_metadata) for one in endpoints),
             *(port("bookie", one.bookie_id, one) for one in self._bookies.registered() if one.address),

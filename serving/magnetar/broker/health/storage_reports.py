@@ -18,6 +18,7 @@ from magnetar.broker.stats.reports import BrokerReports
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.transport.probe import SLOW_WRITES_S, probe, write_delays
 from magnetar.metadata.backends.leases import TTL_S_MIN
+from magnetar.metadata.cluster.barrier import backend_of
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -118,9 +119,9 @@ class StorageReports:
                 findings.cut_off[bookie, broker] = reason
 
     async def _failing_members(self) -> list[str]:
-        if not isinstance(self._store, _ReplicatedStore):
+        if not isinstance(store := backend_of(self._store), _ReplicatedStore):
             return []
-        failing, versions = await self._store.failing_endpoints(), await self._store.etcd_versions()
+        failing, versions = await store.failing_endpoints(), await store.etcd_versions()
         return unsupported_members(versions) + [
             f"the metadata store's member at {endpoint} is unavailable: start or replace it before another member "
             f"fails (reason=`{reason}`)"

@@ -544,6 +544,7 @@ class ReshardTask:
         async def arrival() -> tuple[ShardMetadata, Arrival | None]:
             metadata, arrived = await child.arrival
             if metadata is not None:
+                await metadata.wait_until_copied()
                 return metadata, arrived
             try:
                 return await self._ownership.accept(child.shard_id, FIRST_EPOCH), arrived

@@ -461,7 +461,7 @@ class Subscription(ABC):
         After either event, a consumer receives offsets that it has received before. Without this counter, consumers
         would mistake new messages for messages that they had already received.
         """
-        return self._cursor.positions + self._log.record.lost_ends
+        return self._cursor.positions + self._log.record.offset_reuses
 
     async def seek(self, position: StartPosition, seeks: int = 0, by: ConsumerPort | None = None) -> Attached:
         """Moves the cursor so that everything from the position onward is delivered again.
