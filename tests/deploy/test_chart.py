@@ -355,6 +355,19 @@ def test_only_brokers_get_the_files_for_single_sign_on() -> None:
     assert mounted[ca.parent]["projected"]["sources"][1]["configMap"]["items"] == [{"key": "ca.crt", "path": ca.name}]
 
 
+@pytest.mark.parametrize("variant", ["default", "production"])
+def test_the_backup_job_can_rebuild_from_the_bookies(variant: str) -> None:
+    container = next(container for role, _, container in workloads(variant) if role == "backup")
+    shell, flags, script, name = container["command"]
+    command = [shell, flags, script.replace("cd /backup", "").replace("exec ", "echo "), name, *container["args"]]
+    words = subprocess.run(command, env={"RESTORE": "bookies"}, capture_output=True, text=True).stdout.split()
+    assert words[:3] == ["magnetar", "cluster", "restore"]
+    addresses = words[3].removeprefix("--from-bookies=").split(",")
+    assert addresses[0] == settings_of(variant, "bookie").advertised_address
+    assert len(set(addresses)) == of_kind(variant, "StatefulSet")["magnetar-bookie"]["spec"]["replicas"]
+    assert ("--tls-dir" in words) == bool(settings_of(variant, "bookie").internal_listen)
+
+
 def test_only_brokers_and_the_backup_job_get_the_credentials_of_the_bucket() -> None:
     given = {
         role: (pod.get("serviceAccountName"), container.get("envFrom"))

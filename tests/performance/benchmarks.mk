@@ -45,6 +45,9 @@ bench-repair: $(VENV)/.dev ## Measure how long re-replicating a lost bookie take
 bench-rebalance: $(VENV)/.dev ## Measure how long a new bookie takes to get its share of 5 GB
 	$(BIN)/python tests/performance/rebalance.py
 
+bench-rebuild: $(VENV)/.dev etcd ## Measure a rebuild of the metadata, a new bookie's copy of it, and etcd's load from the copies; SEGMENTS='n m' sets the numbers of segments
+	$(BIN)/python tests/performance/rebuild.py $(SEGMENTS)
+
 bench-planning: $(VENV)/.dev ## Measure the time and memory for planning a rebalance of 100 bookies; SEGMENTS='n m' sets the numbers of segments
 	$(BIN)/python tests/performance/planning.py $(SEGMENTS)
 

@@ -9,7 +9,7 @@ from typing import Any
 import grpc.aio
 from google.protobuf.message_factory import GetMessageClass
 
-from magnetar.bookie.metadata_copy.rebuild_task import Options, Sources, rebuild
+from magnetar.bookie.metadata_copy.rebuilding import Options, Sources, rebuild
 from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.metadata.cluster.backup_task import back_up, restore

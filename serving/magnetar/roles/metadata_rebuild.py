@@ -9,8 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from magnetar.bookie.metadata_copy import rebuild_task
-from magnetar.bookie.metadata_copy.rebuild_task import Options, Progress, Rebuilt, Sources
+from magnetar.bookie.metadata_copy import rebuilding
+from magnetar.bookie.metadata_copy.rebuilding import Options, Progress, Rebuilt, Sources
 from magnetar.bookie.metadata_copy.rocksdb import FOLDER, RocksCopyStore
 from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock
@@ -39,7 +39,7 @@ def rebuild(
 
     async def work(store: EtcdMetadata) -> Rebuilt:
         async with _on_network(addresses, bookies_tls_dir) as sources:
-            return await rebuild_task.rebuild(store, sources, options, now_us=wall_clock_us(), progress=progress)
+            return await rebuilding.rebuild(store, sources, options, now_us=wall_clock_us(), progress=progress)
 
     return run_with_store(url, tls_dir, user, work)
 
@@ -52,7 +52,7 @@ def rebuild_standalone(data_dir: Path, options: Options, progress: Progress) -> 
         target = scratch / file.name if options.dry_run and not file.exists() else file
         async with _in_directory(data_dir) as sources, await SqliteStore.open(target, drop_leases=True) as store:
             alone = replace(options, has_servers=False)
-            return await rebuild_task.rebuild(store, sources, alone, now_us=wall_clock_us(), progress=progress)
+            return await rebuilding.rebuild(store, sources, alone, now_us=wall_clock_us(), progress=progress)
 
     with translating_errors(), TemporaryDirectory(prefix="magnetar-rebuild-") as folder:
         return asyncio.run(run(Path(folder)))
@@ -63,7 +63,7 @@ def cancel(bookies: Sequence[str] | Path, tls_dir: str) -> dict[str, str]:
 
     async def run() -> dict[str, str]:
         async with _in_directory(bookies) if isinstance(bookies, Path) else _on_network(bookies, tls_dir) as sources:
-            return await rebuild_task.cancel(sources)
+            return await rebuilding.cancel(sources)
 
     with translating_errors():
         return asyncio.run(run())

@@ -68,7 +68,8 @@ FIXED_SETTINGS = ("cluster", "metadata", "metadata_user", "metadata_password_fil
 
 MIXED_DIRECTORY = (
     "the metadata is older than the stored messages, as after a backup was copied over an existing directory: copy the "
-    "backup into an empty directory and use that as --data-dir, or see the manual's page on backing up metadata"
+    "backup into an empty directory and use that as --data-dir, or move metadata.sqlite* away and run `magnetar "
+    "cluster restore --from-bookies` with the directory"
 )
 """Replaces a bookie's advice, which is meant for a cluster of separate servers."""
 

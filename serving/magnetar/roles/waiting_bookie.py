@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import structlog
 
-from magnetar.bookie.metadata_copy.rebuild_task import is_replaceable
+from magnetar.bookie.metadata_copy.rebuilding import is_replaceable
 from magnetar.bookie.metadata_copy.rocksdb import RocksCopyStore
 from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock

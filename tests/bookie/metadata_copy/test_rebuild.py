@@ -9,9 +9,9 @@ from contextlib import suppress
 import pytest
 from prometheus_client import CollectorRegistry
 
-from magnetar.bookie.metadata_copy import rebuild_task
-from magnetar.bookie.metadata_copy.rebuild import newest
-from magnetar.bookie.metadata_copy.rebuild_task import Options, Sources
+from magnetar.bookie.metadata_copy import rebuilding
+from magnetar.bookie.metadata_copy.choosing import newest
+from magnetar.bookie.metadata_copy.rebuilding import Options, Sources
 from magnetar.bookie.metadata_copy.rocksdb import RocksCopyStore
 from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.bookie.metadata_copy.store import MemoryCopyStore
@@ -86,7 +86,7 @@ class CopiedCluster(Cluster):
 
     async def rebuild(self, names=NAMES, **options):
         options = Options(has_servers=False, **options)
-        return await rebuild_task.rebuild(self.store, self.sources(names), options, now_us=self.now_us())
+        return await rebuilding.rebuild(self.store, self.sources(names), options, now_us=self.now_us())
 
 
 @pytest.fixture
@@ -157,7 +157,7 @@ async def test_a_rebuild_is_refused_while_bookies_follow_a_store_or_too_many_are
     await cluster.publish(b"one")
     running = Sources(NAMES, lambda name: cluster.bookies[name].metadata_copy, lambda _: "")
     with pytest.raises(BackupError, match="still use a metadata store"):
-        await rebuild_task.rebuild(MemoryStore(), running, Options(), now_us=cluster.now_us())
+        await rebuilding.rebuild(MemoryStore(), running, Options(), now_us=cluster.now_us())
     for bookie in cluster.bookies.values():
         await bookie.copy_follower.check_current()
     await cluster.lose_store()
@@ -180,7 +180,7 @@ async def test_an_earlier_time_restores_deleted_records_but_no_revoked_grant(clu
     await cluster.lose_store()
     with pytest.raises(BackupError, match="history of the metadata begins"):
         await cluster.rebuild(at_us=1)
-    assert await rebuild_task.cancel(cluster.sources()) == {}
+    assert await rebuilding.cancel(cluster.sources()) == {}
     assert not (await CopyService("bookie0", cluster.copies["bookie0"]).describe()).header.frozen
     assert not (await cluster.rebuild(at_us=before_us)).is_exact
     await cluster.start()
@@ -216,7 +216,7 @@ async def test_a_waiting_bookie_of_a_secure_cluster_serves_its_copy_only_to_cert
             await eventually(lambda: waiting.reason)
             address = waiting.reason.split("--from-bookies ")[1].split()[0]
             async with metadata_rebuild._on_network([address], tls_dir) as sources:
-                await rebuild_task.rebuild(store, sources, Options(has_servers=False), now_us=1)
+                await rebuilding.rebuild(store, sources, Options(has_servers=False), now_us=1)
             await task
         finally:
             task.cancel()

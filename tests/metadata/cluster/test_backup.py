@@ -365,7 +365,7 @@ async def test_a_restore_warns_if_access_control_is_not_enforced(stores, tmp_pat
         await old.txn([], [Put(key, value)])
     file, loop = await copied(old, tmp_path / "backup"), asyncio.get_running_loop()
     monkeypatch.setattr(
-        "magnetar.roles.metadata_backup._run",
+        "magnetar.roles.metadata_backup.run_with_store",
         lambda url, tls_dir, user, work: asyncio.run_coroutine_threadsafe(work(new), loop).result(),
     )
     for dry_run in (True, False):
@@ -382,7 +382,7 @@ async def test_a_restore_names_the_schedules_that_can_lose_waiting_messages(stor
         await old.txn([], [Put(KEYS.topic(topic.topic), encode_topic(topic))])
     file, loop = await copied(old, tmp_path / "backup"), asyncio.get_running_loop()
     monkeypatch.setattr(
-        "magnetar.roles.metadata_backup._run",
+        "magnetar.roles.metadata_backup.run_with_store",
         lambda url, tls_dir, user, work: asyncio.run_coroutine_threadsafe(work(new), loop).result(),
     )
     for dry_run in (True, False):

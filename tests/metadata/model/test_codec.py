@@ -111,6 +111,7 @@ def shards(draw: st.DrawFn) -> ShardRecord:
         kept_from=draw(U64),
         lost_ends=draw(U64),
         merged_at=draw(U64),
+        kept_ends=draw(U64),
         restored_ends=tuple(draw(st.lists(st.builds(records.RestoredEnd, U64, st.none() | U64), max_size=2))),
         added=draw(st.booleans()),
         archive=draw(st.just(records.NO_ARCHIVE) | ARCHIVES),
@@ -443,7 +444,11 @@ def test_the_stored_form_of_an_operation_does_not_change(operation: Operation, s
 
 def test_the_golden_records_set_every_field_but_defaults_that_mean_something() -> None:
     unset = [field.name for field in fields(SHARD) if getattr(SHARD, field.name) in (0, (), b"", None)]
-    assert set(unset) <= {"first_slot", "added", "restored_ends", "merged_at"}
+    assert set(unset) <= {"first_slot", "added", "restored_ends", "merged_at", "kept_ends"}
+
+
+def test_the_stored_form_of_the_ends_that_rebuilds_kept_does_not_change() -> None:
+    assert codec.encode_shard(replace(SHARD, kept_ends=7)) == codec.encode_shard(SHARD) + bytes.fromhex("e01707")
 
 
 def test_the_stored_form_of_the_start_of_a_merged_shard_does_not_change() -> None:

@@ -20,7 +20,7 @@ from simulation.engine import Site
 from simulation.feature import Feature
 from simulation.world import Shape
 
-from magnetar.bookie.metadata_copy.rebuild_task import Options, Sources, rebuild
+from magnetar.bookie.metadata_copy.rebuilding import Options, Sources, rebuild
 from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.client import Client, MagnetarError
 from magnetar.metadata.cluster.backup_task import BackupError

@@ -66,8 +66,9 @@ LOST_METADATA = (
     "setting `metadata`, or run `magnetar cluster restore` with a backup or with --from-bookies and another bookie"
 )
 OLD_METADATA = (
-    "the metadata is older than this bookie's data, as after a return to a snapshot: stop all brokers and bookies, run "
-    "`magnetar cluster backup`, and restore that file into an empty store with `magnetar cluster restore`"
+    "the metadata is older than this bookie's data, as after a return to a snapshot: empty the store and run `magnetar "
+    "cluster restore --from-bookies`, or below feature level 10 stop all brokers and bookies, run `magnetar cluster "
+    "backup`, and restore that file into an empty store with `magnetar cluster restore`"
 )
 
 

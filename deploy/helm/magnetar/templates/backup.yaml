@@ -1,6 +1,10 @@
 {{- if .Values.backup.schedule }}
 {{- $name := include "magnetar.name" . }}
 {{- $part := dict "root" . "role" "backup" }}
+{{- $bookies := list }}
+{{- range $number := until (int .Values.bookies.replicas) }}
+{{- $bookies = append $bookies (printf "%s-bookie-%d.%s-bookie.%s.svc:%d" $name $number $name $.Release.Namespace (ternary 7960 7660 (ne $.Values.security.issuer "") | int)) }}
+{{- end }}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -48,7 +52,7 @@ spec:
               envFrom: [{secretRef: {name: {{ . | quote }}}}]
               {{- end }}
               # Each backup is named after its time of day, so it replaces the backup from 24 hours earlier.
-              # RESTORE is the name of the backup to restore, or `newest`: see docs/operations/kubernetes-recovery.md.
+              # RESTORE is `bookies`, `newest` or the name of a backup: see docs/operations/kubernetes-recovery.md.
               command:
                 - sh
                 - -ec
@@ -58,6 +62,7 @@ spec:
                   if [ -z "$RESTORE" ]; then
                     exec magnetar cluster backup "$(date -u +%H%M).backup" --cluster {{ .Values.cluster }} "$@"
                   fi
+                  if [ "$RESTORE" = bookies ]; then RESTORE=--from-bookies={{ join "," $bookies }}; fi
                   exec magnetar cluster restore "$RESTORE" ${ACCEPT_LOSS:+--accept-loss} "$@"
                 - backup
               args:

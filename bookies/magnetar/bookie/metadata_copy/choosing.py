@@ -1,7 +1,4 @@
-"""Chooses the copy from which a cluster is rebuilt, and finds the bookies that might have a newer one.
-
-Pure: this module does no I/O.
-"""
+"""Chooses the copy from which a cluster is rebuilt, and finds the bookies that might have a newer one."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from magnetar.bookie.metadata_copy.rebuild import closest_to, missing_bookies, newest
+from magnetar.bookie.metadata_copy.choosing import closest_to, missing_bookies, newest
 from magnetar.ledger.transport.copy_rpc import CopyRpc, CopyUnavailable, read_versions
 from magnetar.metadata.backends.sqlite import SqliteStore
 from magnetar.metadata.cluster import backup_task, restore_watch
