@@ -222,7 +222,7 @@ def test_a_bookie_of_another_cluster_is_refused(magnetar: Any, start: Start, sto
 
 def test_a_damaged_store_is_refused_and_not_started_empty(magnetar: Any, stopped: Path, tmp_path: Path) -> None:
     folder = shutil.copytree(stopped, tmp_path / "copy")
-    [current] = (folder / "bookie0").rglob("CURRENT")
+    [current] = (folder / "bookie0" / "store").rglob("CURRENT")
     current.write_bytes(b"garbage\n")
     assert refused(magnetar, folder, "the store is damaged", "bookie0")
 

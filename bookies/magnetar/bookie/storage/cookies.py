@@ -62,8 +62,8 @@ GAPS_KNOWN_BELOW = "gaps_known_below"
 """The keys of the records that the store keeps about the bookie itself."""
 
 LOST_METADATA = (
-    "the metadata store does not have this bookie's cluster, and the bookie has no usable copy of it: check the "
-    "setting `metadata`, or run `magnetar cluster restore` with a backup or with --from-bookies and another bookie"
+    "the metadata is lost, or the directory belongs to another cluster, and the bookie has no usable copy of it: check "
+    "the setting `metadata`, or run `magnetar cluster restore` with a backup, or with --from-bookies and another bookie"
 )
 OLD_METADATA = (
     "the metadata is older than this bookie's data, as after a return to a snapshot: empty the store and run `magnetar "
