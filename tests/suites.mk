@@ -19,7 +19,7 @@ suite-kafka-clients: $(VENV)/.dev ## Download Kafka's clients and tools and test
 suite-kafka-differential: $(VENV)/.dev ## Download Kafka, and compare its responses to generated histories with those of three brokers; SEEDS=n, FIRST=x
 	SEEDS=$(SEEDS) FIRST=$(FIRST) $(BIN)/python -m pytest tests/kafka/clients/test_differential.py
 
-suite-pulsar-clients: $(VENV)/.dev ## Download Pulsar's Java and Go clients, and run them and the Python client while brokers and bookies are killed; KILLS=4, ONLY=language
+suite-pulsar-clients: $(VENV)/.dev ## Download Pulsar's Java and Go clients and Spring Boot, and run them and the Python client while brokers and bookies are killed; KILLS=4, ONLY=language
 	KILLS=$(KILLS) $(BIN)/python -m pytest -s $(addprefix tests/pulsar_listener/clients/,formats_suite.py kills_suite.py) -k '$(ONLY)'
 
 suite-pulsar-differential: $(VENV)/.dev ## Download Pulsar, and compare the messages that it delivers in generated histories with those of three brokers; SEEDS=n, FIRST=x
@@ -31,7 +31,7 @@ suite-gateway-clients: $(VENV)/.dev ## Download gRPC for Go and Node.js and sche
 suite-celery: $(VENV)/.dev ## Run Celery tasks while workers, gateways and brokers are killed, and check a worker's memory with delayed tasks; TASKS=5000, DELAYED=100000, ONLY=memory
 	TASKS=$(TASKS) DELAYED=$(DELAYED) $(BIN)/python -m pytest -s tests/celery_transport/faults_suite.py -k '$(ONLY)'
 
-suite-pulsar-admin: $(VENV)/.dev ## Download Pulsar's Java admin client, and run it against the HTTP routes
+suite-pulsar-admin: $(VENV)/.dev ## Download pulsar-admin and Pulsar's Java admin client, and run them against the HTTP routes
 	$(BIN)/python -m pytest tests/pulsar_listener/clients/admin_suite.py
 
 suite-kubernetes: $(VENV)/.dev etcd helm $(VENV)/kubernetes/bin/kubectl ## Test the Helm chart and its documented commands against a Kubernetes control plane that micromamba downloads

@@ -69,20 +69,24 @@ class PulsarLoad:
         return self._numbers[name]
 
 
-def run_with_kills(cluster: Cluster, topic: str, command: Sequence[object], rounds: int) -> None:
+def run_with_kills(
+    cluster: Cluster, topic: str, command: Sequence[object], rounds: int, partitions: int = PARTITIONS
+) -> None:
     """Each round kills the owner of a partition and a bookie. The clients must continue while both are down."""
     with cluster.connect() as client:
-        client.admin.topics.create(topic, partitions=PARTITIONS)
+        client.admin.topics.create(topic, partitions=partitions)
         load = PulsarLoad(cluster, topic, command)
         try:
             for number in range(rounds):
                 cluster.heal()
                 load.wait_for_progress()
-                owner = until("an owner", lambda partition=number % PARTITIONS: cluster.owner(client, topic, partition))
+                owner = until("an owner", lambda partition=number % partitions: cluster.owner(client, topic, partition))
                 cluster.kill(owner, cluster.bookies[number % len(cluster.bookies)])
                 load.wait_for_progress()
             load.finish()
-            for name in SUBSCRIPTIONS:
+            names = [one.subscription for one in client.admin.subscriptions.list(topic)]
+            assert len(names) == len(SUBSCRIPTIONS)
+            for name in names:
                 until(f"{name} has no backlog", lambda name=name: backlog(client, topic, name) == 0)
         finally:
             load.process.kill()

@@ -14,11 +14,14 @@ acknowledgements, which are off by default.
 
 from __future__ import annotations
 
+import itertools
 import os
 import time
 from collections.abc import Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass
+from hashlib import sha256
 from random import Random
 from typing import Any, NamedTuple
 
@@ -26,7 +29,10 @@ import pulsar
 
 TYPES = ("Exclusive", "Failover", "Shared", "KeyShared")
 CODECS = ("NONE", "LZ4", "ZLib", "ZSTD", "SNAPPY")
+MODES = ("Shared", "Exclusive", "ExclusiveWithFencing")
+NAMES = ("history", "a:b=c@d#0", "-größe 日本")
 BATCH_MAX = 6
+CHUNKED_BYTES = 6 << 20
 TIMEOUT_S = 20
 QUIET_S = 0.4
 """Longer than the client holds back acknowledgements and negative acknowledgements."""
@@ -38,11 +44,15 @@ class Options:
     acks_batch_indexes: bool
     is_inclusive: bool
     queue_size: int
+    name: str
+    """The name of the subscription, and the end of the topic's."""
+    has_chunks: bool
 
     @classmethod
     def of(cls, seed: int) -> Options:
         rng = Random(f"options {seed}")
-        return cls(TYPES[seed % len(TYPES)], rng.random() < 0.4, rng.random() < 0.5, rng.choice([3, 1000]))
+        client = rng.random() < 0.4, rng.random() < 0.5, rng.choice([3, 1000])
+        return cls(TYPES[seed % len(TYPES)], *client, NAMES[seed % len(NAMES)], has_chunks=seed % 8 >= 4)
 
     @property
     def is_queue(self) -> bool:
@@ -62,9 +72,10 @@ class Seen(NamedTuple):
 
     @classmethod
     def of(cls, message: pulsar.Message) -> Seen:
-        properties = message.properties()
+        properties, data = message.properties(), message.data()
+        payload = sha256(data).digest() if len(data) >= CHUNKED_BYTES else data
         return cls(
-            int(properties["n"]), message.data(), message.partition_key(), message.ordering_key(), properties,
+            int(properties["n"]), payload, message.partition_key(), message.ordering_key(), properties,
             message.event_timestamp(), message.producer_name(),
         )  # fmt: skip
 
@@ -72,6 +83,8 @@ class Seen(NamedTuple):
 def next_step(rng: Random, options: Options, sent: int, held: Sequence[int]) -> tuple[Any, ...]:
     """Draws a step, given the number of messages so far and those that the consumer has not acknowledged."""
     steps: list[tuple[Any, ...]] = [("send", rng.choice(CODECS), rng.random() < 0.6, rng.randint(1, BATCH_MAX))] * 4
+    steps += [("compete", rng.choices(MODES, k=3)), ("broadcast", rng.randint(1, 3))]
+    steps += [("send", "chunks", False, 1)] * options.has_chunks
     if sent:
         position = rng.choice(["earliest", "latest", *rng.choices(range(sent), k=4)])
         target = rng.choice(["earliest", "latest"]) if options.acks_batch_indexes else position
@@ -88,8 +101,9 @@ def next_step(rng: Random, options: Options, sent: int, held: Sequence[int]) -> 
 
 def content(number: int, codec: str) -> dict[str, Any]:
     rng = Random(number)
+    small = rng.randbytes(rng.choice([1, 20] if codec == "ZLib" else [0, 1, 20])) * rng.choice([1, 100])
     return {
-        "content": rng.randbytes(rng.choice([1, 20] if codec == "ZLib" else [0, 1, 20])) * rng.choice([1, 100]),
+        "content": rng.randbytes(CHUNKED_BYTES) if codec == "chunks" else small,
         "properties": {"n": str(number), **rng.choice([{}, {"empty": ""}, {"größe": "日本", "a": "b"}])},
         "partition_key": rng.choice([None, "a", "b", "ü"]),
         "ordering_key": rng.choice([None, None, "x"]),
@@ -107,11 +121,12 @@ class Player:
 
     def __init__(self, url: str, topic: str, options: Options) -> None:
         self._client = pulsar.Client(url, logger=pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull))
-        self._topic, self._options = topic, options
+        self._topic, self._options = f"{topic}-{options.name}", options
         self._times_ms: list[int] = []
+        self._numbers = itertools.count()
         self.receipts: list[pulsar.MessageId] = []
         self.held: dict[int, pulsar.Message] = {}
-        self._client.subscribe(topic, "keeps-everything").close()
+        self._client.subscribe(self._topic, "keeps-everything").close()
         self._subscribe()
 
     def close(self) -> None:
@@ -132,8 +147,9 @@ class Player:
     def send(self, codec: str, is_batch: bool, count: int) -> None:
         self._times_ms += [int((time.time() - QUIET_S / 2) * 1000)] * count
         producer = self._client.create_producer(
-            self._topic, codec, compression_type=getattr(pulsar.CompressionType, codec), batching_enabled=is_batch,
-            batching_max_publish_delay_ms=TIMEOUT_S * 1000,
+            self._topic, codec, compression_type=getattr(pulsar.CompressionType, codec.replace("chunks", "LZ4")),
+            batching_enabled=is_batch, batching_max_publish_delay_ms=TIMEOUT_S * 1000,
+            chunking_enabled=codec == "chunks",
         )  # fmt: skip
         answers: list[Future[Any]] = [Future() for _ in range(count)]
         for number, answer in enumerate(answers, len(self.receipts)):
@@ -146,6 +162,43 @@ class Player:
             assert result == pulsar.Result.Ok, result
             self.receipts.append(pulsar.MessageId.deserialize(id))
         producer.close()
+
+    def compete(self, modes: Sequence[str]) -> list[str]:
+        """Opens a producer in each mode on a new topic, and returns which of them open and which can then publish."""
+        topic, producers, outcomes = f"{self._topic}-{next(self._numbers)}", [], []
+        for mode in modes:
+            try:
+                access = getattr(pulsar.ProducerAccessMode, mode)
+                producers.append(self._client.create_producer(topic, access_mode=access, send_timeout_millis=2000))
+                outcomes.append("opened")
+            except pulsar.PulsarException as error:
+                outcomes.append(type(error).__name__)
+        for producer in producers:
+            try:
+                producer.send(b"")
+                outcomes.append("published")
+            except pulsar.PulsarException:
+                outcomes.append("fenced")
+            with suppress(pulsar.PulsarException):
+                producer.close()
+        return outcomes
+
+    def broadcast(self, count: int) -> list[bytes]:
+        """Returns what a consumer gets of a non-persistent topic that also has messages before and after it."""
+        topic = f"non-persistent://public/default/{self._topic}"
+        producer = self._client.create_producer(topic)
+        producer.send(b"before")
+        kind = getattr(pulsar.ConsumerType, self._options.type)
+        consumer = self._client.subscribe(topic, "s", kind, initial_position=pulsar.InitialPosition.Earliest)
+        time.sleep(QUIET_S)  # Pulsar drops messages until the consumer's permits have arrived.
+        seen = []
+        for number in range(count):
+            producer.send(b"%d" % number)
+            seen.append(consumer.receive(TIMEOUT_S * 1000).data())
+        consumer.close()
+        producer.send(b"after")
+        producer.close()
+        return seen
 
     def ack(self, numbers: Sequence[int]) -> None:
         for number in numbers:
@@ -190,7 +243,8 @@ class Player:
         options = self._options
         self.held.clear()
         self._consumer = self._client.subscribe(
-            self._topic, "history", getattr(pulsar.ConsumerType, options.type), receiver_queue_size=options.queue_size,
-            negative_ack_redelivery_delay_ms=100, batch_index_ack_enabled=options.acks_batch_indexes,
+            self._topic, options.name, getattr(pulsar.ConsumerType, options.type),
+            receiver_queue_size=options.queue_size, negative_ack_redelivery_delay_ms=100,
+            batch_index_ack_enabled=options.acks_batch_indexes,
             start_message_id_inclusive=options.is_inclusive,
         )  # fmt: skip

@@ -56,7 +56,10 @@ async def _outcome(broker: Broker, received: Request, request: HttpRequest) -> R
     if result is None:
         return Response(status_code=HTTPStatus.NO_CONTENT)
     if isinstance(result, Binary):
-        return Response(result.body, headers=result.headers, media_type="application/octet-stream")
+        response = Response(result.body, media_type="application/octet-stream")
+        # Java's admin client depends on the case of the names, which Starlette would lower.
+        response.raw_headers += [(name.encode(), value.encode()) for name, value in result.headers.items()]
+        return response
     return PlainTextResponse(result) if isinstance(result, bytes) else JSONResponse(result)
 
 

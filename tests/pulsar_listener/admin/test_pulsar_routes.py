@@ -276,6 +276,7 @@ async def test_messages_are_peeked_at_and_skipped_in_one_partition(ask, http, ra
     assert await ask(f"POST {second}/subscription/billing/skip/1") == 204
     found = await http.get(f"{second}/subscription/billing/position/1")
     assert (found.content, found.headers["X-Pulsar-partition-key"]) == (b"b", "w6k=")
+    assert (b"X-Pulsar-PROPERTY", b"{}") in found.headers.raw
     assert await ask(f"GET {second}/subscription/billing/position/3") == 404
     assert (await http.get(f"{ORDERS}-partition-0/subscription/billing/position/1")).content == b"a"
 

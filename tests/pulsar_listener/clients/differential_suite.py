@@ -39,7 +39,7 @@ def play(players: tuple[Player, Player], step: tuple[Any, ...], options: Options
     """Returns what each player received. The one that has fewer messages gets more time."""
     with ThreadPoolExecutor() as threads:
         results = list(threads.map(lambda player: getattr(player, step[0])(*step[1:]) or [], players))
-        if step[0] == "read":
+        if step[0] in ("read", "compete", "broadcast"):
             return results
         results = list(threads.map(lambda player: player.receive(step[3] if step[0] == "send" else 0), players))
     for player, seen in zip(players, results, strict=True):
@@ -63,6 +63,6 @@ def test_a_history_gives_the_same_messages(urls: tuple[str, str], seed: int) -> 
             step = next_step(rng, options, len(pulsar.receipts), sorted(pulsar.held)) if left else ("reopen",)
             print(step, end=" ")
             expected, found = play((pulsar, magnetar), step, options)
-            print(numbers := [one.number for one in expected])
-            assert [one.number for one in found] == numbers, step
+            print(numbers := [getattr(one, "number", one) for one in expected])
+            assert [getattr(one, "number", one) for one in found] == numbers, step
             assert found == expected, step

@@ -38,3 +38,10 @@ async def test_every_message_is_read_once(cluster, broker, native, language):
     if language == "java":
         for text in "only messages with a key", "deleted -1 null", "transactions are not supported":
             assert text in output
+
+
+@pytest.mark.timeout(fetching.FETCH_S_MAX + 180)
+async def test_the_java_client_watches_seeks_chunks_and_waits_for_exclusive_access(broker):
+    jars = await asyncio.to_thread(fetching.jars, *JARS)
+    command = "java", "-XX:TieredStopAtLevel=1", "-cp", f"{jars}/*", PROGRAMS / "Features.java"
+    assert await run(*command, f"pulsar://{address_of(broker)}", timeout_s=150) == "done\n"
