@@ -1,5 +1,7 @@
 """Exclusive producers, and holders that have frozen."""
 
+import asyncio
+
 import pytest
 
 from magnetar.client import ProducerFenced
@@ -30,6 +32,19 @@ async def test_an_exclusive_producer_keeps_all_others_out_until_it_closes(raw, n
         await producer.send(b"x")
     async with native.producer("t", name="leader", access="exclusive") as producer:
         await producer.send(b"x")
+
+
+async def test_a_scheduled_message_waits_for_an_exclusive_producer_without_spinning(raw, native, broker):
+    await raw.producer("t", access="EXCLUSIVE")
+    async with native.reader("t") as reader, native.producer("t") as producer:
+        await producer.send(b"due", deliver_after=0.1)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(reader.receive(), 1.5)
+        before = await broker.topics.subscriptions.revision()
+        await asyncio.sleep(0.5)
+        assert await broker.topics.subscriptions.revision() - before < 5
+        await raw.ask("close_producer", producer_id=0)
+        assert (await reader.receive()).payload == b"due"
 
 
 async def test_waiting_producers_take_turns_and_a_closed_one_is_passed_over(raw):

@@ -120,7 +120,9 @@ class Player:
     """
 
     def __init__(self, url: str, topic: str, options: Options) -> None:
-        self._client = pulsar.Client(url, logger=pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull))
+        self._client, self._rivals = (
+            pulsar.Client(url, logger=pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull)) for _ in range(2)
+        )  # With Pulsar, fencing ends the connection of a producer, so the consumer must not share it.
         self._topic, self._options = f"{topic}-{options.name}", options
         self._times_ms: list[int] = []
         self._numbers = itertools.count()
@@ -131,6 +133,7 @@ class Player:
 
     def close(self) -> None:
         self._client.close()
+        self._rivals.close()
 
     def receive(self, at_least: int = 0) -> list[Seen]:
         """Receives until the server is quiet. Waits longer while it has fewer than `at_least` messages."""
@@ -169,7 +172,7 @@ class Player:
         for mode in modes:
             try:
                 access = getattr(pulsar.ProducerAccessMode, mode)
-                producers.append(self._client.create_producer(topic, access_mode=access, send_timeout_millis=2000))
+                producers.append(self._rivals.create_producer(topic, access_mode=access, send_timeout_millis=2000))
                 outcomes.append("opened")
             except pulsar.PulsarException as error:
                 outcomes.append(type(error).__name__)
@@ -228,11 +231,15 @@ class Player:
         self.held.clear()
         self._consumer.seek(self._times_ms[number])
 
-    def read(self, position: int | str, is_inclusive: bool) -> list[Seen]:
+    def read(self, position: int | str, is_inclusive: bool) -> list[Seen | str]:
+        """Reads to the end. A reader that starts at the last chunk of a message waits for it in vain."""
         reader = self._client.create_reader(self._topic, self._id(position), start_message_id_inclusive=is_inclusive)
-        seen = []
-        while reader.has_message_available():
-            seen.append(Seen.of(reader.read_next(TIMEOUT_S * 1000)))
+        seen: list[Seen | str] = []
+        try:
+            while reader.has_message_available():
+                seen.append(Seen.of(reader.read_next(TIMEOUT_S * 1000)))
+        except pulsar.Timeout:
+            seen.append("timed out")
         reader.close()
         return seen
 

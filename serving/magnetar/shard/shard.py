@@ -64,6 +64,7 @@ time. If the broker forgot them immediately, the batches that they resend would 
 """
 
 TRANSACTIONS_RETRY_MS = 1_000
+TAKEN_RETRY_MS = 1_000
 
 log = structlog.get_logger("magnetar.shard")
 
@@ -227,7 +228,7 @@ class ServedShard(SubscribedShard):
             raise wrong_role
         self._access.check(exclusive_epoch)
         if self.sole_producer not in (None, producer):
-            raise self._taken_error()
+            raise self._taken_error(producer)
         self._follow_layout()
         if (rules := self._topics.known_retention(self.topic)) is not None:
             # Apply the backlog quota now, without waiting for the periodic check. It may have changed, or the shard may
@@ -273,11 +274,14 @@ class ServedShard(SubscribedShard):
         self.check_served()
         self._access.check(0)
         self.sole_producer = producer
-        self._fail_producers(self._taken_error())
+        for other in list(self._open_producers):
+            other.fail(self._taken_error(other))
         return self._access.epoch if keeps_epoch else await self._access.next_epoch(self._now_us())
 
-    def _taken_error(self) -> RpcError:
-        return fenced(f"a Pulsar producer has exclusive access to the topic: close it first (topic=`{self.topic}`)")
+    def _taken_error(self, other: ProducerPort) -> RpcError:
+        """A scheduler has to wait. If it were fenced, it would register again without a pause."""
+        problem = f"a Pulsar producer has exclusive access to the topic: close it first (topic=`{self.topic}`)"
+        return unavailable(problem, retry_after_ms=TAKEN_RETRY_MS) if other.is_scheduler else fenced(problem)
 
     def older_client(self, within_s: float = 0.0) -> str:
         """Returns the address of a producing client that does not support splits and merges, or an empty string.

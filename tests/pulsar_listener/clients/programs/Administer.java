@@ -37,7 +37,7 @@ public class Administer {
         expect(true, namespaces.getDeduplicationStatus(NAMESPACE));
         namespaces.setSchemaCompatibilityStrategy(NAMESPACE, SchemaCompatibilityStrategy.BACKWARD);
         expect(SchemaCompatibilityStrategy.BACKWARD, namespaces.getSchemaCompatibilityStrategy(NAMESPACE));
-        expect(List.of(NAMESPACE), namespaces.getNamespaces("shop"));
+        expect(List.of(NAMESPACE, "shop/us"), namespaces.getNamespaces("shop"));
     }
 
     static void topics(PulsarAdmin admin, PulsarClient client) throws Exception {
