@@ -71,6 +71,9 @@ class ShardProducerOwner(Protocol):
     def remembers(self, sequence: int) -> bool:
         """Returns whether some shard has recently stored a message with this sequence number."""
 
+    def sends_keys(self) -> None:
+        """Reports that a batch has keys."""
+
     def shard_lost(self) -> None:
         """Reports that a shard producer lost its handle."""
 
