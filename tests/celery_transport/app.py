@@ -8,7 +8,7 @@ import time
 
 from celery import Celery
 from celery.signals import worker_ready
-from celery_transport.world import configure
+from celery_transport.world import configure, until
 
 app = Celery("shop")
 configure(app, json.loads(os.environ["CELERY_TEST_SETTINGS"]))
@@ -35,6 +35,13 @@ def work(name, seconds=0.0, is_busy=False):
             time.sleep(left_s)
     record("done", name)
     return name
+
+
+@app.task(name="gate")
+def gate(name):
+    """Runs until the file `open` exists."""
+    record("start", name)
+    until(lambda: os.path.exists("open"))
 
 
 @app.task(name="parent")

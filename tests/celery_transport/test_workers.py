@@ -23,9 +23,9 @@ def dead_letters(client, namespace):
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent", pytest.param("threads", marks=pytest.mark.long)])
 def test_a_pool_runs_each_task_once_and_obeys_commands(tmp_path, url, pool):
-    with World(tmp_path, url, SHORT_LEASE, has_routes=True) as world:
+    with World(tmp_path, url, {"lease_timeout": 4}, has_routes=True) as world:
         world.start("one", pool, "-c", "3", "--max-tasks-per-child", "2")
-        world.send("work", "longer than a lease", 3.0, pool == "gevent")
+        world.send("work", "longer than a lease", 5.0, pool == "gevent")
         for number in range(3):
             world.send("parent", f"child {number}")
         world.send("flaky", "retried")
@@ -49,20 +49,24 @@ def test_a_pool_runs_each_task_once_and_obeys_commands(tmp_path, url, pool):
 
 def test_a_deployment_uses_up_no_attempt_and_a_revoked_task_stays_revoked(tmp_path, url, client, namespace):
     with World(tmp_path, url, {"max_deliveries": 1}) as world:
-        world.start("old", "solo")
-        revoked, _ = (world.send("work", name, countdown=3) for name in ("revoked", "kept"))
-        world.send("work", "stamped", countdown=3, stamped_headers=["batch"], batch="7")
-        inspect = world.app.control.inspect(timeout=PATIENCE_S, limit=1)
-        until(lambda: len(inspect.scheduled()["old@test"]) == 3 or world.counts("start"))
-        revoked.revoke()
+        world.send("gate", "running")
+        revoked = [world.send("work", "revoked", countdown=countdown) for countdown in (0, 1)]
+        world.send("work", "stamped", stamped_headers=["batch"], batch="7")
+        world.send("work", "kept")
+        world.start("old", "solo", "--prefetch-multiplier", "10")
+        until(lambda: world.counts("start"))
+        world.app.control.revoke([result.id for result in revoked])
         world.app.control.revoke_by_stamped_headers({"batch": "7"})
-        world.stop("old")
+        world.workers["old"].terminate()
+        (tmp_path / "open").touch()
+        assert world.workers["old"].wait(PATIENCE_S) == 0
         world.start("new", "solo")
         until(lambda: world.backlog() == 0, 30)  # Well before the leases of the old worker would end.
-        assert world.counts("start") == {"kept": 1}
+        assert world.counts("start") == {"running": 1, "kept": 1}
         assert dead_letters(client, namespace) == []
 
 
+@pytest.mark.long
 def test_a_task_that_kills_its_process_or_is_unknown_becomes_a_dead_letter(tmp_path, url, client, namespace):
     with World(tmp_path, url, {"max_deliveries": 2}) as world:
         world.send("crash", "poison")

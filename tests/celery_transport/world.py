@@ -50,7 +50,7 @@ class World:
     def __init__(self, folder, url, options=None, **settings):
         self.folder = folder
         self.settings = {"broker_url": url, "broker_transport_options": options or {}, **settings}
-        self.app = Celery("shop", set_as_current=False)
+        self.app = Celery("shop", set_as_current=False, fixups=[])
         configure(self.app, self.settings)
         self.workers = {}
         self._records = []
@@ -82,7 +82,7 @@ class World:
             "CELERY_TEST_WORKER": name,
             "C_FORCE_ROOT": "1",
         }
-        inherited = {key: value for key, value in os.environ.items() if not key.startswith("CELERY_")}
+        inherited = {key: value for key, value in os.environ.items() if not key.startswith(("CELERY_", "DJANGO_"))}
         with (self.folder / f"{name}.log").open("w") as log:
             self.workers[name] = subprocess.Popen(
                 [sys.executable, "-m", "celery", "-A", "celery_transport.app", *arguments],

@@ -12,6 +12,7 @@ import logging
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from datetime import datetime
+from math import inf
 from typing import Any
 
 from kombu.exceptions import DecodeError
@@ -25,21 +26,22 @@ TOPIC = "__revoked"
 RETENTION_S = 400 * 86_400
 REMEMBERED_MAX = 500_000
 LATER_TASKS_S = 3 * 3600
-"""A revocation applies to tasks that are sent up to this long after it. As in Celery, an id can then be used again."""
+"""A revoked id applies to tasks that are sent up to this long afterwards. As in Celery, it can then be used again.
+
+A revoked stamp applies only to earlier tasks. Celery applies it to later ones until the worker restarts.
+"""
 
 log = logging.getLogger("magnetar.celery")
 
 
-def store_revocation(gateways: Gateways, command: Mapping[str, Any]) -> None:
-    """Stores what a command for the workers revokes, if anything."""
+def revocation_in(command: Mapping[str, Any]) -> bytes | None:
+    """Returns the envelope that stores what a command for the workers revokes, or None if it revokes nothing."""
     try:
         body = loads(command["body"], command["content_type"], command["content_encoding"], force=True)
         keys = list(_revoked_by(body["method"], body["arguments"]))
     except (DecodeError, LookupError, TypeError):
-        return  # Celery has not sent it.
-    if keys:
-        gateways.create(TOPIC, retention=RETENTION_S)
-        gateways.publish(TOPIC, [json.dumps({"payload": json.dumps(keys)}).encode()])
+        return None  # Celery has not sent it.
+    return json.dumps({"payload": json.dumps(keys)}).encode() if keys else None
 
 
 def _revoked_by(method: str, arguments: Mapping[str, Any]) -> Iterator[str]:
@@ -79,8 +81,8 @@ class Revocations:
             return
         task_id = fields["headers"].get("id") or fields["properties"].get("correlation_id")
         stamps = fields["headers"].get("stamps")
-        keys = [str(task_id), *(_keys_of(stamps) if isinstance(stamps, Mapping) else ())]
-        if any(sent_s < self._revoked_s.get(key, -LATER_TASKS_S) + LATER_TASKS_S for key in keys):
+        of_stamps = [self._revoked_s.get(key, -inf) for key in _keys_of(stamps if isinstance(stamps, Mapping) else {})]
+        if sent_s < max([self._revoked_s.get(str(task_id), -inf) + LATER_TASKS_S, *of_stamps]):
             from celery.worker.state import revoked
 
             revoked.add(task_id)

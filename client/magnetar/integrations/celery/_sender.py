@@ -11,7 +11,7 @@ from uuid import uuid4
 from magnetar.integrations.celery._broadcasts import TTL_S, EventSender
 from magnetar.integrations.celery._gateways import Gateways
 from magnetar.integrations.celery._messages import delay_of, envelope
-from magnetar.integrations.celery._revocations import store_revocation
+from magnetar.integrations.celery._revocations import RETENTION_S, TOPIC, revocation_in
 from magnetar.integrations.celery._routes import Routes
 from magnetar.integrations.celery._settings import Settings, exchange_topic
 
@@ -55,8 +55,9 @@ class Sender:
         attempt = properties.pop(ATTEMPT, None) or _Attempt(uuid4().hex, time(), delay_of(message["headers"], time()))
         line = envelope(message, exchange, routing_key, attempt.sent_s, attempt.key)
         properties[ATTEMPT] = attempt
-        if exchange.endswith(".pidbox") and self._routes.types.get(exchange) == "fanout":
-            store_revocation(self._gateways, message)
+        is_command = exchange.endswith(".pidbox") and self._routes.types.get(exchange) == "fanout"
+        if is_command and (revocation := revocation_in(message)):
+            self._gateways.publish(self._create(TOPIC, retention=RETENTION_S), [revocation])
         query: dict[str, Any] = {"deliver_after": f"{attempt.delay_s:.3f}"} if attempt.delay_s else {}
         for topic in self._topics_for(exchange, routing_key, properties.get("priority") or 0):
             self._gateways.publish(topic, [line], **query)
@@ -70,8 +71,11 @@ class Sender:
         return topic
 
     def create_exchange(self, exchange: str) -> str:
-        if (topic := exchange_topic(exchange)) not in self._created:
-            self._gateways.create(topic, ttl=TTL_S)
+        return self._create(exchange_topic(exchange), ttl=TTL_S)
+
+    def _create(self, topic: str, **policy: int) -> str:
+        if topic not in self._created:
+            self._gateways.create(topic, **policy)
             self._created.add(topic)
         return topic
 
