@@ -103,7 +103,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the data on bookie {{ $labels.bookie }} is deleted entries"
-          description: The bookie should compact its files above 35 %. Check its free disk space and its log.
+          description: The bookie should keep its garbage below a fifth of its live data. Check its free disk space and its log.
       - alert: MagnetarCollectionAborted
         expr: increase(magnetar_bookie_aborted_collections_total[1h]) > 3
         labels: {severity: warning}

@@ -14,7 +14,7 @@ from magnetar.bookie import garbage_collector
 from magnetar.bookie.garbage_collector import TOMBSTONE_US, Collector
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.storage.disk import DiskUsage
-from magnetar.bookie.storage.entry_store import GroupWrites, LedgerMark, StoreUsage
+from magnetar.bookie.storage.entry_store import GroupWrites, LedgerMark
 from magnetar.ledger.transport.bookie_rpc import AddStatus, EntryOutcome
 from magnetar.metadata.cluster.instance import join_cluster
 from magnetar.metadata.listing import PAGE_KEYS
@@ -548,34 +548,6 @@ async def test_a_collector_that_is_cancelled_leaves_the_ledger_closed_until_its_
     assert (await other).status is AddStatus.OK
     assert (await copy).status is AddStatus.BUSY
     assert await stored_ids(collection.bookie) == [8]
-
-
-@pytest.mark.parametrize(
-    ("used", "garbage", "free", "share"),
-    [
-        (0.5, 34, 500, None),
-        (0.5, 36, 500, 0.25),
-        (0.85, 4, 150, None),
-        (0.85, 6, 150, 0.25),
-        (0.96, 6, 40, 0.02),
-        (0.99, 600, 10, None),
-    ],
-)
-async def test_files_are_rewritten_for_much_garbage_or_on_a_filling_disk_if_there_is_room(
-    collection: Collection, monkeypatch: pytest.MonkeyPatch, used: float, garbage: int, free: int, share: float | None
-) -> None:
-    """As many as half of the free space holds: else a full disk would keep its garbage forever. In MiB."""
-    store, rewritten = collection.bookie._store, []
-
-    async def rewrite_oldest(share: float, bytes_per_s: int) -> None:
-        rewritten.append(share)
-
-    stored = 1000 if free < 100 else 100
-    monkeypatch.setattr(store, "usage", lambda: StoreUsage(stored << 20, garbage * stored // 100 << 20))
-    monkeypatch.setattr(store, "rewrite_oldest", rewrite_oldest)
-    disk = DiskUsage(free << 20, round(free / (1 - used)) << 20)
-    assert await collection.collector.recover_space(disk) == (share is not None)
-    assert rewritten == ([] if share is None else [share])
 
 
 async def test_deletions_share_commits_and_each_has_its_own_check(bookies, records, writer, monkeypatch):

@@ -57,6 +57,15 @@ bench-balancing: $(VENV)/.dev ## Measure how automatic balancing affects the lat
 bench-flush-rate: $(VENV)/.dev ## Measure how fast a bookie's store accepts data; DATA_DIR=path selects the disk
 	$(BIN)/python tests/performance/flush_rate.py --directory $(or $(DATA_DIR),.)
 
+bench-filling: $(VENV)/.dev ## Measure what a bookie's store costs as it fills and while retention deletes from it; OPTIONS=--help lists the options
+	$(BIN)/python tests/performance/filling.py $(OPTIONS)
+
+bench-large-store: $(VENV)/.dev ## Measure a bookie's store with as many files and index records as 4 TB have
+	$(BIN)/python tests/performance/large_store.py
+
+bench-sustained: $(VENV)/.dev ## Publish single messages to 100 partitions for seven minutes, and compare the last minute with the first
+	$(BIN)/python tests/performance/sustained.py $(OPTIONS)
+
 bench-tiering: $(VENV)/.dev minio ## Check and measure tiered storage with MinIO: ONLY=faults, latency or throughput; SIZE=100MB for a short run; AGAINST=commit
 	status=0; for run in $(or $(ONLY),faults latency throughput); do \
 		$(BIN)/python tests/performance/tiering/run.py $$run $(if $(SIZE),--size $(SIZE)) $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.) || status=1; \

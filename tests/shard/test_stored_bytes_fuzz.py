@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from magnetar.bookie.storage.rocksdb import _SideFile
+from magnetar.bookie.storage.side_file import SideFile
 from magnetar.ledger.transport.bookie_rpc import STORED, AddResult, AddStatus, EntryOutcome
 from magnetar.ledger.transport.bookie_wire import (
     UnexpectedResponse,
@@ -46,7 +46,7 @@ def test_a_chunk_of_the_producer_table_is_decoded_or_reported_as_damaged(data: b
 
 @given(data=st.binary(max_size=40) | damaged(bytes.fromhex("00000000000000054d474e31") + bytes(4)))
 def test_a_side_file_is_a_valid_number_or_none(data: bytes) -> None:
-    number = _SideFile._parse(data)
+    number = SideFile._parse(data)
     assert number is None or 0 <= number < 1 << 64
 
 

@@ -17,6 +17,7 @@ from magnetar.bookie.storage.entry_store import (
     GroupWrites,
     LedgerMark,
     LedgerStatus,
+    RewriteGoal,
     StoreFailed,
     StoreStalled,
     StoreUsage,
@@ -161,10 +162,21 @@ class MemoryEntryStore:
     async def marks(self, wanted: Callable[[LedgerMark], bool] = lambda _: True) -> list[tuple[int, LedgerMark]]:
         return sorted((ledger_id, mark) for ledger_id, mark in self._written.marks.items() if wanted(mark))
 
+    async def sizes(self, ledger_ids: Sequence[int]) -> dict[int, int]:
+        return {i: sum(map(len, self._written.entries.get(i, {}).values())) for i in ledger_ids}
+
+    has_generations = True
+
+    async def start_generations(self) -> None:
+        """Memory has no layout."""
+
     async def reclaim(self, ledger_ids: Sequence[int]) -> None:
         """Memory is free at once."""
 
-    async def rewrite_oldest(self, share: float, bytes_per_s: int) -> None:
+    async def rewrite(self, goal: RewriteGoal) -> bool:
+        return False
+
+    async def purge(self, goal: Callable[[], RewriteGoal], *, everything: bool) -> None:
         """There are no files."""
 
     def usage(self) -> StoreUsage:

@@ -243,18 +243,23 @@ class _Admission:
         if rejection is not None:
             return rejection
         fresh: list[tuple[Envelope, bytes]] = []
+        healed: tuple[tuple[int, int], ...] = ()
         for envelope, data in zip(add.envelopes, group.entries, strict=True):
             if envelope.entry_id > ledger.last_entry and not ledger.tail_damage:
                 fresh.append((envelope, data))
                 continue
             known = self._known(ledger, envelope)
-            if known is None or (isinstance(known, Damaged) and group.recovery):
+            if known is None:
                 fresh.append((envelope, data))
+            elif isinstance(known, Damaged) and group.recovery:
+                fresh.append((envelope, data))
+                healed += ((envelope.ledger_id, envelope.entry_id),)
             elif isinstance(known, Damaged):
                 return AddResult(AddStatus.IO_ERROR, known.message)
             elif known != data:
                 return AddResult(AddStatus.CONFLICT, _conflict(envelope, known, data))
         self._accept(group, ledger, fresh)
+        self._result.writes.healed += healed
         return STORED
 
     def _accept(self, group: AddGroup, ledger: _Ledger, fresh: list[tuple[Envelope, bytes]]) -> None:

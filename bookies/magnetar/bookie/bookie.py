@@ -19,7 +19,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.admission import Conditions, ReadConditions, SetRecord
-from magnetar.bookie.garbage_collector import DISK_PRESSURE_AT, Collector
+from magnetar.bookie.garbage_collector import Collector
 from magnetar.bookie.group_commit import GROUP_BYTES_MAX, GroupCommit, crash, die
 from magnetar.bookie.handlers import BookieHandlers
 from magnetar.bookie.local import LocalBookie
@@ -29,6 +29,8 @@ from magnetar.bookie.metadata_copy.store import CopyStore
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.reads import Reads
 from magnetar.bookie.service import BookieService
+from magnetar.bookie.space import DISK_PRESSURE_AT
+from magnetar.bookie.space_task import Space
 from magnetar.bookie.storage.cookies import (
     GAPS_KNOWN_BELOW,
     BookieStartError,
@@ -48,8 +50,10 @@ from magnetar.bookie.storage.entry_store import (
     StoreUnopenable,
     may_be_of_the_disk,
 )
+from magnetar.bookie.storage.options import MEMTABLE_SHARE
 from magnetar.bookie.storage.rack import check_rack
-from magnetar.bookie.storage.rocksdb import MEMTABLE_SHARE, RocksEntryStore
+from magnetar.bookie.storage.rocksdb import RocksEntryStore
+from magnetar.bookie.storage.upgrade import upgrade_if_allowed, upgrade_when_allowed
 from magnetar.bookie.storage.wal_directory import WalLost, WalUnusable, declare_lost
 from magnetar.bookie.storage.watermark import OldMetadata, Watermark, is_disk_behind
 from magnetar.ledger.priority import Priority
@@ -170,6 +174,7 @@ class Bookie:
         self.collector = Collector(
             settings.id, instance_id, store, self._commits, metadata, keyspace, self._metrics, now_us
         )
+        self.space = Space(store, gauge, self._save, self._metrics, now_us, settings.purge_deleted_s)
         self._registration: Registration | None = None
         self._address = ""
         self._internal_address = ""
@@ -213,7 +218,7 @@ class Bookie:
         """
         stack = Stack()
         wal_dir = Path(settings.wal_dir) if settings.wal_dir else None
-        open_store = open_store or partial(RocksEntryStore.open, wal_dir=wal_dir)
+        open_store = open_store or partial(RocksEntryStore.open, wal_dir=wal_dir, allows_downgrade=True)
         try:
             store = await _open(settings, stack, open_store, lock, partial(is_declared_lost, metadata, keyspace))
             if replaces_lost:
@@ -223,6 +228,7 @@ class Bookie:
             if refuses_old_metadata:
                 await check_metadata_age(store, metadata, keyspace)
             await check_rack(store, metadata, keyspace, settings.id, settings.rack)
+            await upgrade_if_allowed(store, metadata, keyspace)
             bookie = cls(
                 settings,
                 store,
@@ -311,6 +317,7 @@ class Bookie:
             disk_free_bytes=self._disk.usage.free_bytes,
             disk_total_bytes=self._disk.usage.total_bytes,
             disk_stored_bytes=stored.stored_bytes + stored.log_bytes,
+            disk_garbage_bytes=stored.garbage_bytes,
             disk_reserve_bytes=self._disk.move_reserve_bytes,
             disk_id=self._disk.usage.disk_id,
             ledger_floor=self.identity.incomplete_below,
@@ -374,6 +381,8 @@ class Bookie:
         metrics.disk_free_bytes.set(self._disk.usage.free_bytes)
         metrics.stored_bytes.set(usage.stored_bytes)
         metrics.garbage_bytes.set(usage.garbage_bytes)
+        metrics.live_bytes.set(usage.stored_bytes - usage.garbage_bytes)
+        metrics.extents.set(usage.extents)
         metrics.read_only.set(self._disk.state is BookieState.READ_ONLY)
         metrics.wal_disk_free_bytes.set(self._disk.log_usage.free_bytes)
         floor = self.identity.incomplete_below
@@ -392,7 +401,8 @@ class Bookie:
             await self._report()
 
     async def collect(self) -> None:
-        """Runs one round of garbage collection, which first deletes ledgers and then reclaims space."""
+        """Runs one round of garbage collection. The space of deleted ledgers is then freed in the background."""
+        moved = False
         is_filling = self._disk.usage.used_share >= DISK_PRESSURE_AT
         before = self.collector.unknown.copies, self._keep_deleted_s
         try:
@@ -402,10 +412,10 @@ class Bookie:
         else:
             self._keep_deleted_s = max(self.settings.keep_deleted_s, cluster_s)
             self.collector.keep_deleted_us = 0 if is_filling else int(self._keep_deleted_s * 1_000_000)
-            await self.collector.collect()
+            moved = (await self.collector.collect()).moved
         if (self.collector.unknown.copies, self._keep_deleted_s) != before:
             await self._report()
-        await self.collector.recover_space(self._disk.usage)
+        self.space.collected(moved=moved)
 
     async def _start(self, serve_grpc: bool, authorizer: Authorizer | None, refuses_old_metadata: bool) -> None:
         self._measure()
@@ -427,6 +437,8 @@ class Bookie:
             self._spawn("metadata copy", self.copy_follower.run)
         self._spawn("disk", self._watch_disk)
         self._spawn("collector", self._collect_periodically)
+        self._spawn("space", self.space.run)
+        self._spawn("layout", partial(upgrade_when_allowed, self._store, self._metadata, self._keyspace))
         log.info(
             "bookie started", bookie=self.id, address=self._address, incomplete_below=self.identity.incomplete_below
         )
@@ -539,6 +551,7 @@ class Bookie:
         )
         return (
             *failing,
+            *self.space.notices(),
             *memory_notices(self.settings),
             *(() if self.copy_follower is None else self.copy_follower.notices()),
             *(() if self._certificate is None else self._certificate.notices()),

@@ -15,7 +15,8 @@ A pass has these steps:
    record is unchanged since the listing. Delete the ledger only if both are true, and then accept adds again. If adds
    were not rejected, this could happen: the collector checks the record, repair starts to copy the ledger to this
    bookie and writes half of it, the collector deletes the ledger, and the copy completes with a gap.
-5. Compact the deleted ranges, and delete the tombstones (markers of deleted ledgers) that are old enough.
+5. Let the store count the deleted entries as garbage, and delete the tombstones (markers of deleted ledgers) that
+   are old enough.
 
 A read from the metadata store may be stale: etcd has been seen to return old data after a pause or a leader change.
 After a stale read, the collector could miss the record of a newly created ledger and delete entries that were just
@@ -41,17 +42,15 @@ A ledger is kept for `keep_deleted_us` after the metadata stops referring to it.
 that is younger than this period. The restored metadata may refer to the ledger again, and a log cannot be opened if its
 open ledger is gone. A bookie skips this delay while its disk is filling up.
 
-Deleted entries that share a file with live entries remain on disk as garbage. When the garbage exceeds a threshold, or
-when the disk is filling up, the collector slowly rewrites the oldest quarter of the files. The new files are written
-before the old files are deleted, so on a nearly full disk it only rewrites as many files as fit in half of the free
-space.
+The entries of a deleted ledger remain on the disk as garbage until `space_task.py` removes them.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import compress
 
 import structlog
@@ -59,8 +58,9 @@ import structlog
 from magnetar.bookie.admission import Done, Forget, Remove
 from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.metrics import BookieMetrics
+from magnetar.bookie.space import DISK_PRESSURE_AT
 from magnetar.bookie.storage.disk import DiskUsage
-from magnetar.bookie.storage.entry_store import EntryStore, LedgerMark, StoreDamaged
+from magnetar.bookie.storage.entry_store import EntryStore, LedgerMark, StoreDamaged, StoreStalled
 from magnetar.bookie.unknown_ledgers import UnknownLedgers
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.instance import ForeignStore
@@ -86,15 +86,6 @@ DELETIONS_AT_ONCE = 64
 LEDGERS_PER_INTERVAL = 20_000
 """A pass lists all ledgers, so the time between passes grows by one `gc_interval_s` for this many local ledgers."""
 INTERVALS_MAX = 10
-GARBAGE_SHARE_MAX = 0.35
-GARBAGE_SHARE_MIN = 0.05
-"""The garbage threshold while the disk is filling up. Below this fraction, rewriting costs more than it frees."""
-DISK_PRESSURE_AT = 0.80
-REWRITE_BYTES_PER_S = 32 << 20
-REWRITE_SHARE = 0.25
-"""The fraction of the files that one pass rewrites."""
-REWRITE_FREE_BYTES_MIN = 16 << 20
-"""With less free space than this, no file is rewritten."""
 
 log = structlog.get_logger("magnetar.bookie")
 
@@ -106,10 +97,12 @@ class Pass:
     deleted: tuple[int, ...] = ()
     forgotten: tuple[int, ...] = ()
     aborted: str = ""
+    moved: bool = field(default=False, compare=False)
+    """Whether some of the deleted ledgers are now on other bookies."""
 
 
 class Collector:
-    """Deletes the ledgers that this bookie no longer needs to store, and reclaims their space.
+    """Deletes the ledgers that this bookie no longer needs to store.
 
     Attributes:
         collecting: The ledgers for which the group commit rejects adds. Only this class modifies the set.
@@ -213,21 +206,9 @@ class Collector:
                 ledgers=len(deleted),
                 first=deleted[0],
             )
-        await self._entries.reclaim(deleted)
-        return Pass(tuple(deleted), forgotten)
-
-    async def recover_space(self, disk: DiskUsage) -> bool:
-        """Rewrites old files if there is enough garbage and free space. Returns whether it did."""
-        usage = self._entries.usage()
-        if not usage.stored_bytes or disk.free_bytes < REWRITE_FREE_BYTES_MIN:
-            return False
-        share = usage.garbage_bytes / usage.stored_bytes
-        if share <= (GARBAGE_SHARE_MIN if disk.used_share >= DISK_PRESSURE_AT else GARBAGE_SHARE_MAX):
-            return False
-        log.info("rewriting files to free space", bookie=self._bookie_id, garbage_share=round(share, 3))
-        fitting = disk.free_bytes / 2 / usage.stored_bytes
-        await self._entries.rewrite_oldest(min(REWRITE_SHARE, fitting), REWRITE_BYTES_PER_S)
-        return True
+        with suppress(StoreStalled):  # The next pass continues.
+            await self._entries.reclaim(deleted)
+        return Pass(tuple(deleted), forgotten, moved=any(revision for _, revision in needless))
 
     async def _local_marks(self) -> list[tuple[int, LedgerMark]]:
         """Returns all marks except the tombstones that must stay, which can far outnumber the stored ledgers."""

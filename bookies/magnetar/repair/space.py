@@ -70,7 +70,7 @@ def shortage_without_one(bookies: Mapping[str, BookieRegistration]) -> tuple[int
     groups = file_systems(bookies)
     rooms = [room_bytes(first := bookies[names[0]], headroom_bytes(first)) for names in groups]
     shortages = [
-        ((bookies[name].disk_stored_bytes or 0) - (sum(rooms) - room), name)
+        ((bookies[name].disk_stored_bytes or 0) - (bookies[name].disk_garbage_bytes or 0) - (sum(rooms) - room), name)
         for names, room in zip(groups, rooms, strict=True)
         for name in names
     ]

@@ -295,6 +295,11 @@ class BookieSettings(Joining):
         le=7 * 24 * 3600,
         description=("How long to keep deleted ledgers. Set it to more than the interval between metadata backups."),
     )
+    purge_deleted_s: float = Field(
+        default=30 * 24 * 3600.0,
+        gt=0,
+        description="How long the entries of a deleted ledger may stay in the bookie's files after `keep_deleted_s`.",
+    )
     failure_file: str = Field(
         default="",
         description=(

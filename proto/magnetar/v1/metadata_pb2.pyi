@@ -945,7 +945,7 @@ class ProducerRecord(_message.Message):
     def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class BookieRegistration(_message.Message):
-    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "unknown_uncounted", "keep_deleted_s", "disk_full_in_s", "features", "disk_stored_bytes", "disk_reserve_bytes", "disk_id", "unreached_by", "wal_disk_full")
+    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "unknown_uncounted", "keep_deleted_s", "disk_full_in_s", "features", "disk_stored_bytes", "disk_garbage_bytes", "disk_reserve_bytes", "disk_id", "unreached_by", "wal_disk_full")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -966,6 +966,7 @@ class BookieRegistration(_message.Message):
     DISK_FULL_IN_S_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     DISK_STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DISK_GARBAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_RESERVE_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_ID_FIELD_NUMBER: _ClassVar[int]
     UNREACHED_BY_FIELD_NUMBER: _ClassVar[int]
@@ -990,11 +991,12 @@ class BookieRegistration(_message.Message):
     disk_full_in_s: int
     features: _containers.RepeatedScalarFieldContainer[str]
     disk_stored_bytes: int
+    disk_garbage_bytes: int
     disk_reserve_bytes: int
     disk_id: str
     unreached_by: _containers.RepeatedScalarFieldContainer[str]
     wal_disk_full: bool
-    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., unknown_uncounted: bool = ..., keep_deleted_s: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., disk_stored_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_id: _Optional[str] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ...) -> None: ...
+    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., unknown_uncounted: bool = ..., keep_deleted_s: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., disk_stored_bytes: _Optional[int] = ..., disk_garbage_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_id: _Optional[str] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ...) -> None: ...
 
 class Restored(_message.Message):
     __slots__ = ("copied_us", "restored_us", "ledgers_below")

@@ -14,7 +14,8 @@ import pytest
 from magnetar.bookie.storage import io_priority
 from magnetar.bookie.storage.entry_store import GroupWrites, StoreStalled
 from magnetar.bookie.storage.io_priority import FULL_MEMTABLES_MAX, Flushes, flushing_threads
-from magnetar.bookie.storage.rocksdb import FLUSH_BYTES_PER_S_MIN, FLUSH_STEP_US, RocksEntryStore
+from magnetar.bookie.storage.options import FLUSH_BYTES_PER_S_MIN, FLUSH_STEP_US
+from magnetar.bookie.storage.rocksdb import RocksEntryStore
 
 IDLE, AS_ALL = psutil.IOPRIO_CLASS_IDLE, psutil.IOPRIO_CLASS_NONE
 
@@ -80,11 +81,9 @@ async def test_flushes_are_urgent_while_writes_wait_for_them(tmp_path: Path, mon
     """A group that has to wait is tried again, with the same number. An idle flush may never end."""
     store = await RocksEntryStore.open(tmp_path, 64 << 20)
     stalled = SimpleNamespace(write=Mock(side_effect=Exception("Result incomplete: Write stall")))
-    full = SimpleNamespace(property_int_value=lambda name: FULL_MEMTABLES_MAX)
     try:
         with monkeypatch.context() as patched:
-            patched.setattr(store, "_db", stalled)
-            patched.setattr(store, "_entries", full)
+            patched.setattr(store._writer, "_db", stalled)
             with pytest.raises(StoreStalled):
                 await store.commit(GroupWrites(entries=[(1, 0, b"stored")]))
         assert io_classes() == {AS_ALL}

@@ -21,13 +21,16 @@ from magnetar.bookie.storage.entry_store import (
     EntryQuery,
     GroupWrites,
     LedgerMark,
+    RewriteGoal,
     StoreDamaged,
     StoreFailed,
     StoreStalled,
     StoreUnopenable,
 )
-from magnetar.bookie.storage.rocksdb import RocksEntryStore, file_bytes_for
+from magnetar.bookie.storage.ledger_order import file_bytes_for
+from magnetar.bookie.storage.rocksdb import RocksEntryStore
 from testing.crash_copy import crash_copy
+from testing.rocks_store import flush_family, is_flushing, numbered_families, rewrite
 
 MEMORY_BYTES = 32 << 20
 GROUPS = 60
@@ -37,8 +40,16 @@ PAYLOAD = b"x" * 5000
 MARK = LedgerMark(b"t" * 16, 1, stored=True)
 
 
-async def open_store(directory: Path) -> RocksEntryStore:
-    return await RocksEntryStore.open(directory, MEMORY_BYTES)
+LAYOUT = {"allows_downgrade": False}
+
+
+@pytest.fixture(autouse=True, params=["generations", pytest.param("ledger order", marks=pytest.mark.slow)])
+def layout(request, monkeypatch):
+    monkeypatch.setitem(LAYOUT, "allows_downgrade", request.param == "ledger order")
+
+
+async def open_store(directory: Path, memory_bytes: int = MEMORY_BYTES) -> RocksEntryStore:
+    return await RocksEntryStore.open(directory, memory_bytes, **LAYOUT)
 
 
 def flip(path: Path, position: int) -> None:
@@ -114,14 +125,16 @@ async def recycled(tmp_path: Path, writer: Any) -> Path:
     directory = tmp_path / "store"
     store = await open_store(directory)
     inodes: dict[Path, int] = {}
-    while not (inodes and is_recycled(max(inodes), inodes)):
+    first_sizes: dict[Path, int] = {}
+    while not (inodes and is_recycled(max(inodes), inodes) and first_sizes[max(inodes)] > 2_000_000):
         await committed(store, [(8, len(inodes), writer(8).entry(0, bytes(500_000)))])
         for log in (directory / "rocksdb").glob("*.log"):
             with suppress(FileNotFoundError):  # Flushed, and gone.
+                first_sizes.setdefault(log, log.stat().st_size)
                 inodes[log] = log.stat().st_ino
     for entry_id in range(GROUPS):
         await committed(store, [(7, entry_id, writer(7).entry(entry_id, PAYLOAD))])
-    while store._entries.property_int_value("rocksdb.num-immutable-mem-table"):  # noqa: ASYNC110
+    while is_flushing(store):  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     copy = tmp_path / "crashed"
     crash_copy(directory, copy)
@@ -142,11 +155,12 @@ async def committed(store: RocksEntryStore, entries: list[tuple[int, int, bytes]
 
 
 def place_of(directory: Path, entry: bytes) -> tuple[Path, int]:
-    """The log that has an entry, and its position."""
+    """The log that has an entry, and its position. The end of a block may split one half of the entry's header."""
     for log in (directory / "rocksdb").glob("*.log"):
-        position = log.read_bytes().find(entry[:200])
-        if position >= 0:
-            return log, position
+        data = log.read_bytes()
+        for part in (entry[:20], entry[20:40]):
+            if (position := data.rfind(part)) >= 0:
+                return log, position
     raise AssertionError("no log has it")
 
 
@@ -192,12 +206,12 @@ async def test_a_torn_group_in_a_recycled_log_is_dropped_and_the_store_is_comple
 
 async def test_the_side_file_is_synced_once_a_second(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[int] = []
-    monkeypatch.setattr("magnetar.bookie.storage.rocksdb.os.fdatasync", synced.append)
+    monkeypatch.setattr("magnetar.bookie.storage.side_file.os.fdatasync", synced.append)
     store = await open_store(tmp_path)
     for _ in range(20):
         await store.commit(GroupWrites())
     assert len(synced) == 1
-    monkeypatch.setattr("magnetar.bookie.storage.rocksdb.SIDE_SYNC_S", 0.0)
+    monkeypatch.setattr("magnetar.bookie.storage.side_file.SIDE_SYNC_S", 0.0)
     await store.commit(GroupWrites())
     assert len(synced) == 2
     await store.close()
@@ -218,15 +232,17 @@ async def test_a_lost_log_is_detected(crashed: Path) -> None:
     assert await opens_as(crashed) in ("refused", "incomplete")
 
 
-@pytest.mark.parametrize("ahead", ["_entries", "_ledgers"])
-async def test_a_lost_log_is_detected_when_one_family_reached_the_disk_first(
-    tmp_path: Path, writer: Any, ahead: str
+@pytest.mark.parametrize("behind", range(4))
+async def test_a_lost_log_is_detected_when_all_families_but_one_reached_the_disk(
+    tmp_path: Path, writer: Any, behind: int
 ) -> None:
     directory = tmp_path / "store"
     store = await open_store(directory)
     for entry_id in range(GROUPS):
         await store.commit(GroupWrites(entries=[(7, entry_id, writer(7).entry(entry_id))], marks={7: MARK}))
-    getattr(store, ahead).flush(True)
+    names = numbered_families(store)
+    for name in set(names) - {names[behind % len(names)]}:
+        flush_family(store, name)
     crash_copy(directory, tmp_path / "crashed")
     await store.close()
     for log in (tmp_path / "crashed" / "rocksdb").glob("*.log"):
@@ -390,11 +406,11 @@ async def test_a_store_that_cannot_write_says_so(tmp_path: Path, monkeypatch: py
         def write(self, *_: object) -> None:
             raise Exception("IO error: No space left on device")
 
-    sound = store._db
-    monkeypatch.setattr(store, "_db", Broken())
+    sound = store._writer._db
+    monkeypatch.setattr(store._writer, "_db", Broken())
     with pytest.raises(StoreFailed):
         await store.commit(GroupWrites())
-    monkeypatch.setattr(store, "_db", sound)
+    monkeypatch.setattr(store._writer, "_db", sound)
     await store.close()
 
 
@@ -457,8 +473,7 @@ async def test_the_space_of_deleted_ledgers_is_freed_and_others_lose_nothing(tmp
     await store.commit(GroupWrites(deleted=deleted))
     await store.reclaim(deleted)
     assert store.usage().garbage_bytes > store.usage().stored_bytes // 2
-    for _ in range(8):
-        await store.rewrite_oldest(0.25, 1 << 40)
+    await rewrite(store)
     assert store.usage().stored_bytes < 2 * 60 * 8192
     [read] = await store.read([EntryQuery(10, 0, 59, 1 << 20)])
     assert read.values == [writer(10).entry(e, payload) for e in range(60)]
@@ -467,17 +482,19 @@ async def test_the_space_of_deleted_ledgers_is_freed_and_others_lose_nothing(tmp
 
 
 @pytest.mark.slow
-async def test_the_space_of_ledgers_deleted_together_is_freed_without_rewriting(tmp_path: Path, writer: Any) -> None:
+async def test_the_space_of_ledgers_deleted_together_is_freed(tmp_path: Path, writer: Any) -> None:
     directory = tmp_path / "store"
-    store = await RocksEntryStore.open(directory, 1 << 30)
+    store = await open_store(directory, 1 << 30)
     ledgers, payload = range(1, 41), b"x" * 1_000_000
     for i in ledgers:
         await store.commit(GroupWrites(entries=[(i, 0, writer(i).entry(0, payload))], marks={i: MARK}))
     await store.close()
-    store = await RocksEntryStore.open(directory, 1 << 30)
+    store = await open_store(directory, 1 << 30)
     deleted = range(11, 41)
     await store.commit(GroupWrites(deleted=deleted))
     await store.reclaim(deleted)
+    if store.has_generations:
+        await rewrite(store)
     assert store.usage().stored_bytes < 20_000_000
     await store.close()
 
@@ -501,6 +518,7 @@ async def test_small_live_entries_keep_no_file_of_deleted_ledgers(tmp_path: Path
     deleted = list(range(1, 20))
     await store.commit(GroupWrites(deleted=deleted))
     await store.reclaim(deleted)
+    await rewrite(store, RewriteGoal(garbage_share=1000, room_bytes=1 << 20))
     [read] = await store.read([EntryQuery(20, 0, 59, 1 << 20)])
     assert len(read.values) == 60
     await store.close()
@@ -514,10 +532,11 @@ async def test_a_gap_before_the_last_log_is_detected(tmp_path: Path, writer: Any
     manifest_bytes = only(tmp_path / "store", "MANIFEST-*").stat().st_size
     for part in range(3):
         if part:
-            store._ledgers.flush(True)  # This starts a new log.
+            flush_family(store, "ledgers")  # This starts a new log.
         await committed(store, [(7, n, writer(7).entry(n, PAYLOAD)) for n in range(part, GROUPS, 3)])
     if harm == "manifest":
-        store._entries.flush(True)
+        for name in numbered_families(store):
+            flush_family(store, name)
         await store.commit(GroupWrites())
     crashed = crash_copy(tmp_path / "store", tmp_path / "crashed")
     await store.close()

@@ -13,13 +13,15 @@ import pytest
 import rocksdict
 
 from magnetar.bookie.storage.entry_store import Damaged
-from magnetar.bookie.storage.rocksdb import _entries_options, _get, entry_key
+from magnetar.bookie.storage.families import get
+from magnetar.bookie.storage.ledger_order import entry_key
+from magnetar.bookie.storage.options import _entries_options
 from magnetar.bookie.storage.unchecked_blobs import ENTRY_BYTES_MIN, UncheckedBlobs
 from magnetar.ledger.transport.bookie_rpc import EntryOutcome, EntryReply
 
 LEDGERS = range(10, 70, 10)
 PAYLOADS = [Random(entry_id).randbytes(ENTRY_BYTES_MIN) for entry_id in range(6)]
-BLOB_HEADER_BYTES = 32 + 16
+BLOB_HEADER_BYTES = 32 + 20
 """RocksDB stores a header and the key in front of each blob."""
 
 
@@ -120,7 +122,7 @@ def test_a_damaged_table_that_an_unchecked_read_opens_hides_no_entry(
             values = UncheckedBlobs(db, "default").get(keys)
             assert values in (None, [stored[key] for key in keys]), position
             served += values is not None
-            for key, value in zip(stored, _get(db, list(stored)), strict=True):
+            for key, value in zip(stored, get(db, list(stored)), strict=True):
                 assert isinstance(value, Damaged) or value == stored[key], position
                 damaged += isinstance(value, Damaged)
             del db

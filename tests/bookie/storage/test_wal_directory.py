@@ -20,17 +20,18 @@ from magnetar.metadata.model.records import BookieState
 from magnetar.node.settings import BookieSettings
 from testing.crash_copy import crash_copy
 from testing.memory_store import MemoryStore
+from testing.rocks_store import flush_family, numbered_families
 
 FENCED = LedgerMark(b"token", 1, fenced=True)
 
 
-async def opened(host: Path, wal: str) -> RocksEntryStore:
-    return await RocksEntryStore.open(host / "data" / "store", 16 << 20, host / wal if wal else None)
+async def opened(host: Path, wal: str, **layout: bool) -> RocksEntryStore:
+    return await RocksEntryStore.open(host / "data" / "store", 16 << 20, host / wal if wal else None, **layout)
 
 
-async def crashed(host: Path, wal: str) -> Path:
+async def crashed(host: Path, wal: str, **layout: bool) -> Path:
     """Leaves the files as a killed process does: the entry is only in the log."""
-    store = await opened(host, wal)
+    store = await opened(host, wal, **layout)
     await store.commit(GroupWrites(entries=[(1, 0, b"entry")]))
     return await kill(store, host)
 
@@ -42,9 +43,9 @@ async def kill(store: RocksEntryStore, host: Path) -> Path:
     return host.with_suffix(".crashed").rename(host)
 
 
-async def contents(host: Path, wal: str) -> tuple[object, bool]:
+async def contents(host: Path, wal: str, **layout: bool) -> tuple[object, bool]:
     """Returns the entry, and whether the store reports itself as incomplete."""
-    store = await opened(host, wal)
+    store = await opened(host, wal, **layout)
     found = (await store.lookup([(1, 0)]))[1, 0], bool(store.incomplete)
     await store.close()
     return found
@@ -155,7 +156,7 @@ async def with_several_logs(host: Path) -> list[Path]:
         for entry, size_bytes in enumerate([10, 32_600, 100_000]):
             await store.commit(GroupWrites(entries=[(ledger, entry, bytes(size_bytes))], marks={ledger: FENCED}))
         if ledger < 4:
-            store._entries.flush(True)
+            flush_family(store, "generations")
     await kill(store, host)
     return sorted((host / "wal").glob("*.log"))
 
@@ -190,7 +191,7 @@ async def test_reused_and_torn_log_files_are_not_mistaken_for_a_gap(tmp_path: Pa
         for entry in range(100):
             await store.commit(GroupWrites(entries=[(2, entry, rng.randbytes(1 << rng.randrange(17)))]))
             if rng.random() < 0.15:
-                rng.choice([store._entries, store._ledgers]).flush(True)
+                flush_family(store, rng.choice(numbered_families(store)))
         await kill(store, host)
         with max(host.glob("wal/*.log")).open("ab") as newest:
             newest.write(rng.randbytes(100))
@@ -208,7 +209,7 @@ async def test_an_unconfirmed_group_in_one_column_family_is_not_a_gap(tmp_path: 
     host = tmp_path / "host"
     store = await opened(host, "wal")
     await store.commit(GroupWrites())
-    store._entries[bytes(16)] = (2).to_bytes(8)
+    store._database.families["entries"][bytes(16)] = (2).to_bytes(8)
     await store.close()
     assert await contents(await crashed(host, "wal"), "wal") == (b"entry", False)
 

@@ -41,7 +41,7 @@ def downgrade(host: Path, released: dict[str, str]) -> str:
 
 @pytest.mark.parametrize("wal", ["wal", ""])
 async def test_a_stopped_store_is_downgraded_and_upgraded(tmp_path: Path, released: dict[str, str], wal: str) -> None:
-    store = await opened(tmp_path, "wal")
+    store = await opened(tmp_path, "wal", allows_downgrade=True)
     await store.commit(GroupWrites(entries=[(1, 0, b"entry")]))
     await store.close()
     assert downgrade(tmp_path, released) == "b'entry'"
@@ -49,7 +49,7 @@ async def test_a_stopped_store_is_downgraded_and_upgraded(tmp_path: Path, releas
 
 
 async def test_a_crashed_store_is_downgraded_only_after_a_restart(tmp_path: Path, released: dict[str, str]) -> None:
-    host = await crashed(tmp_path / "host", "wal")
+    host = await crashed(tmp_path / "host", "wal", allows_downgrade=True)
     assert "StoreUnopenable" in downgrade(host, released)
-    assert await contents(host, "") == (b"entry", False)
+    assert await contents(host, "", allows_downgrade=True) == (b"entry", False)
     assert downgrade(host, released) == "b'entry'"

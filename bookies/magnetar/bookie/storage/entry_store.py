@@ -53,6 +53,10 @@ class StoreUnopenable(Exception):
     """The store cannot be opened for an external reason: space, permissions, limits of the system."""
 
 
+class StillOnDisk(Exception):
+    """Some deleted entries cannot be removed from the store's files. The message gives the cause and the remedy."""
+
+
 def may_be_of_the_disk(error: Exception) -> bool:
     """Returns whether an unexpected error may mean that the disk, or data confirmed by an fsync, cannot be trusted.
 
@@ -68,6 +72,10 @@ class Damaged:
     """A value that is stored, or may be stored, but cannot be read."""
 
     message: str
+
+
+Value = bytes | Damaged | None
+"""The result of reading an entry. None means that the entry is not stored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +127,7 @@ class LedgerStatus(NamedTuple):
 
 @dataclass(slots=True)
 class GroupWrites:
-    """The changes of one group. Deletions are applied first."""
+    """The changes of one group. A group does not add entries to a ledger that it deletes."""
 
     entries: list[tuple[int, int, bytes]] = field(default_factory=list)
     """The entries to store, as (ledger_id, entry_id, envelope)."""
@@ -129,6 +137,8 @@ class GroupWrites:
     deleted: list[int] = field(default_factory=list)
     """Ledgers whose entries are deleted."""
     meta: dict[str, bytes] = field(default_factory=dict)
+    healed: list[tuple[int, int]] = field(default_factory=list)
+    """Those of the entries that replace a damaged copy, as (ledger_id, entry_id)."""
 
     def ledgers(self) -> set[int]:
         return {ledger_id for ledger_id, _, _ in self.entries} | self.marks.keys() | {*self.forgotten, *self.deleted}
@@ -173,6 +183,26 @@ class StoreUsage:
     stored_bytes: int
     garbage_bytes: int
     log_bytes: int = 0
+    extents: int = 0
+    """The number of separately rewritten parts of the store, each of which has one or two files."""
+    stuck_bytes: int = 0
+    """The garbage that cannot be removed, because rewriting its file failed when the store was opened."""
+
+
+class RewriteGoal(NamedTuple):
+    """Says which garbage the store removes by rewriting files.
+
+    Attributes:
+        garbage_share: How much garbage may remain, as a fraction of the live data.
+        room_bytes: How much a step may write before it frees the former files.
+        deleted_until_us: Garbage that is as old as this time is removed, however little it is.
+        pause_factor: After each step, the store pauses for the duration of the step multiplied by this factor.
+    """
+
+    garbage_share: float
+    room_bytes: int
+    deleted_until_us: int = 0
+    pause_factor: float = 0.0
 
 
 class EntryStore(Protocol):
@@ -207,15 +237,36 @@ class EntryStore(Protocol):
         """Returns the wanted marks, sorted by ledger id. Raises StoreDamaged if any mark cannot be read."""
         ...
 
-    async def reclaim(self, ledger_ids: Sequence[int]) -> None:
-        """Frees the space of deleted ledgers, as far as that is possible without rewriting other ledgers.
+    async def sizes(self, ledger_ids: Sequence[int]) -> dict[int, int]:
+        """Returns about how many bytes each ledger takes. The size is 0 if the ledger is absent or unreadable."""
+        ...
 
-        Call this regularly, even with no ledgers, because it also adjusts the size of new files.
+    @property
+    def has_generations(self) -> bool:
+        """Whether new entries are stored in the order of their arrival, which earlier releases cannot read."""
+        ...
+
+    async def start_generations(self) -> None:
+        """Durably switches to that layout. Raises StoreFailed."""
+        ...
+
+    async def reclaim(self, ledger_ids: Sequence[int]) -> None:
+        """Counts the entries of deleted ledgers as garbage. Call this regularly, even with no ledgers.
+
+        This and the following two methods raise StoreFailed, or StoreStalled if they can be repeated later.
         """
         ...
 
-    async def rewrite_oldest(self, share: float, bytes_per_s: int) -> None:
-        """Frees garbage by rewriting the live entries of the oldest `share` of the files (at least one file)."""
+    async def rewrite(self, goal: RewriteGoal) -> bool:
+        """Takes some steps towards the goal. Returns whether another call may get further."""
+        ...
+
+    async def purge(self, goal: Callable[[], RewriteGoal], *, everything: bool) -> None:
+        """Removes deleted entries from the logs, and from the files that `rewrite` does not select by age.
+
+        With `everything`, no file has an entry afterwards that was deleted before the call. `goal` gives the current
+        room and pace. Raises StillOnDisk.
+        """
         ...
 
     def usage(self) -> StoreUsage: ...

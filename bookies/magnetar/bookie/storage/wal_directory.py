@@ -13,7 +13,7 @@ with that id and the directory's last path. A store without a pointer keeps its 
 
 Startup also fails if the configured directory holds the log of another store, or if the commit groups in the log do not
 continue those in the tables without a gap. Groups that are missing at the end of the log make the store incomplete (see
-`rocksdb.py`).
+`database.py`).
 
 A release without `wal_dir` ignores the pointer, and would open the store without its log. While a separate log may hold
 unflushed groups, the side file is therefore renamed, and a directory takes its place, which such a release cannot open.
@@ -235,6 +235,33 @@ def log_bytes(directory: Path) -> int:
         for file in _logs(directory):
             size_bytes += file.stat().st_size
     return size_bytes
+
+
+def log_inodes(directory: Path) -> set[int]:
+    """Returns the inodes of the log files. A file keeps its inode when RocksDB reuses it under a new name."""
+    inodes: set[int] = set()
+    for file in _logs(directory):
+        with suppress(FileNotFoundError):
+            inodes.add(file.stat().st_ino)
+    return inodes
+
+
+def empty_unused_logs(directory: Path, first_used: int, inodes: set[int]) -> set[int]:
+    """Empties those of the given files that wait for reuse, and returns the inodes of those that are in use.
+
+    The caller must keep RocksDB from starting a new log meanwhile. Raises OSError.
+    """
+    used: set[int] = set()
+    for file in _logs(directory):
+        with suppress(FileNotFoundError), file.open("r+b") as opened:
+            if (inode := os.fstat(opened.fileno()).st_ino) not in inodes:
+                continue
+            if int(file.stem) < first_used:
+                opened.truncate(0)
+                os.fsync(opened.fileno())
+            else:
+                used.add(inode)
+    return used
 
 
 def last_group_after_gap(directory: Path, flushed: int) -> int:

@@ -414,6 +414,8 @@ class BookieDescription:
         maintenance_until: When the bookie's maintenance ends, or None if it is not in maintenance.
         unreached_by: The brokers that cannot reach the bookie.
         wal_disk_full: Whether the bookie is read-only because the disk of its write-ahead log is nearly full.
+        garbage_bytes: The disk space that deleted entries still occupy, which `bytes` does not include. None if the
+            bookie is lost, or its version does not report it.
     """
 
     id: str
@@ -434,6 +436,7 @@ class BookieDescription:
     maintenance_until: datetime | None = None
     unreached_by: tuple[str, ...] = ()
     wal_disk_full: bool = False
+    garbage_bytes: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -707,6 +710,7 @@ def bookie_description(bookie: admin_pb2.BookieDescription) -> BookieDescription
         maintenance_until=from_microseconds(bookie.maintenance_until_us) if bookie.maintenance_until_us else None,
         unreached_by=tuple(bookie.unreached_by),
         wal_disk_full=bookie.wal_disk_full,
+        garbage_bytes=bookie.disk_garbage_bytes if bookie.HasField("disk_garbage_bytes") else None,
     )
 
 

@@ -125,7 +125,7 @@ PAYLOAD_CHECKSUMS = "payload-checksums"
 """Idempotency keys are stored with checksums of their payloads, and a policy can refuse a key with another payload."""
 
 GENERATIONS = "generations"
-"""Bookies store the entries of new ledgers in the order of their arrival."""
+"""Bookies store new entries in the order of their arrival."""
 
 LEASE_RETURNS = "lease-returns"
 """Gateways ask brokers to end a lease without a failed attempt."""

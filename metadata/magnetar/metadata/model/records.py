@@ -957,6 +957,7 @@ class BookieRegistration:
         disk_full_in_s: The estimated time until the disk accepts no more messages, at the rate of the last few hours; 0
             if the disk is not expected to fill up.
         disk_stored_bytes: The size of the bookie's own files; None if its version does not report that.
+        disk_garbage_bytes: The part of those files that deleted entries still occupy; None if not reported.
         disk_reserve_bytes: The free space that drains and rebalances must leave; 0 if not reported.
         disk_id: Bookies with the same id share a file system; "" if unknown.
         unreached_by: The brokers whose probes have not reached the bookie for some time.
@@ -987,6 +988,7 @@ class BookieRegistration:
     unreached_by: tuple[str, ...] = ()
     wal_disk_full: bool = False
     unknown_uncounted: bool = False
+    disk_garbage_bytes: int | None = None
 
     @property
     def host(self) -> str:

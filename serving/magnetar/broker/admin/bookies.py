@@ -415,4 +415,5 @@ def _bookie(bookie_id: str, found: BookieRegistration | None, ledgers: int, held
         disk_full_in_s=found.disk_full_in_s,
         unreached_by=found.unreached_by,
         wal_disk_full=found.wal_disk_full,
+        disk_garbage_bytes=found.disk_garbage_bytes,
     )

@@ -1,0 +1,80 @@
+"""Operations on one of RocksDB's column families, which both layouts of entries use."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from typing import Any
+
+import rocksdict
+
+from magnetar.bookie.storage.entry_store import Damaged, StoreFailed, Value
+
+NUMBER = struct.Struct(">Q")
+"""The stored form of a commit group's number."""
+
+
+def get(family: Any, keys: list[bytes]) -> list[Value]:
+    """Reads several keys with one multi-get, which releases the GIL.
+
+    One damaged value fails the whole multi-get. In that case, each key is read separately.
+    """
+    try:
+        values: list[Value] = family.get(keys)
+        return values
+    except Exception as error:
+        if len(keys) == 1:
+            return [Damaged(f"the value cannot be read: error=`{error}`")]
+    return [get(family, [key])[0] for key in keys]
+
+
+def records(iterator: Any, start: bytes, end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the keys and values from `start` up to but excluding `end`.
+
+    An iterator that meets damage ends early, and reports that only in its status. This function then raises.
+    """
+    iterator.seek(start)
+    while iterator.valid():
+        key = iterator.key()
+        if end is not None and key >= end:
+            return
+        yield key, iterator.value()
+        iterator.next()
+    iterator.status()
+
+
+def flush(*families: Any) -> None:
+    try:
+        for family in families:
+            family.flush(True)
+    except Exception as error:
+        raise StoreFailed(f"a flush failed: error=`{error}`") from error
+
+
+def compact(family: Any, first: bytes, last: bytes, *, rewrites_last_level: bool = False) -> None:
+    """Compacts the keys first..last (inclusive) into the last level. Only `has_failed` reports a failure."""
+    bottommost = rocksdict.BottommostLevelCompaction
+    options = rocksdict.CompactOptions()
+    options.set_bottommost_level_compaction(bottommost.force() if rewrites_last_level else bottommost.skip())
+    options.set_exclusive_manual_compaction(False)
+    family.compact_range(first, last, options)
+
+
+def has_failed(db: Any) -> bool:
+    """Returns whether a flush or a compaction has failed. Only the default family counts these errors."""
+    return bool(db.property_int_value("rocksdb.background-errors"))
+
+
+def full_memtables(family: Any) -> int:
+    """Returns the number of memtables that wait for a flush or are being flushed."""
+    return int(family.property_int_value("rocksdb.num-immutable-mem-table") or 0)
+
+
+def level_0_tables(family: Any) -> int:
+    return int(family.property_value("rocksdb.num-files-at-level0"))
+
+
+def file_bytes(family: Any) -> int:
+    """Returns the size of the family's tables and blob files."""
+    names = "rocksdb.live-sst-files-size", "rocksdb.live-blob-file-size"
+    return sum(family.property_int_value(name) or 0 for name in names)
