@@ -139,3 +139,19 @@ def test_purge_removes_waiting_and_delayed_tasks_of_all_priorities(tmp_path, url
         assert [world.app.control.purge(), world.app.control.purge()] == [3, 0]
         with pytest.raises(Refused, match="366 days"):
             world.send("work", "late", countdown=367 * 86_400)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pool", ["prefork", "gevent", "threads"])
+def test_a_stopping_worker_finishes_a_task_that_outlasts_its_lease(tmp_path, url, client, namespace, pool):
+    with World(tmp_path, url, {"lease_timeout": 4, "max_deliveries": 1}) as world:
+        world.send("work", "long", 9)
+        world.send("work", "prefetched")
+        world.start("old", pool, "-c", "1")
+        until(lambda: world.counts("start"))
+        world.workers["old"].terminate()
+        world.start("new", "solo")
+        assert world.workers["old"].wait(PATIENCE_S) == 0
+        until(lambda: world.backlog() == 0, 30)
+        assert world.counts("start") == world.counts("done") == {"long": 1, "prefetched": 1}
+        assert dead_letters(client, namespace) == []
