@@ -70,7 +70,10 @@ groups:
           summary: "bookie {{ $labels.bookie }} is read-only: its disk is nearly full"
           description: Add a bookie and rebalance, or delete topics. It accepts writes again when space is free.
       - alert: MagnetarBookieDiskFills
-        expr: predict_linear(magnetar_bookie_disk_free_bytes[6h], 24 * 3600) < 0
+        expr: >-
+          predict_linear(magnetar_bookie_disk_free_bytes[6h], 24 * 3600) < 0
+          unless predict_linear(magnetar_bookie_disk_free_bytes[6h], 24 * 3600)
+            + predict_linear(magnetar_bookie_kept_bytes[6h], 24 * 3600) >= 0
         for: 30m
         labels: {severity: warning}
         annotations:

@@ -572,7 +572,9 @@ def test_an_operator_looks_at_messages_and_skips_some(cluster: Any) -> None:
     assert asked(cluster, *skipped, "--dry-run") == {
         "topic": "letters", "subscription": "s", "messages": 1, "dry_run": True,
     }  # fmt: skip
-    assert cluster.call(*skipped).err == "skipped 1 message of s\n"
+    assert re.fullmatch(
+        "skipped 1 message of s\nto undo this, run: magnetar topics restore .*\n", cluster.call(*skipped).err
+    )
     assert consumed(cluster, "letters", "--count", 1) == ["c"]
     assert cluster.call("subscriptions", "skip", "letters", "s").is_refused(2, "--count", "--until", "--id")
 

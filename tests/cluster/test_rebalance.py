@@ -38,6 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three filled bookies, and an empty one that has just joined."""
     with Cluster(tmp_path_factory.mktemp("cluster"), settings=SETTINGS) as cluster:
         with cluster.connect() as client:
+            client.admin.cluster.undo_window(period=0)  # The disks are compared, and trimmed ledgers do not move.
             fill(client, "filled", FILL_BYTES)
         join(cluster, NEW)
         yield cluster

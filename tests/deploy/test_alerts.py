@@ -45,6 +45,7 @@ WELL = {
     'magnetar_bookie_commit_seconds_bucket{le="1"}': RISES,
     'magnetar_bookie_commit_seconds_bucket{le="+Inf"}': RISES,
     "magnetar_bookie_garbage_bytes": "2e9x220",
+    "magnetar_bookie_kept_bytes": "1e9x220",
     "magnetar_bookie_stored_bytes": "10e9x220",
     "magnetar_bookie_aborted_collections_total": IS_0,
     "magnetar_ledger_failed_reads_total": IS_0,

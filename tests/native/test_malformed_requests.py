@@ -22,7 +22,7 @@ UNARY = [
     if not method.server_streaming and method.name != "ClusterHealth"
 ]
 WITHOUT_FIELDS = (
-    "ResolveTopics", "DescribePolicy",
+    "ResolveTopics", "DescribePolicy", "DescribeUndo", "ConfigureUndo",
     "ListTopics", "ListLedgers", "ListBrokers", "ListBookies", "ListRebalances", "ConfigureRepair",
     "ReportLoads", "ReportUnattended", "ReportOpenLedgers", "ReportStorage", "ClusterLevel", "ConfigurePolicy",
     "DescribeUsage", "SearchSubscriptions", "ReportSettings", "CheckPorts", "ReportPorts",

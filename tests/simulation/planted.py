@@ -237,7 +237,7 @@ def end_of_a_copy_that_drops_a_concurrent_change() -> None:
 def collector_that_trusts_a_partial_listing() -> None:
     """It takes what it got before the store fell silent for all there is."""
 
-    async def planted(self: Collector, local: Iterable[int]) -> list[tuple[int, int]]:
+    async def planted(self: Collector, local: Iterable[int], *_: object, **__: object) -> list[tuple[int, int]]:
         try:
             items = (await self._metadata.range(self._index_prefix())).items
         except MetadataUnavailable:

@@ -407,6 +407,7 @@ class World:
             lock=NoLock,
             copy=self.copies[name] if shape.has_copies else None,
         )
+        bookie.collector.kept.find_origins = None  # Keeping ledgers for undo would hide wrong deletions.
         self.reachable.handlers[name] = (process, bookie.handlers)
         return bookie if self.with_workers is None else await self.with_workers(name, process, bookie)
 

@@ -109,6 +109,7 @@ class Deployment(Cluster):
             east.admin.tier.set((self.folder / "archive").as_uri())
             east.admin.cluster.policy(retention=30)
             east.admin.cluster.repair(delay=10)
+            east.admin.cluster.undo_window(period=60)  # With a day, disk use would not level off during the run.
             east.admin.limits.principal("*", publish_bytes="50MB/s", topics=10_000)
             for namespace in (REPLICATED, SWITCHED):
                 east.admin.access.grant("token:app", f"{namespace}/*", "replicate")

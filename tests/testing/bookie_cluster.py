@@ -142,6 +142,10 @@ class Connection:
         reachable = self.bookie_id in cluster.bookies and self.bookie_id not in cluster.cut
         return cluster.local(self.bookie_id) if reachable else Unreachable(self.bookie_id)
 
+    @property
+    def metadata_copy(self) -> Any:
+        return getattr(self._to(), "metadata_copy", None)
+
     def add(self, group: AddGroup) -> asyncio.Future[AddResult]:
         return self._to().add(group)
 

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import Protocol
 
@@ -19,6 +20,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.admission import Conditions, ReadConditions, SetRecord
+from magnetar.bookie.deleted_data import DeletedData
 from magnetar.bookie.garbage_collector import Collector
 from magnetar.bookie.group_commit import GROUP_BYTES_MAX, GroupCommit, crash, die
 from magnetar.bookie.handlers import BookieHandlers
@@ -29,7 +31,6 @@ from magnetar.bookie.metadata_copy.store import CopyStore
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.reads import Reads
 from magnetar.bookie.service import BookieService
-from magnetar.bookie.space import DISK_PRESSURE_AT
 from magnetar.bookie.space_task import Space
 from magnetar.bookie.storage.cookies import (
     GAPS_KNOWN_BELOW,
@@ -57,7 +58,6 @@ from magnetar.bookie.storage.upgrade import upgrade_if_allowed, upgrade_when_all
 from magnetar.bookie.storage.wal_directory import WalLost, WalUnusable, declare_lost
 from magnetar.bookie.storage.watermark import OldMetadata, Watermark, is_disk_behind
 from magnetar.ledger.priority import Priority
-from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import DamagedRecord, encode_bookie, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BOOKIE_FEATURES
@@ -93,6 +93,7 @@ QUEUE_SHARE = 4
 STOP_GRACE_S = 2.0
 
 _READ_ONLY = BookieState.READ_ONLY
+_OF_DELETED = attrgetter("unknown_copies", "keep_deleted_s", "disk_kept_bytes", "undo_from_us")
 
 log = structlog.get_logger("magnetar.bookie")
 
@@ -156,8 +157,6 @@ class Bookie:
         self._draining = False
         self._drain = Follower(metadata, keyspace.bookie_drain(settings.id), self._drain_listed, self._drain_changed)
         self._registered: BookieRegistration | None = None
-        self._keep_deleted_s = settings.keep_deleted_s
-        """The longer one of the bookie's and the cluster's setting, as of the last garbage collection."""
         self._metrics = BookieMetrics(registry, settings.id)
         self._commits = GroupCommit(
             store,
@@ -175,6 +174,7 @@ class Bookie:
             settings.id, instance_id, store, self._commits, metadata, keyspace, self._metrics, now_us
         )
         self.space = Space(store, gauge, self._save, self._metrics, now_us, settings.purge_deleted_s)
+        self.deleted = DeletedData(settings, self.collector, store, metadata, keyspace, self._disk, self._save)
         self._registration: Registration | None = None
         self._address = ""
         self._internal_address = ""
@@ -328,7 +328,10 @@ class Bookie:
             plain_metadata=self.settings.plain_metadata,
             notices=self._notices(),
             gaps_known=self.identity.gaps_known,
-            keep_deleted_s=int(self._keep_deleted_s),
+            keep_deleted_s=int(self.deleted.keep_deleted_s),
+            disk_kept_bytes=self.deleted.kept_bytes,
+            undo_from_us=self.deleted.undo_from_us,
+            history_from_us=self._history_from_us(),
             disk_full_in_s=self._disk_full_in_s(),
             unknown_copies=self.collector.unknown.copies,
             unknown_bytes=self.collector.unknown.size_bytes,
@@ -345,7 +348,9 @@ class Bookie:
 
     def _disk_full_in_s(self) -> int:
         """Returns the forecast seconds until the disk is full, or 0 if it is full or not expected to fill up."""
-        left_s = self._forecast.gone_in_s(self._disk.left_bytes) if self._disk.left_bytes else None
+        left_s = (
+            self._forecast.gone_in_s(self._disk.left_bytes + self.deleted.kept_bytes) if self._disk.left_bytes else None
+        )
         return 0 if left_s is None else max(1, int(left_s))
 
     @property
@@ -374,12 +379,13 @@ class Bookie:
     async def check_disk(self) -> None:
         """Measures the disk. A state change, including one caused by a drain, is registered immediately."""
         self._measure()
-        self._forecast.add(self._loop.time(), self._disk.usage.free_bytes)
+        self._forecast.add(self._loop.time(), self._disk.usage.free_bytes + self.deleted.kept_bytes)
         self._state_changed.clear()
         usage = self._store.usage()
         metrics = self._metrics
         metrics.disk_free_bytes.set(self._disk.usage.free_bytes)
         metrics.stored_bytes.set(usage.stored_bytes)
+        metrics.kept_bytes.set(self.deleted.kept_bytes)
         metrics.garbage_bytes.set(usage.garbage_bytes)
         metrics.live_bytes.set(usage.stored_bytes - usage.garbage_bytes)
         metrics.extents.set(usage.extents)
@@ -397,23 +403,18 @@ class Bookie:
             report("the bookie's state changed", bookie=self.id, state=self.state.name, **cause)
         if set(unreached_by) - set(before.unreached_by):
             log.warning("brokers cannot reach this bookie", bookie=self.id, address=self._address, brokers=unreached_by)
-        if (before.state, before.unreached_by, before.wal_disk_full) != (self.state, unreached_by, is_log_disk_full):
+        reported = before.state, before.unreached_by, before.wal_disk_full, bool(before.history_from_us)
+        if reported != (self.state, unreached_by, is_log_disk_full, bool(self._history_from_us())):
             await self._report()
+
+    def _history_from_us(self) -> int:
+        return 0 if self.copy_follower is None else self.copy_follower.history_from_us
 
     async def collect(self) -> None:
         """Runs one round of garbage collection. The space of deleted ledgers is then freed in the background."""
-        moved = False
-        is_filling = self._disk.usage.used_share >= DISK_PRESSURE_AT
-        before = self.collector.unknown.copies, self._keep_deleted_s
-        try:
-            cluster_s = (await ClusterRecords(self._metadata, self._keyspace).repair()).keep_deleted_s
-        except (MetadataError, DamagedRecord) as reason:
-            log.warning("garbage collection cannot read the cluster's settings", bookie=self.id, reason=str(reason))
-        else:
-            self._keep_deleted_s = max(self.settings.keep_deleted_s, cluster_s)
-            self.collector.keep_deleted_us = 0 if is_filling else int(self._keep_deleted_s * 1_000_000)
-            moved = (await self.collector.collect()).moved
-        if (self.collector.unknown.copies, self._keep_deleted_s) != before:
+        before = self.registration_record()
+        moved = (await self.deleted.collect()).moved
+        if _OF_DELETED(self.registration_record()) != _OF_DELETED(before):
             await self._report()
         self.space.collected(moved=moved)
 
@@ -435,6 +436,10 @@ class Bookie:
         await self._register()
         if self.copy_follower is not None:
             self._spawn("metadata copy", self.copy_follower.run)
+        if (eraser := self.deleted.eraser) is not None:
+            await eraser.follower.start()
+            self._stack.push("erasures", eraser.follower.close)
+            self._spawn("eraser", eraser.run)
         self._spawn("disk", self._watch_disk)
         self._spawn("collector", self._collect_periodically)
         self._spawn("space", self.space.run)
@@ -466,7 +471,7 @@ class Bookie:
         disk = self._disk
         surroundings = Surroundings(
             now_us=now_us,
-            history_s=lambda: self._keep_deleted_s,
+            history_s=lambda: self.deleted.keep_deleted_s,
             disk_bytes=lambda: 0 if disk.low else disk.usage.total_bytes,
             is_full=lambda: disk.full,
             touch=self._report,
@@ -477,7 +482,12 @@ class Bookie:
         self.copy_follower, self.metadata_copy = follower, CopyService(self.id, copy, follower.follows_store)
         self.handlers.wait_for_copy, self.collector.check_copy = follower.respond_to_probe, follower.check_current
         self.metadata_copy.on_damage = follower.found_damage
+        self.deleted.use_history(copy, self._purge)
         self._metrics.copied_revision.set_function(lambda: follower.revision)
+
+    async def _purge(self) -> None:
+        await self.space.purge()
+        await self._report()
 
     def _is_full(self) -> bool:
         return self._conditions().full
@@ -578,7 +588,7 @@ class Bookie:
             await asyncio.sleep(min(interval_s, FULL_GC_INTERVAL_S))
             pause_s = interval_s * self.collector.intervals_apart(self._disk.usage)
             is_due = loop.time() - collected_at >= pause_s - FULL_GC_INTERVAL_S / 2
-            if is_due or self._disk.state is BookieState.READ_ONLY:
+            if is_due or self.deleted.needs_pass or self._disk.state is BookieState.READ_ONLY:
                 await self.collect()
                 collected_at = loop.time()
 

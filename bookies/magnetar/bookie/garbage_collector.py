@@ -38,9 +38,7 @@ Even after the key is removed, a restored record may predate the ledger's last m
 copy. If such a record lists only other bookies, the ledger is therefore kept until those bookies are verified to have
 it (see `repair/displaced_copies.py`).
 
-A ledger is kept for `keep_deleted_us` after the metadata stops referring to it. This protects a restore from a backup
-that is younger than this period. The restored metadata may refer to the ledger again, and a log cannot be opened if its
-open ledger is gone. A bookie skips this delay while its disk is filling up.
+A ledger may be kept for a while after the metadata stops referring to it (see `deleted/expiry.py`).
 
 The entries of a deleted ledger remain on the disk as garbage until `space_task.py` removes them.
 """
@@ -56,6 +54,7 @@ from itertools import compress
 import structlog
 
 from magnetar.bookie.admission import Done, Forget, Remove
+from magnetar.bookie.deleted.kept_ledgers import KeptLedgers
 from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.space import DISK_PRESSURE_AT
@@ -128,8 +127,7 @@ class Collector:
         self.check_copy: Callable[[], Awaitable[None]] | None = None
         """Raises MetadataError if the bookie's copy of the metadata is behind, because a rebuild from that copy would
         refer to the ledgers that the store has given up since."""
-        self._given_up_us: dict[int, int] = {}
-        """For each ledger, when a pass first found that the metadata no longer assigns it to this bookie."""
+        self.kept = KeptLedgers(entries, now_us)
         self.unknown = UnknownLedgers(entries)
         self.displaced: set[int] = set()
         self._found_elsewhere: set[int] = set()
@@ -159,8 +157,8 @@ class Collector:
             return 1
         return max(1, min(self._local_count // LEDGERS_PER_INTERVAL, INTERVALS_MAX))
 
-    async def collect(self) -> Pass:
-        """Runs one pass. Nothing is deleted if a listing fails."""
+    async def collect(self, at_least: int = 0) -> Pass:
+        """Runs one pass, which sees all changes up to revision `at_least`. Nothing is deleted if a listing fails."""
         try:
             holds = [await self.is_own_cluster()]
             local = await self._local_marks()
@@ -168,7 +166,7 @@ class Collector:
             candidates = [i for i, mark in local if mark.stored or not mark.deleted_us]
             self._local_count = len(candidates)
             keep_below = await self._restored_below()
-            unnamed = await self._unnamed(candidates)
+            unnamed = await self._unnamed(candidates, at_least, is_restored=bool(keep_below))
             if self.check_watermark is not None:
                 await self.check_watermark()
             if unnamed and self.check_copy is not None:
@@ -176,6 +174,7 @@ class Collector:
             await self.unknown.set({i for i, _ in unnamed if i < keep_below})
             moved_below = max(keep_below, await self._before_restore())
             displaced = {i for i, revision in unnamed if revision and i < moved_below}
+            await self.kept.update(unnamed)
         except (MetadataError, StoreDamaged, DamagedRecord, UnknownKey) as reason:
             self._metrics.aborted.inc()
             log.warning(
@@ -186,18 +185,13 @@ class Collector:
             return Pass(aborted=str(reason) or type(reason).__name__)
         self._found_elsewhere &= displaced
         self.displaced = displaced - self._found_elsewhere
-        now_us = self._now_us()
-        self._given_up_us = {i: self._given_up_us.get(i, now_us) for i, _ in unnamed}
-        due_us = now_us - self.keep_deleted_us
-        needless = [
-            (i, revision)
-            for i, revision in unnamed
-            if i >= keep_below and i not in self.displaced and self._given_up_us[i] <= due_us
-        ]
-        del needless[DELETIONS_PER_PASS_MAX:]
+        deletable = {i: revision for i, revision in unnamed if i >= keep_below and i not in self.displaced}
+        self.kept.limits = self.kept.limits._replace(protected_us=self.keep_deleted_us)
+        needless = [(i, deletable[i]) for i in (await self.kept.select(deletable))[:DELETIONS_PER_PASS_MAX]]
         if not keep_below:
             holds.append(absent(self._keyspace.restored()))
         deleted = await self._delete_all(needless, holds)
+        await self.kept.removed(deleted)
         if deleted:
             self._metrics.collected.inc(len(deleted))
             log.info(
@@ -217,18 +211,19 @@ class Collector:
             lambda mark: mark.stored or not mark.deleted_us or mark.deleted_us < horizon_us
         )
 
-    async def _unnamed(self, local: Iterable[int]) -> list[tuple[int, int]]:
+    async def _unnamed(self, local: Iterable[int], at_least: int, *, is_restored: bool) -> list[tuple[int, int]]:
         """Returns the local ledgers in which the listed records give this bookie no role.
 
         Each ledger id is paired with the revision of its record, or with 0 if it has no record.
         """
         indexed = {
             self._keyspace.parse_index(item.key)[1]
-            async for item in listing.items(self._metadata, self._index_prefix())
+            async for item in listing.items(self._metadata, self._index_prefix(), at_least=at_least)
         }
         unnamed = {ledger_id: 0 for ledger_id in local if ledger_id not in indexed}
-        if not unnamed:
-            return []
+        # Only a restore brings back a deleted record, so ledgers that are being kept cause no further listings.
+        if not unnamed or (not is_restored and self.kept.are_deleted(unnamed)):
+            return list(unnamed.items())
         present = (await self._compare()).revision
         # If the metadata store was replaced, the new store's revisions may start lower.
         decoded = self._decoded_revision if self._decoded_revision <= present else 0

@@ -125,6 +125,10 @@ class LedgerClient:
         self._slow = SlowBookies()
         self.priority = Priority(self._metrics.background_wait.inc)
 
+    @property
+    def bookies(self) -> Bookies:
+        return self._bookies
+
     @cached_property
     def _adds(self) -> AddQueue:
         """The queue of all writers. It is created with the first writer, because it needs a running event loop."""

@@ -107,7 +107,7 @@ def hosts_of(bookies: Collection[BookieRegistration]) -> Hosts:
 
 
 def _is_nearly_full(bookie: BookieRegistration) -> bool:
-    return bookie.disk_free_bytes < FREE_SHARE_MIN * bookie.disk_total_bytes
+    return bookie.available_bytes < FREE_SHARE_MIN * bookie.disk_total_bytes
 
 
 def lacks_racks(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
@@ -263,11 +263,11 @@ def _draw(
 
 
 def _weights(candidates: Mapping[str, BookieRegistration]) -> dict[str, float]:
-    free = sorted(bookie.disk_free_bytes for bookie in candidates.values())
+    free = sorted(bookie.available_bytes for bookie in candidates.values())
     if not free or free[-1] <= 0:
         return dict.fromkeys(candidates, 1.0)
     ceiling = max(1, free[len(free) // 2] * WEIGHT_RATIO_MAX)
-    return {name: float(max(1, min(bookie.disk_free_bytes, ceiling))) for name, bookie in candidates.items()}
+    return {name: float(max(1, min(bookie.available_bytes, ceiling))) for name, bookie in candidates.items()}
 
 
 def _weighted(names: Sequence[str], weights: Mapping[str, float], rng: Randomness) -> str:

@@ -2,7 +2,8 @@
 
 A bookie's *room* is what these operations may still copy to it: its measured free space, minus its reserve, minus the
 copies that are pending. The measurement includes open segments, deleted data that still occupies space, and the files
-of other programs. Copies that are leaving add no room, because their space is freed only by a later garbage collection.
+of other programs. Ledgers that are kept only for undo count as free space.
+Copies that are leaving add no room, because their space is freed only by a later garbage collection.
 
 Operations check the registered measurements when they are accepted. Those can be out of date, so the target checks its
 own measurement before and during each copy (see `replicator.py`). Repair leaves more than the reserve,
@@ -49,7 +50,7 @@ def room_bytes(bookie: BookieRegistration, pending_bytes: int = 0, free_share_mi
     if total <= 0:
         return UNLIMITED
     reserve = max(bookie.disk_reserve_bytes or RESERVE_SHARE_DEFAULT * total, free_share_min * total)
-    return max(0, bookie.disk_free_bytes - int(reserve) - pending_bytes)
+    return max(0, bookie.available_bytes - int(reserve) - pending_bytes)
 
 
 def headroom_bytes(bookie: BookieRegistration) -> int:
@@ -62,6 +63,10 @@ def copy_bytes(record: LedgerRecord, replica_slot: str) -> int:
     return held.get(replica_slot, max(held.values(), default=0))
 
 
+def _needed_bytes(bookie: BookieRegistration) -> int:
+    return (bookie.disk_stored_bytes or 0) - (bookie.disk_garbage_bytes or 0) - bookie.disk_kept_bytes
+
+
 def shortage_without_one(bookies: Mapping[str, BookieRegistration]) -> tuple[int, str]:
     """Returns the most bytes for which repair would find no room after the loss of one bookie, and that bookie.
 
@@ -70,7 +75,7 @@ def shortage_without_one(bookies: Mapping[str, BookieRegistration]) -> tuple[int
     groups = file_systems(bookies)
     rooms = [room_bytes(first := bookies[names[0]], headroom_bytes(first)) for names in groups]
     shortages = [
-        ((bookies[name].disk_stored_bytes or 0) - (bookies[name].disk_garbage_bytes or 0) - (sum(rooms) - room), name)
+        (_needed_bytes(bookies[name]) - (sum(rooms) - room), name)
         for names, room in zip(groups, rooms, strict=True)
         for name in names
     ]
@@ -80,7 +85,7 @@ def shortage_without_one(bookies: Mapping[str, BookieRegistration]) -> tuple[int
 def used_share(bookie: BookieRegistration, added_bytes: int = 0) -> float | None:
     """Returns the used fraction of the bookie's disk after `added_bytes` are added, or None if it is not known."""
     total = bookie.disk_total_bytes
-    return max(0.0, 1 - (bookie.disk_free_bytes - added_bytes) / total) if total > 0 else None
+    return max(0.0, 1 - (bookie.available_bytes - added_bytes) / total) if total > 0 else None
 
 
 def file_systems(bookies: Mapping[str, BookieRegistration]) -> list[list[str]]:
@@ -109,7 +114,7 @@ def disks(bookies: Mapping[str, BookieRegistration], held: Mapping[str, int]) ->
         own = sum(held.get(n, 0) if (stored := bookies[n].disk_stored_bytes) is None else stored for n in names)
         for name in names:
             sizes[name] = max(1, first.disk_total_bytes // len(names))
-            other_shares[name] = used_share(first, -own) or 0.0
+            other_shares[name] = used_share(first, first.disk_kept_bytes - own) or 0.0
     least = min(other_shares.values(), default=0.0)
     return {
         name: Disk(sizes[name], int((share - least) * sizes[name]) if share - least > OTHER_SHARE_MIN else 0)

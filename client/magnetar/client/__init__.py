@@ -95,6 +95,8 @@ from magnetar.client.transaction import Transaction
 from magnetar.client.errors import TransactionAborted, TransactionConflict, TransactionUnknown
 from magnetar.client._admin.limits import LimitsDescription
 from magnetar.client._admin.archives import ArchiveReport
+from magnetar.client._admin.undo.topics import RestoredTopic, TopicErasure
+from magnetar.client._admin.undo.window import UndoWindow
 from magnetar.client._admin.compaction import CompactionProgress
 from magnetar.client._admin.definitions.document import ClusterDefinitions
 from magnetar.client._admin.definitions.steps import DefinitionChange, DefinitionPlan
@@ -259,6 +261,7 @@ __all__ = [
     "Redriven",
     "RegisteredSchema",
     "RepairStatus",
+    "RestoredTopic",
     "RetriableError",
     "RunningRebalance",
     "Schema",
@@ -283,6 +286,7 @@ __all__ = [
     "TierStatus",
     "TopicDeletion",
     "TopicDescription",
+    "TopicErasure",
     "TopicNotFound",
     "TopicTraffic",
     "TopicUsage",
@@ -292,6 +296,7 @@ __all__ = [
     "TransactionDescription",
     "TransactionShard",
     "TransactionUnknown",
+    "UndoWindow",
     "__version__",
     "connect",
 ]

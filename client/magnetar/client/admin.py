@@ -77,6 +77,8 @@ from magnetar.client._admin.rollout import broker_blockers, metadata_blockers, r
 from magnetar.client._admin.tier import Tier
 from magnetar.client._admin.traffic import ClusterTraffic, cluster_overview, cluster_traffic
 from magnetar.client._admin.transactions import Transactions
+from magnetar.client._admin.undo.topics import UndoCalls
+from magnetar.client._admin.undo.window import UndoWindow, undo_window
 from magnetar.client._core.epochs import take_next_epoch
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import checked_filter, checked_name, checked_namespace, full_topic
@@ -89,7 +91,7 @@ from magnetar.client.errors import InvalidArgument, MagnetarError, OrderRefused
 from magnetar.client.message import from_microseconds, readable_key, to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import LATEST, Position, SubscriptionType, parsed_id, shard_of, start_position
-from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
+from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2, undo_pb2
 from magnetar.wire.filters import Where, filter_to_messages
 from magnetar.wire.names import LINK
 from magnetar.wire.slots import SLOTS, slot_of
@@ -102,7 +104,7 @@ MARK_BYTES = 16
 """Length of the random request id that lets brokers recognise a retried request."""
 
 
-class Topics(PolicyCalls, CompactionCalls):
+class Topics(PolicyCalls, CompactionCalls, UndoCalls):
     """Manages topics. A topic is identified by its short name or as `tenant/namespace/topic`."""
 
     def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime, client: RedriveClient) -> None:
@@ -218,7 +220,7 @@ class Topics(PolicyCalls, CompactionCalls):
         return topic_description(response.topic)
 
     async def delete(self, topic: str, *, dry_run: bool = False) -> TopicDeletion:
-        """Deletes a topic and all its messages.
+        """Deletes a topic and all its messages. For a while, `restore` can undo that. See also `erase`.
 
         Args:
             topic: The topic name.
@@ -998,6 +1000,25 @@ class Cluster(PolicyCalls):
         if forget_unknown and not response.forgets_unknown:
             raise MagnetarError("the broker is too old to support forget_unknown: upgrade all brokers first")
         return repair_status(response)
+
+    async def undo_window(
+        self, *, period: Duration | None = None, disk_share: float | None = None, dry_run: bool = False
+    ) -> UndoWindow:
+        """Returns how far back topics can be restored, after changing the given settings.
+
+        Args:
+            period: How long bookies keep deleted data while they have the space, up to 7 days. 0 turns undo off.
+            disk_share: The fraction of each disk that the deleted data may fill, up to 0.5.
+            dry_run: If true, nothing is changed.
+
+        Raises:
+            OrderRefused: The cluster's feature level is too low for a change.
+        """
+        if disk_share is not None and type(disk_share) not in (int, float):
+            raise InvalidArgument(f"disk_share must be a number, such as 0.1 (disk_share=`{disk_share!r:.40}`)")
+        period_s = None if period is None else math.ceil(_period("period", period))
+        request = undo_pb2.ConfigureUndoRequest(period_s=period_s, disk_share=disk_share, dry_run=dry_run)
+        return undo_window((await self._call("ConfigureUndo", request, undo_pb2.ConfigureUndoResponse)).window)
 
     async def check_rollout(self, *, bookies: int | None = None) -> tuple[str, ...]:
         """Checks whether a rolling restart of the servers, such as an upgrade, is safe now.

@@ -235,6 +235,10 @@ class Topics(_Facade[aio_admin.Topics]):
     policy = _blocking(aio_admin.Topics.policy)
     redrive = _blocking(aio_admin.Topics.redrive)
     compact = _blocking(aio_admin.Topics.compact)
+    restore = _blocking(aio_admin.Topics.restore)
+    undo_time = _blocking(aio_admin.Topics.undo_time)
+    erase = _blocking(aio_admin.Topics.erase)
+    erasure = _blocking(aio_admin.Topics.erasure)
 
 
 class Namespaces(_Facade[aio_admin.Namespaces]):
@@ -381,6 +385,7 @@ class Cluster(_Facade[aio_admin.Cluster]):
     usage = _blocking(aio_admin.Cluster.usage)
     repair = _blocking(aio_admin.Cluster.repair)
     check_ports = _blocking(aio_admin.Cluster.check_ports)
+    undo_window = _blocking(aio_admin.Cluster.undo_window)
     check_rollout = _blocking(aio_admin.Cluster.check_rollout)
     level = _blocking(aio_admin.Cluster.level)
     raise_level = _blocking(aio_admin.Cluster.raise_level)

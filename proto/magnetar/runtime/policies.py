@@ -209,6 +209,11 @@ POLICIES: Mapping[str, PolicySetting] = {
         "off: delete messages without searching other partitions for their keys.",
         choices=ON_OFF,
     ),
+    "erase_deleted": PolicySetting(
+        Kind.CHOICE, "keeping.erase_deleted", "erase deleted data",
+        "on: erase deleted messages from the disks instead of keeping them for undo.",
+        choices=ON_OFF,
+    ),
     "idempotency_window": PolicySetting(
         Kind.PERIOD, "keeping.idempotency_window_us", "idempotency window",
         "How long a repeated idempotency key is recognized.",

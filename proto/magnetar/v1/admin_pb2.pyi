@@ -6,6 +6,7 @@ from magnetar.v1 import metadata_pb2 as _metadata_pb2
 from magnetar.v1 import rebalance_pb2 as _rebalance_pb2
 from magnetar.v1 import repair_pb2 as _repair_pb2
 from magnetar.v1 import tier_pb2 as _tier_pb2
+from magnetar.v1 import undo_pb2 as _undo_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -774,7 +775,7 @@ class DownServer(_message.Message):
     def __init__(self, role: _Optional[str] = ..., id: _Optional[str] = ..., address: _Optional[str] = ..., since_us: _Optional[int] = ...) -> None: ...
 
 class ClusterOverview(_message.Message):
-    __slots__ = ("disk_total_bytes", "disk_free_bytes", "fullest_disk", "messages_per_s", "bytes_per_s", "delivered_bytes_per_s", "traffic_incomplete", "pending_copies", "rebalances")
+    __slots__ = ("disk_total_bytes", "disk_free_bytes", "fullest_disk", "messages_per_s", "bytes_per_s", "delivered_bytes_per_s", "traffic_incomplete", "pending_copies", "rebalances", "undo")
     DISK_TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
     FULLEST_DISK_FIELD_NUMBER: _ClassVar[int]
@@ -784,6 +785,7 @@ class ClusterOverview(_message.Message):
     TRAFFIC_INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
     PENDING_COPIES_FIELD_NUMBER: _ClassVar[int]
     REBALANCES_FIELD_NUMBER: _ClassVar[int]
+    UNDO_FIELD_NUMBER: _ClassVar[int]
     disk_total_bytes: int
     disk_free_bytes: int
     fullest_disk: float
@@ -793,7 +795,8 @@ class ClusterOverview(_message.Message):
     traffic_incomplete: bool
     pending_copies: int
     rebalances: _containers.RepeatedCompositeFieldContainer[RunningRebalance]
-    def __init__(self, disk_total_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., fullest_disk: _Optional[float] = ..., messages_per_s: _Optional[float] = ..., bytes_per_s: _Optional[float] = ..., delivered_bytes_per_s: _Optional[float] = ..., traffic_incomplete: bool = ..., pending_copies: _Optional[int] = ..., rebalances: _Optional[_Iterable[_Union[RunningRebalance, _Mapping]]] = ...) -> None: ...
+    undo: _undo_pb2.UndoWindow
+    def __init__(self, disk_total_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., fullest_disk: _Optional[float] = ..., messages_per_s: _Optional[float] = ..., bytes_per_s: _Optional[float] = ..., delivered_bytes_per_s: _Optional[float] = ..., traffic_incomplete: bool = ..., pending_copies: _Optional[int] = ..., rebalances: _Optional[_Iterable[_Union[RunningRebalance, _Mapping]]] = ..., undo: _Optional[_Union[_undo_pb2.UndoWindow, _Mapping]] = ...) -> None: ...
 
 class RunningRebalance(_message.Message):
     __slots__ = ("operation_id", "of_bookies", "paused", "moves", "moves_done")
@@ -1573,7 +1576,7 @@ class ListBookiesResponse(_message.Message):
     def __init__(self, bookies: _Optional[_Iterable[_Union[BookieDescription, _Mapping]]] = ...) -> None: ...
 
 class BookieDescription(_message.Message):
-    __slots__ = ("bookie_id", "address", "http_address", "version", "rack", "state", "ledgers", "bytes", "disk_free_bytes", "disk_total_bytes", "draining", "copies", "unknown_gaps", "disk_full_in_s", "bytes_incomplete", "maintenance_until_us", "unreached_by", "wal_disk_full", "disk_garbage_bytes")
+    __slots__ = ("bookie_id", "address", "http_address", "version", "rack", "state", "ledgers", "bytes", "disk_free_bytes", "disk_total_bytes", "draining", "copies", "unknown_gaps", "disk_full_in_s", "bytes_incomplete", "maintenance_until_us", "unreached_by", "wal_disk_full", "disk_garbage_bytes", "disk_kept_bytes")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     HTTP_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -1593,6 +1596,7 @@ class BookieDescription(_message.Message):
     UNREACHED_BY_FIELD_NUMBER: _ClassVar[int]
     WAL_DISK_FULL_FIELD_NUMBER: _ClassVar[int]
     DISK_GARBAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DISK_KEPT_BYTES_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     address: str
     http_address: str
@@ -1612,7 +1616,8 @@ class BookieDescription(_message.Message):
     unreached_by: _containers.RepeatedScalarFieldContainer[str]
     wal_disk_full: bool
     disk_garbage_bytes: int
-    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., http_address: _Optional[str] = ..., version: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[_metadata_pb2.BookieState, str]] = ..., ledgers: _Optional[int] = ..., bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., draining: bool = ..., copies: _Optional[int] = ..., unknown_gaps: bool = ..., disk_full_in_s: _Optional[int] = ..., bytes_incomplete: bool = ..., maintenance_until_us: _Optional[int] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ..., disk_garbage_bytes: _Optional[int] = ...) -> None: ...
+    disk_kept_bytes: int
+    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., http_address: _Optional[str] = ..., version: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[_metadata_pb2.BookieState, str]] = ..., ledgers: _Optional[int] = ..., bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., draining: bool = ..., copies: _Optional[int] = ..., unknown_gaps: bool = ..., disk_full_in_s: _Optional[int] = ..., bytes_incomplete: bool = ..., maintenance_until_us: _Optional[int] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ..., disk_garbage_bytes: _Optional[int] = ..., disk_kept_bytes: _Optional[int] = ...) -> None: ...
 
 class SplitShardRequest(_message.Message):
     __slots__ = ("topic", "shard_id", "at_slots", "parts", "key", "mark", "dry_run", "reason", "passed_on", "parts_max")

@@ -52,7 +52,7 @@ class RestoreTopicResponse(_message.Message):
     def __init__(self, report: _Optional[_Union[ArchiveReport, _Mapping]] = ...) -> None: ...
 
 class ArchiveReport(_message.Message):
-    __slots__ = ("topic", "done", "objects", "objects_total", "messages", "size_bytes", "damaged_objects", "replaced_objects", "lost_messages", "problems")
+    __slots__ = ("topic", "done", "objects", "objects_total", "messages", "size_bytes", "damaged_objects", "replaced_objects", "lost_messages", "problems", "size_bytes_total", "subscriptions", "scheduled_messages", "unsettled_messages")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
@@ -63,6 +63,10 @@ class ArchiveReport(_message.Message):
     REPLACED_OBJECTS_FIELD_NUMBER: _ClassVar[int]
     LOST_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_TOTAL_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
+    SCHEDULED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    UNSETTLED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     topic: str
     done: bool
     objects: int
@@ -73,4 +77,8 @@ class ArchiveReport(_message.Message):
     replaced_objects: int
     lost_messages: int
     problems: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, topic: _Optional[str] = ..., done: bool = ..., objects: _Optional[int] = ..., objects_total: _Optional[int] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., damaged_objects: _Optional[int] = ..., replaced_objects: _Optional[int] = ..., lost_messages: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
+    size_bytes_total: int
+    subscriptions: _containers.RepeatedScalarFieldContainer[str]
+    scheduled_messages: int
+    unsettled_messages: int
+    def __init__(self, topic: _Optional[str] = ..., done: bool = ..., objects: _Optional[int] = ..., objects_total: _Optional[int] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., damaged_objects: _Optional[int] = ..., replaced_objects: _Optional[int] = ..., lost_messages: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., size_bytes_total: _Optional[int] = ..., subscriptions: _Optional[_Iterable[str]] = ..., scheduled_messages: _Optional[int] = ..., unsettled_messages: _Optional[int] = ...) -> None: ...

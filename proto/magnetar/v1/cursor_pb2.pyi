@@ -9,12 +9,14 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class CursorEntry(_message.Message):
-    __slots__ = ("delta", "snapshot")
+    __slots__ = ("delta", "snapshot", "time_us")
     DELTA_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    TIME_US_FIELD_NUMBER: _ClassVar[int]
     delta: CursorDelta
     snapshot: CursorSnapshotPart
-    def __init__(self, delta: _Optional[_Union[CursorDelta, _Mapping]] = ..., snapshot: _Optional[_Union[CursorSnapshotPart, _Mapping]] = ...) -> None: ...
+    time_us: int
+    def __init__(self, delta: _Optional[_Union[CursorDelta, _Mapping]] = ..., snapshot: _Optional[_Union[CursorSnapshotPart, _Mapping]] = ..., time_us: _Optional[int] = ...) -> None: ...
 
 class CursorDelta(_message.Message):
     __slots__ = ("changes",)

@@ -631,7 +631,7 @@ class ScalingPolicy(_message.Message):
     def __init__(self, auto: _Optional[_Union[AutoScaling, str]] = ..., min_shards: _Optional[int] = ..., max_shards: _Optional[int] = ..., split_above: _Optional[int] = ...) -> None: ...
 
 class KeepingPolicy(_message.Message):
-    __slots__ = ("retention_us", "retention_bytes", "ttl_us", "quota_bytes", "quota_action", "expire_subscriptions_us", "cleanup", "compaction_lag_us", "compaction_max_lag_us", "compaction_ratio", "tombstone_retention_us", "compare_keys", "idempotency_window_us", "strict_idempotency", "pulsar_deduplication", "pulsar_schemas")
+    __slots__ = ("retention_us", "retention_bytes", "ttl_us", "quota_bytes", "quota_action", "expire_subscriptions_us", "cleanup", "compaction_lag_us", "compaction_max_lag_us", "compaction_ratio", "tombstone_retention_us", "compare_keys", "erase_deleted", "idempotency_window_us", "strict_idempotency", "pulsar_deduplication", "pulsar_schemas")
     RETENTION_US_FIELD_NUMBER: _ClassVar[int]
     RETENTION_BYTES_FIELD_NUMBER: _ClassVar[int]
     TTL_US_FIELD_NUMBER: _ClassVar[int]
@@ -644,6 +644,7 @@ class KeepingPolicy(_message.Message):
     COMPACTION_RATIO_FIELD_NUMBER: _ClassVar[int]
     TOMBSTONE_RETENTION_US_FIELD_NUMBER: _ClassVar[int]
     COMPARE_KEYS_FIELD_NUMBER: _ClassVar[int]
+    ERASE_DELETED_FIELD_NUMBER: _ClassVar[int]
     IDEMPOTENCY_WINDOW_US_FIELD_NUMBER: _ClassVar[int]
     STRICT_IDEMPOTENCY_FIELD_NUMBER: _ClassVar[int]
     PULSAR_DEDUPLICATION_FIELD_NUMBER: _ClassVar[int]
@@ -660,11 +661,12 @@ class KeepingPolicy(_message.Message):
     compaction_ratio: float
     tombstone_retention_us: int
     compare_keys: bool
+    erase_deleted: bool
     idempotency_window_us: int
     strict_idempotency: bool
     pulsar_deduplication: bool
     pulsar_schemas: str
-    def __init__(self, retention_us: _Optional[int] = ..., retention_bytes: _Optional[int] = ..., ttl_us: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., quota_action: _Optional[_Union[QuotaAction, str]] = ..., expire_subscriptions_us: _Optional[int] = ..., cleanup: _Optional[_Union[Cleanup, str]] = ..., compaction_lag_us: _Optional[int] = ..., compaction_max_lag_us: _Optional[int] = ..., compaction_ratio: _Optional[float] = ..., tombstone_retention_us: _Optional[int] = ..., compare_keys: bool = ..., idempotency_window_us: _Optional[int] = ..., strict_idempotency: bool = ..., pulsar_deduplication: bool = ..., pulsar_schemas: _Optional[str] = ...) -> None: ...
+    def __init__(self, retention_us: _Optional[int] = ..., retention_bytes: _Optional[int] = ..., ttl_us: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., quota_action: _Optional[_Union[QuotaAction, str]] = ..., expire_subscriptions_us: _Optional[int] = ..., cleanup: _Optional[_Union[Cleanup, str]] = ..., compaction_lag_us: _Optional[int] = ..., compaction_max_lag_us: _Optional[int] = ..., compaction_ratio: _Optional[float] = ..., tombstone_retention_us: _Optional[int] = ..., compare_keys: bool = ..., erase_deleted: bool = ..., idempotency_window_us: _Optional[int] = ..., strict_idempotency: bool = ..., pulsar_deduplication: bool = ..., pulsar_schemas: _Optional[str] = ...) -> None: ...
 
 class Replicas(_message.Message):
     __slots__ = ("ensemble_size", "write_quorum", "ack_quorum")
@@ -945,7 +947,7 @@ class ProducerRecord(_message.Message):
     def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class BookieRegistration(_message.Message):
-    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "unknown_uncounted", "keep_deleted_s", "disk_full_in_s", "features", "disk_stored_bytes", "disk_garbage_bytes", "disk_reserve_bytes", "disk_id", "unreached_by", "wal_disk_full")
+    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "unknown_uncounted", "keep_deleted_s", "disk_kept_bytes", "undo_from_us", "history_from_us", "disk_full_in_s", "features", "disk_stored_bytes", "disk_garbage_bytes", "disk_reserve_bytes", "disk_id", "unreached_by", "wal_disk_full")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -963,6 +965,9 @@ class BookieRegistration(_message.Message):
     UNKNOWN_BYTES_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     KEEP_DELETED_S_FIELD_NUMBER: _ClassVar[int]
+    DISK_KEPT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    UNDO_FROM_US_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FROM_US_FIELD_NUMBER: _ClassVar[int]
     DISK_FULL_IN_S_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     DISK_STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -988,6 +993,9 @@ class BookieRegistration(_message.Message):
     unknown_bytes: int
     unknown_uncounted: bool
     keep_deleted_s: int
+    disk_kept_bytes: int
+    undo_from_us: int
+    history_from_us: int
     disk_full_in_s: int
     features: _containers.RepeatedScalarFieldContainer[str]
     disk_stored_bytes: int
@@ -996,7 +1004,7 @@ class BookieRegistration(_message.Message):
     disk_id: str
     unreached_by: _containers.RepeatedScalarFieldContainer[str]
     wal_disk_full: bool
-    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., unknown_uncounted: bool = ..., keep_deleted_s: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., disk_stored_bytes: _Optional[int] = ..., disk_garbage_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_id: _Optional[str] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ...) -> None: ...
+    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., unknown_uncounted: bool = ..., keep_deleted_s: _Optional[int] = ..., disk_kept_bytes: _Optional[int] = ..., undo_from_us: _Optional[int] = ..., history_from_us: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., disk_stored_bytes: _Optional[int] = ..., disk_garbage_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_id: _Optional[str] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ...) -> None: ...
 
 class Restored(_message.Message):
     __slots__ = ("copied_us", "restored_us", "ledgers_below")

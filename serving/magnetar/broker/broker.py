@@ -56,6 +56,8 @@ from magnetar.broker.topics.deletion import TopicDeletions
 from magnetar.broker.topics.lookup import Resolver
 from magnetar.broker.topics.schedules import Schedules
 from magnetar.broker.topics.watches import TopicWatches
+from magnetar.broker.undo.restore_task import UndoParts
+from magnetar.broker.undo.service import UndoAdmin
 from magnetar.broker_api.api import Administration, BrokerApi, ProtocolHandler
 from magnetar.broker_api.consuming import Consuming
 from magnetar.broker_api.groups import GroupHooks, GroupServices
@@ -85,6 +87,7 @@ from magnetar.metadata.model.levels import (
     IDENTITY,
     OLDER_VALUES,
     TIMESTAMP_BOUNDS,
+    UNDO,
 )
 from magnetar.metadata.model.records import BrokerRegistration, Owner
 from magnetar.metadata.store import MetadataStore
@@ -327,6 +330,7 @@ class Broker:
             self._compaction.parts,
             self.tasks.group(),
             lambda: IDENTITY in self.features,
+            lambda: UNDO in self.features,
         )
 
     def _served_shards(self) -> ServedShards:
@@ -415,6 +419,7 @@ class Broker:
         namespace = self.settings.kafka_namespace
         restore = RestoreParts(self.tier, self.topics, store, keyspace, self.ids, namespace, now_us, rng)
         self._archive_admin = ArchiveAdmin(restore, parts.ledgers, self.tasks, self.transactions.aborted)
+        self._undo_admin = UndoAdmin(UndoParts(restore, parts.ledgers, parts.settings), self.deletions, self.tasks)
 
     def _make_placement_and_admin(
         self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, now_us: Callable[[], int], rng: random.Random
@@ -711,7 +716,7 @@ class Broker:
         placement = self.placement
         components = (
             *(self._native, self._resolver, self._topic_watches, self.transactions, SchemaCalls(self.registries)),
-            *(*self._admin, self._archive_admin, self.access_admin, *self.geo.rpc_components()),
+            *(*self._admin, self._archive_admin, self._undo_admin, self.access_admin, *self.geo.rpc_components()),
             *(placement.balance_task, placement.hand_off_task, placement.expected_shards, self._inherited_keys),
             *(*self._compaction.handlers, self.lag_task, self._rate_shares, self.detector, self.fitness),
         )

@@ -144,7 +144,8 @@ class ChangeFanOut:
 
     def _topic_changed(self, topic: str, record: TopicRecord | None) -> None:
         self._resolver.topic_changed(topic)
-        self._schedules.saw(topic, record)
+        if self._schedules.saw(topic, record):
+            self._sweep_wanted.set()
         if record is None:
             self._deletions.forget(topic)
         elif record.deleting:

@@ -29,7 +29,7 @@ from dataclasses import replace
 from magnetar.ledger.errors import LedgerLost, WriterClosed
 from magnetar.ledger.writer_task import WriterTask
 from magnetar.managed_log.closing import CLOSED, FinishedCursors
-from magnetar.managed_log.cursors.codec import encode_changes, encode_part
+from magnetar.managed_log.cursors.codec import encode_changes, encode_part, with_time
 from magnetar.managed_log.cursors.cursor import CursorReplay, CursorTable
 from magnetar.managed_log.errors import LogReleased, Released
 from magnetar.managed_log.owned_shard import OwnedShard, Retry
@@ -214,11 +214,12 @@ class CursorLedger:
 
     async def _add_all(self, writer: WriterTask, payloads: Sequence[bytes]) -> bool:
         """Stores the payloads as consecutive entries. Returns False if the ledger was lost."""
+        time_us = self._shard.now_us() if self._shard.stores_cursor_times() else 0
         try:
             for payload in payloads:
                 if writer.in_flight_bytes >= self._shard.settings.max_in_flight_bytes:
                     await writer.confirmed()
-                writer.add(payload)
+                writer.add(with_time(payload, time_us))
             await writer.confirmed()
         except (LedgerLost, WriterClosed):
             return False

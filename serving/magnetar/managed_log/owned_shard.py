@@ -130,6 +130,7 @@ class LogParts:
     compaction: CompactionParts | None = None
     tasks: Supervisor = field(default_factory=lambda: Supervisor(log))
     counts_restores: Callable[[], bool] = lambda: True
+    stores_cursor_times: Callable[[], bool] = lambda: False
 
 
 class Retry:
@@ -167,6 +168,7 @@ class OwnedShard:
         self.stores_timestamps = parts.stores_timestamps
         self.stores_returned = parts.stores_returned
         self.counts_restores = parts.counts_restores
+        self.stores_cursor_times = parts.stores_cursor_times
         self.released: Released | None = None
         self.closed_cursor: LedgerRecord | None = None
         """The CLOSED record of the cursor ledger, as the takeover found it or closed it."""

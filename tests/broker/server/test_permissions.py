@@ -39,7 +39,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         """,
     frozenset({PRODUCE, CONSUME, ADMIN, VIEW, OPERATE, OPERATOR}): """
         DescribeTopic ListTopics ListSubscriptions SearchSubscriptions ClusterLevel
-        ReadSchemas ListSubjects DescribeSubject ConfigureSubject DescribeGeo
+        ReadSchemas ListSubjects DescribeSubject ConfigureSubject DescribeGeo DescribeUndo
         """,
     frozenset({PRODUCE, ADMIN, OPERATOR, BROKER}): "RegisterProducer ClaimTopic Produce RegisterSchema CheckSchema",
     frozenset({CONSUME, ADMIN, OPERATOR}): """
@@ -48,7 +48,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         """,
     frozenset({ADMIN, OPERATOR}): """
         CreateTopic DeleteTopic SplitShard MergeShards ConfigurePolicy AdminService.ListLedgers DeleteSubject
-        AddPartitions ShareTopic CompactTopic
+        AddPartitions ShareTopic CompactTopic RestoreTopicAt EraseTopic DescribeErasure
         EnableGeo DisableGeo ConfigureGeo SwitchPrimary FailOver ReseedTopic InspectGeo
         """,
     frozenset({REPLICATE, OPERATOR}): """
@@ -62,7 +62,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({VIEW, OPERATE, OPERATOR}): """
         CheckPorts DescribePolicy
         ClusterHealth DescribeTraffic DescribeUsage DescribeBroker ListBrokers ListBookies ConfigureRepair
-        ConfigureBalancing
+        ConfigureBalancing ConfigureUndo
         ListRebalances DescribeRebalance ListRebalanceMoves ConfigureLimits ListLimits ConfigureTier ListTransactions
         ListPeers ListGeo
         """,

@@ -83,7 +83,9 @@ def test_a_subscription_is_reported_as_deleted_although_the_cluster_is_silent_af
         async def list(self, _topic: str) -> None:
             raise ClusterUnavailable("no leader is elected")
 
-    client = SimpleNamespace(admin=SimpleNamespace(subscriptions=Calls()))
+        undo_time = list
+
+    client = SimpleNamespace(admin=SimpleNamespace(subscriptions=Calls(), topics=Calls()))
     monkeypatch.setattr(subscriptions, "run_with_client", lambda _server, _timeout, body: asyncio.run(body(client)))
     subscriptions.delete("orders", "mailer")
     assert capsys.readouterr().err == "subscription mailer of orders is deleted; its backlog: 3 messages\n"

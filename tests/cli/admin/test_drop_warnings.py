@@ -126,7 +126,9 @@ def test_all_interfaces_warn_of_a_dropping_change(cli: Any, tmp_path: Any, name:
     assert f"Changed settings setting value source former value {label} {value or ''}" in text
 
     ran = cli.call(*printed)
-    assert (ran.code, ran.err) == (0, f"warning: the change of {option_name(name)} can drop messages of {topic}\n")
+    warning, *undo = ran.err.splitlines()
+    assert (ran.code, warning) == (0, f"warning: the change of {option_name(name)} can drop messages of {topic}")
+    assert all(line.startswith(f"to undo this, run: magnetar topics restore {topic} --at ") for line in undo)
     assert json.loads(apply(cli, file, topic, after, "--dry-run").out)["changes"] == []
 
 

@@ -35,6 +35,7 @@ from magnetar.metadata.cluster.linearizable import compare_with_present, read_pr
 from magnetar.metadata.model.codec import DamagedRecord, decode_counter, decode_repair, encode_text
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import FEATURE_LEVELS, METADATA_COPY
+from magnetar.metadata.model.undo import decode_undo
 from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore, MetadataUnavailable
 from magnetar.v1.bookie_pb2 import CopyHeader
 
@@ -119,6 +120,11 @@ class CopyFollower:
         self._check_due = asyncio.Event()
         self._unusable_since_s = self._expired_at_s = self._loop.time()
         self._listing_due_s = self._next_listing_s()
+
+    @property
+    def history_from_us(self) -> int:
+        """The time from which the copy has the history, or 0 if the copy is not usable."""
+        return self._header.history_from_us if self.revision else 0
 
     async def prepare(self) -> None:
         """Reads the restore id that this process follows. Raises MetadataUnavailable."""
@@ -326,6 +332,8 @@ class CopyFollower:
                 update.header.last_digest = digest_of(changes, changes[-1].revision)
 
         await self._update(store)
+        if not self.revision:
+            self._want(self._header.revision + 1)  # Registers how far the history reaches.
         self.revision, self._must_list = self._header.revision, False
         for waiter, wanted in self._waiters.items():
             if wanted <= self.revision and not waiter.done():
@@ -352,6 +360,8 @@ class CopyFollower:
         # The bookie learns the cluster's period only in its first garbage collection.
         repair = await self._copy.run(partial(value_in_copy, header=self._header, key=self._keyspace.repair()))
         history_s = max(self._bookie.history_s(), HISTORY_S_MIN, decode_repair(repair).keep_deleted_s if repair else 0)
+        undo = await self._copy.run(partial(value_in_copy, header=self._header, key=self._keyspace.undo()))
+        history_s = max(history_s, decode_undo(undo).period_s if undo else 0)
         before_us = self._bookie.now_us() - int(history_s * 1_000_000)
         size_bytes = min(HISTORY_BYTES_MAX, int(self._bookie.disk_bytes() * HISTORY_DISK_SHARE))
         if not await self._update(lambda update: update.expire(before_us, size_bytes)):

@@ -11,6 +11,7 @@ import shutil
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -24,6 +25,8 @@ MEMTABLE_BYTES = 2 << 20
 CACHE_BYTES = 4 << 20
 TABLE_BYTES = 4 << 20
 OPEN_FILES_MAX = 32
+FILES_AT_ONCE = 4
+"""A purge takes small steps, because brokers may be waiting for the copy to store a change."""
 SMALL_FILE_BYTES = 256 << 10
 
 T = TypeVar("T")
@@ -42,6 +45,11 @@ class RocksCopyStore:
 
     async def clear(self) -> None:
         await self.run(lambda _: self._clear())
+
+    async def purge(self) -> None:
+        start = await self.run(lambda _: self._compact(None))
+        while start is not None:
+            start = await self.run(partial(lambda row, _: self._compact(row), start))
 
     async def close(self) -> None:
         await self.run(lambda _: self._close())
@@ -76,6 +84,19 @@ class RocksCopyStore:
         with _translating_errors():
             self._open().write(batch)
             self._db.flush_wal(True)
+
+    def _compact(self, start: bytes | None) -> bytes | None:
+        """Rewrites the files of the next rows, and returns the row to continue with, or None at the end."""
+        options = rocksdict.CompactOptions()
+        options.set_bottommost_level_compaction(rocksdict.BottommostLevelCompaction.force_optimized())
+        with _translating_errors():
+            if not self._exists():
+                return None
+            self._open().flush(True)
+            ends = sorted(file["end_key"] for file in self._db.live_files() if start is None or file["end_key"] > start)
+            end: bytes | None = ends[FILES_AT_ONCE] if len(ends) > FILES_AT_ONCE + 1 else None
+            self._db.compact_range(start, end, options)
+            return end
 
     def _exists(self) -> bool:
         return self._db is not None or self._path.exists()

@@ -38,6 +38,10 @@ class CopyStore(Protocol):
         """Deletes all rows, even if they are damaged. Raises CopyFailed."""
         ...
 
+    async def purge(self) -> None:
+        """Removes the deleted rows from all files. Other calls may run meanwhile. Raises CopyFailed."""
+        ...
+
     async def close(self) -> None: ...
 
 
@@ -53,6 +57,9 @@ class MemoryCopyStore:
 
     async def clear(self) -> None:
         self._rows, self._keys = {}, []
+
+    async def purge(self) -> None:
+        pass
 
     async def close(self) -> None:
         pass

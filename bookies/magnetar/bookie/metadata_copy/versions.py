@@ -211,6 +211,42 @@ def values_in_copy(table: Table, header: CopyHeader, prefix: str) -> dict[str, b
     return found
 
 
+class Version(NamedTuple):
+    """A version of a key. `until_us` is 0 if the version is current."""
+
+    value: bytes
+    until_us: int
+
+
+def versions_of(table: Table, key: str) -> Iterator[Version]:
+    """Yields all versions of a key, oldest first."""
+    for _, stored in table.scan(_row(key) + b"\0", _row(key) + b"\1"):
+        yield Version(stored[_VERSION.size :], _VERSION.unpack_from(stored)[1])
+
+
+def ended_keys(table: Table, number: int) -> tuple[list[str], int]:
+    """Returns the keys of some past versions, from the one with this number on, and the number to continue with."""
+    header = read_header(table)
+    number = max(header.versions_dropped, number if number <= header.versions_ended else 0)  # The copy may be new.
+    rows = list(islice(table.scan(b"x" + _NUMBER.pack(number), b"y"), ROWS_AT_ONCE))
+    following = _NUMBER.unpack(rows[-1][0][1:])[0] + 1 if rows else number
+    return [_key(value[_EXPIRY.size :]) for _, value in rows], following
+
+
+def forget_past(table: Table, prefixes: Sequence[str], keys: Sequence[str], until_us: int) -> None:
+    """Erases the past versions of the keys, and of the keys under the prefixes, that ended by the time."""
+    header, rows = read_header(table), dict[bytes, bytes | None]()
+    ranges = [(_row(prefix), _row(prefix) + b"\xff") for prefix in prefixes]
+    ranges += [(_row(key) + b"\0", _row(key) + b"\1") for key in keys]
+    for start, end in ranges:
+        for row, stored in table.scan(start, end):
+            if 0 < _VERSION.unpack_from(stored)[1] <= min(until_us, header.time_us):
+                rows[row] = rows[b"x" + row[-_NUMBER.size :]] = None
+                header.history_bytes -= min(header.history_bytes, 2 * len(row) + len(stored))
+    if rows:
+        table.write({**rows, _HEADER: header.SerializeToString()})
+
+
 def _current(table: Table, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yields the rows of current versions, without reading through the history of each key."""
     while True:

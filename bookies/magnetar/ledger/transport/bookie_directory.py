@@ -232,8 +232,8 @@ def _matters(
 
     return before.keys() != after.keys() or any(
         seen(*before[name]) != seen(bookie, session)
-        or abs(bookie.disk_free_bytes - before[name][0].disk_free_bytes)
-        > FREE_SPACE_CHANGE * before[name][0].disk_free_bytes
+        or abs(bookie.available_bytes - before[name][0].available_bytes)
+        > FREE_SPACE_CHANGE * before[name][0].available_bytes
         for name, (bookie, session) in after.items()
     )
 

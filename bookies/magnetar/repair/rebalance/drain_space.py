@@ -42,7 +42,7 @@ def drain_space(snapshot: LedgerSnapshot, leaving: Collection[str]) -> DrainSpac
     for node in staying:
         one = bookies[node.name]
         node.weight, node.load = max(1, one.disk_total_bytes), 0
-        node.offset = one.disk_total_bytes - one.disk_free_bytes + survey.pending[node.name]
+        node.offset = one.disk_total_bytes - one.available_bytes + survey.pending[node.name]
     short_bytes = evacuate(layout, may_crowd=True)
     room = sum(node.room for node in staying if bookies[node.name].state is BookieState.WRITABLE)
     short_bytes += max(0, sum(snapshot.open_bytes.get(name, 0) for name in leaving) - room)

@@ -25,7 +25,9 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import emit_json, emit_table, note, number_of, plain
 from magnetar.cli.framework.position import parse_position
+from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.message_json import described
+from magnetar.text.undo import topic_to_restore
 
 if TYPE_CHECKING:
     from magnetar.client import Client, MessageLocation, PeekedMessage
@@ -144,10 +146,13 @@ def skip(
         raise CommandFailed("select the messages with exactly one of --count, --until and --id", EXIT_USAGE)
     time = None if until is None else _parse_time(until)
 
+    undo = UndoHint(topic_to_restore(topic, subscription), output, dry_run)
+
     async def body(client: Client) -> int:
         from magnetar.client import MessageId
 
         message_id = None if id is None else MessageId.parse(id)
+        await undo.prepare(client)
         return await client.admin.subscriptions.skip(
             topic, subscription, count=count, until=time, id=message_id, dry_run=dry_run
         )
@@ -157,6 +162,8 @@ def skip(
         emit_json({"topic": topic, "subscription": subscription, "messages": messages, "dry_run": dry_run})
     else:
         note(f"{'would skip' if dry_run else 'skipped'} {number_of(messages, 'message')} of {subscription}")
+        if messages:
+            undo.show()
 
 
 def _parse_time(text: str) -> datetime:

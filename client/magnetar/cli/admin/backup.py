@@ -92,7 +92,7 @@ def backup(
         )
     if found.keep_deleted_s is not None and found.keep_deleted_s < KEEP_DELETED_S_MIN:
         note(
-            f"magnetar: warning: bookies delete data {found.keep_deleted_s} s after it was consumed, but restoring "
+            f"magnetar: warning: bookies may delete data {found.keep_deleted_s} s after it was consumed, but restoring "
             "this backup may need that data: run `magnetar cluster repair --keep-deleted PERIOD` with more than the "
             "time between two backups"
         )

@@ -57,15 +57,17 @@ def _used(bookie: BookieDescription) -> str:
 add_list(
     app,
     "Lists all bookies, including lost ones. The column `to copy` counts the segments that must move or be repaired. "
-    "`bytes` is the live data, and `garbage` is the space that deleted data still occupies.",
+    "`bytes` is the live data, `kept` is deleted data that is kept for undo while there is space, and `garbage` is the "
+    "space that other deleted data still occupies.",
     lambda client: client.admin.bookies.list(),
     [
-        "bookie", "address", "state", "rack", "segments", "to copy", "bytes", "garbage", "used", "disk free", "full in",
-        "version",
+        "bookie", "address", "state", "rack", "segments", "to copy", "bytes", "kept", "garbage", "used", "disk free",
+        "full in", "version",
     ],
     lambda one: (
         one.id, one.address, _state(one), one.rack, one.ledgers, one.copies or "",
         Counted(Size(one.bytes), is_complete=not one.bytes_incomplete and (one.state != "LOST" or not one.ledgers)),
+        Size(one.kept_bytes) if one.kept_bytes else "",
         "" if one.garbage_bytes is None else Size(one.garbage_bytes),
         _used(one), Counted(Size(one.disk_free_bytes), is_complete=one.state != "LOST"),
         "" if one.disk_full_in_s is None else human_seconds(one.disk_full_in_s), one.version,

@@ -8,6 +8,7 @@ import typer
 
 from magnetar.cli.admin import backup, policies
 from magnetar.cli.admin.brokers import note_crashed
+from magnetar.cli.admin.undo.restore import undo_window
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -28,6 +29,7 @@ from magnetar.cli.framework.command import (
 from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, human_seconds, note, number_of, plain
 from magnetar.cli.framework.quantities import human_rate, parse_period, parse_rate
 from magnetar.cli.servers.role_process import needs_server
+from magnetar.text.undo import reach_text
 
 if TYPE_CHECKING:
     from magnetar.client import (
@@ -106,6 +108,7 @@ def _overview_facts(found: ClusterOverview) -> list[tuple[str, str]]:
         moves.append(f"{number_of(found.pending_copies, 'ledger replica')} to copy")
     return [
         ("capacity", disks if found.disk_total_bytes else "unknown"),
+        *([] if found.undo is None else [("undo", reach_text(found.undo))]),
         ("traffic", f"{messages}, {human_rate(found.bytes_per_s)} in, {human_rate(found.delivered_bytes_per_s)} out"),
         *(("moves", move) for move in moves or ["none"]),
     ]
@@ -379,3 +382,4 @@ def level(
 app.command("policy")(policies.of_cluster)
 app.command("backup")(backup.backup)
 app.command("restore")(backup.restore)
+app.command("undo-window")(undo_window)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -21,6 +21,10 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import emit_json, note, plain
 from magnetar.cli.framework.quantities import human_size
+from magnetar.cli.framework.undo_hint import UndoHint
+
+if TYPE_CHECKING:
+    from magnetar.client import Client, CompactionProgress
 
 
 def compact(
@@ -41,11 +45,13 @@ def compact(
     """Compacts the current messages of a compacted topic now."""
     if requested and not (yes or dry_run):
         fail("--requested deletes all but the last message of each key: confirm it with --yes", EXIT_USAGE)
-    found = run_with_client(
-        server,
-        timeout,
-        lambda client: client.admin.topics.compact(topic, wait=wait, requested=requested, dry_run=dry_run, force=force),
-    )
+    undo = UndoHint(topic, output, dry_run)
+
+    async def body(client: Client) -> CompactionProgress:
+        await undo.prepare(client)
+        return await client.admin.topics.compact(topic, wait=wait, requested=requested, dry_run=dry_run, force=force)
+
+    found = run_with_client(server, timeout, body)
     if output is Output.json:
         emit_json({**plain(found), "dry_run": dry_run})
     elif found.done:
@@ -54,3 +60,4 @@ def compact(
         print(f"{'would compact' if dry_run else 'compacting'} {human_size(found.dirty_bytes)} of {found.topic}")
         if found.problem:
             note(f"magnetar: {found.problem}")
+    undo.show()

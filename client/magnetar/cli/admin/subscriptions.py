@@ -28,6 +28,7 @@ from magnetar.cli.framework.command import (
 from magnetar.cli.framework.drop_warnings import warn_of_first_subscription
 from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
 from magnetar.cli.framework.position import parse_position, parse_where
+from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.format import at_least
 from magnetar.wire.filters import filter_of, filter_text
 
@@ -176,7 +177,10 @@ def seek(
     """Moves a subscription to a position in every shard. A message id moves it only in that message's shard."""
     position = parse_position(to, message_ids=True)
 
+    undo = UndoHint(topic, output, dry_run)
+
     async def body(client: Client) -> Sequence[CursorDescription]:
+        await undo.prepare(client)
         return await client.admin.subscriptions.seek(topic, subscription, position, dry_run=dry_run)
 
     cursors = run_with_client(server, timeout, body)
@@ -186,6 +190,7 @@ def seek(
         for cursor in cursors:
             verb = "would move to" if dry_run else "is at"
             note(f"shard {cursor.shard} {verb} offset {cursor.floor:,} of {cursor.end_offset:,}")
+        undo.show()
 
 
 @app.command("set-filter")
@@ -210,7 +215,10 @@ def set_filter(
         raise typer.BadParameter("give either --where or --remove")
     after = dict(parse_where(where)) or None
 
+    undo = UndoHint(topic, output, dry_run or not allow_drop)
+
     async def body(client: Client) -> Mapping[str, tuple[str, ...]] | None:
+        await undo.prepare(client)
         subscriptions = client.admin.subscriptions
         return await subscriptions.set_filter(topic, subscription, after, allow_drop=allow_drop, dry_run=dry_run)
 
@@ -224,6 +232,7 @@ def set_filter(
         old, new = (filter_text(filter_of(one)) for one in (before, after))
         verb = "would change" if dry_run else "has changed"
         note(f"the filter of subscription {subscription} of {topic} {verb} from {old} to {new}")
+        undo.show()
 
 
 @app.command()
@@ -238,7 +247,10 @@ def delete(
     """Deletes a subscription. Other subscriptions of the topic keep their messages."""
     from magnetar.client.errors import MagnetarError
 
+    undo = UndoHint(topic, output, dry_run)
+
     async def body(client: Client) -> tuple[SubscriptionDeletion, bool]:
+        await undo.prepare(client)
         deleted = await client.admin.subscriptions.delete(topic, subscription, dry_run=dry_run)
         try:
             others = [one for one in await client.admin.subscriptions.list(topic) if one.subscription != subscription]
@@ -257,8 +269,9 @@ def delete(
         if was_last and deleted.backlog_messages:
             note(
                 f"{topic} has no other subscription: its messages stay for the retention time, 7 days by default; "
-                f"`magnetar topics delete {topic}` frees their space at once"
+                f"`magnetar topics delete {topic}` deletes them at once"
             )
+        undo.show()
 
 
 @app.command()

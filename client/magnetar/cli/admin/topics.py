@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from magnetar.cli.admin import compact, policies, redrive, reshard
+from magnetar.cli.admin.undo import erasure, restore
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -22,6 +24,7 @@ from magnetar.cli.framework.command import (
     run_with_client,
 )
 from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_bytes, note, plain
+from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.shards import stalled_shards
 
 if TYPE_CHECKING:
@@ -249,6 +252,10 @@ app.command()(redrive.redrive)
 def delete(
     topic: TopicArgument,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    erase: Annotated[
+        bool,
+        typer.Option("--erase", help="Also remove its data from all disks and the archive. This cannot be undone."),
+    ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
@@ -256,12 +263,26 @@ def delete(
 ) -> None:
     """Deletes a topic with all its messages and subscriptions. On a terminal, asks first if it has messages."""
 
-    def run(*, dry_run: bool) -> TopicDeletion:
-        return run_with_client(server, timeout, lambda client: client.admin.topics.delete(topic, dry_run=dry_run))
+    undo = UndoHint(topic, output, dry_run)
 
-    if not yes and not dry_run and sys.stdin.isatty() and sys.stderr.isatty():
-        _confirm_deletion(topic, run(dry_run=True))
-    deleted = run(dry_run=dry_run)
+    async def preview(client: Client) -> TopicDeletion | None:
+        from magnetar.client import TopicNotFound
+
+        with suppress(*[TopicNotFound] if erase else []):
+            return await client.admin.topics.delete(topic, dry_run=True)
+        return None
+
+    async def body(client: Client) -> TopicDeletion:
+        await undo.prepare(client)
+        return await client.admin.topics.delete(topic, dry_run=dry_run)
+
+    asks = not yes and not dry_run and sys.stdin.isatty() and sys.stderr.isatty()
+    if asks and (planned := run_with_client(server, timeout, preview)) is not None:
+        _confirm_deletion(topic, planned)
+    if erase:
+        erasure.erase(topic, dry_run, output, server, timeout)
+        return
+    deleted = run_with_client(server, timeout, body)
     if output is Output.json:
         emit_json({**plain(deleted), "dry_run": dry_run})
     else:
@@ -269,6 +290,7 @@ def delete(
             f"{deleted.topic} {'would be' if dry_run else 'is'} deleted: {_count(deleted.shards, 'shard')}, "
             f"{_count(deleted.messages, 'message')}, {human_bytes(deleted.bytes)}"
         )
+        undo.show(is_deleted=True)
 
 
 def _confirm_deletion(topic: str, planned: TopicDeletion) -> None:
@@ -309,3 +331,7 @@ def _shard_row(shard: ShardDescription, place: str) -> tuple[object, ...]:
 
 def _count(number: int, noun: str) -> str:
     return f"{number:,} {noun}" + ("" if number == 1 else "s")
+
+
+app.command("restore")(restore.restore)
+app.command("erasure")(erasure.erasure)

@@ -34,10 +34,11 @@ async def warn_of_first_subscription(client: Client, topic: str, start: Position
 
 async def warn_of_policy(
     client: Client, scope: str, name: str, before: PolicyDescription, after: PolicyDescription
-) -> None:
-    """Warns if the new policy of a "topic", a "namespace" or the "cluster" keeps less than the old one."""
+) -> bool:
+    """Warns, and returns true, if the policy of a "topic", a "namespace" or the "cluster" now keeps less."""
     from magnetar.client._admin.definitions.drops import keys_to_warn_of
 
     if keys := await keys_to_warn_of(client.admin, scope, name, before, after):
         topics = name if scope == "topic" else "the topics that inherit it"
         note(f"warning: the change of {' and '.join(map(option_name, keys))} can drop messages of {topics}")
+    return bool(keys)

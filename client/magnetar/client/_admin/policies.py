@@ -56,6 +56,7 @@ class PolicyValues(TypedDict, total=False):
     strict_idempotency: str | None
     pulsar_deduplication: str | None
     pulsar_schemas: str | None
+    erase_deleted: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +199,7 @@ class PolicyDescription:
         pulsar_deduplication: Whether the broker drops repeated sequence ids of Pulsar's producers: `on` or `off`.
         pulsar_schemas: How the schema of a Pulsar client must relate to the topic's schemas: `backward`, `forward` or
             `full`, each optionally followed by `-transitive`, or `none` or `identical`.
+        erase_deleted: Whether deleted messages are erased instead of being kept for undo: `on` or `off`.
     """
 
     auto: str
@@ -228,6 +230,7 @@ class PolicyDescription:
     pulsar_deduplication: str = "off"
     pulsar_schemas: str = SCHEMA_RULE_DEFAULT
     strict_idempotency: str = "off"
+    erase_deleted: str = "off"
 
 
 _OF_COMPACTION = "cleanup", "compaction_lag", "compaction_max_lag", "compaction_ratio", "tombstone_retention"

@@ -416,6 +416,7 @@ class BookieDescription:
         wal_disk_full: Whether the bookie is read-only because the disk of its write-ahead log is nearly full.
         garbage_bytes: The disk space that deleted entries still occupy, which `bytes` does not include. None if the
             bookie is lost, or its version does not report it.
+        kept_bytes: The size of the deleted data that the bookie keeps for undo, until it needs the space.
     """
 
     id: str
@@ -437,6 +438,7 @@ class BookieDescription:
     unreached_by: tuple[str, ...] = ()
     wal_disk_full: bool = False
     garbage_bytes: int | None = None
+    kept_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -711,6 +713,7 @@ def bookie_description(bookie: admin_pb2.BookieDescription) -> BookieDescription
         unreached_by=tuple(bookie.unreached_by),
         wal_disk_full=bookie.wal_disk_full,
         garbage_bytes=bookie.disk_garbage_bytes if bookie.HasField("disk_garbage_bytes") else None,
+        kept_bytes=bookie.disk_kept_bytes,
     )
 
 

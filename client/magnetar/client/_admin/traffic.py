@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from magnetar.client._admin.undo.window import UndoWindow, undo_window
 from magnetar.v1 import admin_pb2
 
 
@@ -84,6 +85,7 @@ class ClusterOverview:
         fullest_disk: The fraction of the fullest disk that is in use.
         traffic_incomplete: Whether a broker did not report its traffic.
         pending_copies: The copies of ledgers that repair, drains and rebalances have scheduled.
+        undo: How far back topics can be restored, or None if the broker is too old to report that.
     """
 
     disk_total_bytes: int
@@ -95,6 +97,7 @@ class ClusterOverview:
     traffic_incomplete: bool
     pending_copies: int
     rebalances: tuple[RunningRebalance, ...]
+    undo: UndoWindow | None = None
 
 
 def cluster_overview(found: admin_pb2.ClusterOverview) -> ClusterOverview:
@@ -111,4 +114,5 @@ def cluster_overview(found: admin_pb2.ClusterOverview) -> ClusterOverview:
             RunningRebalance(one.operation_id, one.of_bookies, one.paused, one.moves, one.moves_done)
             for one in found.rebalances
         ),
+        undo_window(found.undo) if found.HasField("undo") else None,
     )

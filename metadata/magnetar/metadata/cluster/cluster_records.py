@@ -8,9 +8,10 @@ from itertools import islice
 
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.shards import PageNotFound, ShardMetadata, ShardNotFound
-from magnetar.metadata.model.codec import decode_copy, decode_ledger, decode_repair, decode_shard
+from magnetar.metadata.model.codec import decode_copy, decode_ledger, decode_policy, decode_repair, decode_shard
 from magnetar.metadata.model.keyspace import KeyKind, Keyspace
-from magnetar.metadata.model.records import LedgerRecord, RepairSettings, Segment, ShardRecord
+from magnetar.metadata.model.records import LedgerRecord, RepairSettings, Segment, ShardRecord, TopicRecord
+from magnetar.metadata.model.undo import OFF, Erasure, Fate, UndoSettings, decode_erasure, decode_undo, fate_of
 from magnetar.metadata.store import KeyValue, MetadataStore
 from magnetar.metadata.txns.copies import StoredLedger, StoredTask
 
@@ -33,6 +34,19 @@ class ClusterRecords:
     async def repair(self) -> RepairSettings:
         found = await self._store.get(self._keyspace.repair())
         return RepairSettings() if found is None else decode_repair(found.value)
+
+    async def undo(self) -> UndoSettings:
+        found = await self._store.get(self._keyspace.undo())
+        return OFF if found is None else decode_undo(found.value)
+
+    async def erasure(self, topic: str) -> Erasure | None:
+        found = await self._store.get(self._keyspace.erasure(topic))
+        return None if found is None else decode_erasure(found.value)
+
+    async def fate(self, topic: TopicRecord) -> Fate:
+        """Returns what bookies do with the topic's deleted ledgers, under the present policies."""
+        keys = self._keyspace.policy(topic.topic.rpartition("/")[0]), self._keyspace.policy("")
+        return fate_of(topic, [decode_policy(found.value) for key in keys if (found := await self._store.get(key))])
 
     async def copy_tasks(self) -> list[StoredTask]:
         found = self.under(self._keyspace.copies_prefix())

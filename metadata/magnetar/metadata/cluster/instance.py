@@ -14,6 +14,7 @@ from magnetar.metadata.model.balancing import BalancingSettings, encode_settings
 from magnetar.metadata.model.codec import decode_text, encode_counter, encode_text
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX, Keyspace, cluster_of
 from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.metadata.model.undo import UndoSettings, encode_undo
 from magnetar.metadata.store import MetadataError, MetadataStore, Put, absent
 
 
@@ -69,7 +70,8 @@ async def cluster_instance(store: MetadataStore, keyspace: Keyspace, *, is_secur
         created = Put(key, encode_text(uuid.uuid4().hex))
         isolation = Put(keyspace.tenant_isolation(), b"")
         balancing = Put(keyspace.balancing(), encode_settings(BalancingSettings(enabled=True)))
-        await store.txn([absent(key), absent(keyspace.restored())], [created, level, isolation, balancing, *mode])
+        undo = Put(keyspace.undo(), encode_undo(UndoSettings()))
+        await store.txn([absent(key), absent(keyspace.restored())], [created, level, isolation, balancing, undo, *mode])
         found = await store.get(key)
     if found is None:
         raise MetadataError(f"the metadata store did not keep the cluster's instance id: check the store: key=`{key}`")

@@ -49,6 +49,8 @@ copies/<ledger>/<replica slot>      CopyTask                    the closing owne
 drains/bookies/<bookie>             Drain                       any broker, for an operator, CAS    undrained, removed
 losses/<bookie>                     Loss                        the auditor, CAS                    bookie back, removed
 repair                              RepairSettings              any broker, for an operator, CAS    never
+undo                                UndoSettings                first server; any broker, CAS       never
+erasures/<t>/<n>/<topic>            Erasure                     any broker; each bookie, CAS        a week after its end
 balancing/settings                  BalancingSettings           first server; any broker, CAS       never
 balancing/status                    BalancingStatus             the auditor                         never
 tier                                TierRecord                  any broker, CAS                     never
@@ -138,6 +140,8 @@ class KeyKind(Enum):
     BOOKIE_DRAIN = ("drains", "bookies", NAME)
     LOSS = ("losses", NAME)
     REPAIR = ("repair",)
+    UNDO = ("undo",)
+    ERASURE = ("erasures", NAME, NAME, NAME)
     BALANCING = ("balancing", "settings")
     BALANCING_STATUS = ("balancing", "status")
     TIER = ("tier",)
@@ -332,6 +336,18 @@ class Keyspace:
 
     def repair(self) -> str:
         return self._key(KeyKind.REPAIR)
+
+    def undo(self) -> str:
+        return self._key(KeyKind.UNDO)
+
+    def erasure(self, topic: str) -> str:
+        return self._key(KeyKind.ERASURE, *_topic_parts(topic))
+
+    def erasures_prefix(self) -> str:
+        return self._prefix(KeyKind.ERASURE)
+
+    def parse_erasure(self, key: str) -> str:
+        return "/".join(self._names(KeyKind.ERASURE, key))
 
     def balancing(self) -> str:
         return self._key(KeyKind.BALANCING)
@@ -542,6 +558,9 @@ class Keyspace:
 
     def page(self, shard_id: int, page: int) -> str:
         return self._key(KeyKind.PAGE, shard_id, page)
+
+    def pages_prefix(self, shard_id: int) -> str:
+        return self._prefix(KeyKind.PAGE, shard_id)
 
     def ledger(self, ledger_id: int) -> str:
         return self._key(KeyKind.LEDGER, ledger_id)

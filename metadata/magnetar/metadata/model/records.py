@@ -548,6 +548,7 @@ class RetentionPolicy:
         compare_keys: False stops the partitions of an uncompacted topic from comparing keys before they delete.
         idempotency_window_us: How long the idempotency key of a message is remembered. It is never 0.
         strict_idempotency: Whether a repeated idempotency key with another payload is an error.
+        erase_deleted: Whether deleted messages are erased instead of being kept for undo.
         pulsar_deduplication: Whether the broker drops repeated sequence ids of Pulsar's producers.
         pulsar_schemas: Which schemas Pulsar's clients may use. `wire/pulsar/policy.py` lists the values.
     """
@@ -568,6 +569,7 @@ class RetentionPolicy:
     strict_idempotency: bool | None = None
     pulsar_deduplication: bool | None = None
     pulsar_schemas: str | None = None
+    erase_deleted: bool | None = None
 
     @property
     def compacts(self) -> bool:
@@ -727,8 +729,8 @@ class TopicRecord:
         used_by_pulsar: Whether Pulsar's clients have published or subscribed, which rules out geo-replication.
         has_pulsar_keys: Whether Pulsar's producers have divided keys among the partitions, by their own hashes.
         is_partitioned: Whether Pulsar's clients see partitions even while the topic has only one.
-        restoring: While the topic is being restored from an archive, the name of the archive object that describes the
-            topic.
+        restoring: While the topic is being restored, its source: the name of the archive object that describes the
+            topic, or the name of a topic and a time.
     """
 
     topic: str
@@ -958,6 +960,9 @@ class BookieRegistration:
             if the disk is not expected to fill up.
         disk_stored_bytes: The size of the bookie's own files; None if its version does not report that.
         disk_garbage_bytes: The part of those files that deleted entries still occupy; None if not reported.
+        disk_kept_bytes: The size of the deleted ledgers that the bookie keeps only for undo.
+        undo_from_us: The bookie has given up nothing that was deleted after this time.
+        history_from_us: The time from which the bookie has the history of the metadata; 0 if it has none.
         disk_reserve_bytes: The free space that drains and rebalances must leave; 0 if not reported.
         disk_id: Bookies with the same id share a file system; "" if unknown.
         unreached_by: The brokers whose probes have not reached the bookie for some time.
@@ -989,6 +994,14 @@ class BookieRegistration:
     wal_disk_full: bool = False
     unknown_uncounted: bool = False
     disk_garbage_bytes: int | None = None
+    disk_kept_bytes: int = 0
+    undo_from_us: int = 0
+    history_from_us: int = 0
+
+    @property
+    def available_bytes(self) -> int:
+        """The free space, and the space of the deleted ledgers that the bookie gives up when it needs it."""
+        return self.disk_free_bytes + self.disk_kept_bytes
 
     @property
     def host(self) -> str:

@@ -416,4 +416,5 @@ def _bookie(bookie_id: str, found: BookieRegistration | None, ledgers: int, held
         unreached_by=found.unreached_by,
         wal_disk_full=found.wal_disk_full,
         disk_garbage_bytes=found.disk_garbage_bytes,
+        disk_kept_bytes=found.disk_kept_bytes,
     )

@@ -18,6 +18,7 @@ from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.storage_reports import StorageReports
 from magnetar.broker.health.storage_risks import in_maintenance
 from magnetar.broker.health.summaries import SimilarLedgers, Summaries
+from magnetar.broker.health.undo_window import NOT_CHOSEN, undo_window
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.catalog.compaction import is_only_requested
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
@@ -29,7 +30,7 @@ from magnetar.metadata.cluster.feature_level import read_versions
 from magnetar.metadata.listing import PAGE_KEYS, PAGE_PAUSE_S
 from magnetar.metadata.model.codec import decode_broker, decode_loss, decode_restored
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import BALANCING, COMPACTION
+from magnetar.metadata.model.levels import BALANCING, COMPACTION, UNDO
 from magnetar.metadata.model.records import BrokerRegistration, Owner, Replicas
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
@@ -101,6 +102,7 @@ class HealthAdmin:
             self._tier.add_to(findings, quick=cache_age_s is not None),
             self._add_geo(findings),
         )
+        overview.undo.CopyFrom(undo_window(await self._records.undo(), findings.bookies.values(), self._now_us()))
         replicas = findings.replications.of_cluster.replicas
         problems, notices = findings.problems(replicas.ensemble_size), [*down_notices, *findings.notices()]
         return pb.ClusterHealthResponse(
@@ -160,6 +162,8 @@ class HealthAdmin:
                 "bookies are not balanced automatically: turn that on with `magnetar rebalance auto --on`, or choose "
                 "--off to hide this notice"
             )
+        if not versions.obstacle(UNDO) and await self._store.get(self._keyspace.undo()) is None:
+            findings.of_bookies.append(NOT_CHOSEN)
         findings.of_brokers += without_kafka_port(brokers.values()) + without_pulsar_port(brokers.values())
         sealed = SealedShards()
         async for shards in _in_slices(summaries.shards):

@@ -41,6 +41,7 @@ from magnetar.metadata.model.levels import (
     PAYLOAD_CHECKSUMS,
     PLACEMENT,
     PULSAR,
+    UNDO,
 )
 from magnetar.metadata.model.records import (
     NEVER_OFFLOAD,
@@ -71,6 +72,7 @@ _FEATURES = (
         attrgetter("keeping.pulsar_deduplication", "keeping.pulsar_schemas"),
         "the policies for Pulsar's clients cannot be set",
     ),
+    (UNDO, attrgetter("keeping.erase_deleted"), "erase_deleted cannot be set"),
     (GEO, attrgetter("geo"), "geo-replication cannot be configured"),
 )
 """The feature that a change of each part of a policy needs, and the start of the error without that feature.

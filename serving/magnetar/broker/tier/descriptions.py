@@ -99,19 +99,27 @@ class UploadPreparation:
         description = ArchiveDescription(schemas=dict(previous.schemas))
         description.topic.ParseFromString(encode_topic(replace(topic, scaling=Scaling(), cuts=(), created_by="")))
         description.policy.ParseFromString(encode_policy(policy_of(topic, policies)))
-        for form in SUBJECT_FORMS:
-            subject = form.format(topic.topic.removeprefix(f"{self._kafka_namespace}/"))
-            prefix = self._keyspace.subject_versions_prefix(to_key(subject))
-            async for item in listing.items(self._metadata, prefix, at_least=revision):
-                number, one = self._keyspace.parse_subject_version(item.key)[1], decode_subject_version(item.value)
-                description.versions.add(subject=subject, version=number, schema_id=one.schema_id, deleted=one.deleted)
-        wanted = [version.schema_id for version in description.versions]
-        while wanted:
-            if (schema_id := wanted.pop()) not in description.schemas:
-                if (found := await self._metadata.get(self._keyspace.schema(schema_id))) is None:
-                    raise UploadBlocked(f"schema {schema_id} of the topic cannot be read")
-                schema = parse_record(schemas_pb2.Schema, found.value)
-                schema.DiscardUnknownFields()
-                description.schemas[schema_id].CopyFrom(schema)
-                wanted += [reference.schema_id for reference in schema.references if reference.schema_id]
+        name = topic.topic.removeprefix(f"{self._kafka_namespace}/")
+        await add_schemas(description, self._metadata, self._keyspace, name, revision)
         return description
+
+
+async def add_schemas(
+    description: ArchiveDescription, metadata: MetadataStore, keyspace: Keyspace, name: str, revision: int = 0
+) -> None:
+    """Adds the subjects of a topic, which has this name in them, and their schemas. Raises UploadBlocked."""
+    for form in SUBJECT_FORMS:
+        subject = form.format(name)
+        prefix = keyspace.subject_versions_prefix(to_key(subject))
+        async for item in listing.items(metadata, prefix, at_least=revision):
+            number, one = keyspace.parse_subject_version(item.key)[1], decode_subject_version(item.value)
+            description.versions.add(subject=subject, version=number, schema_id=one.schema_id, deleted=one.deleted)
+    wanted = [version.schema_id for version in description.versions]
+    while wanted:
+        if (schema_id := wanted.pop()) not in description.schemas:
+            if (found := await metadata.get(keyspace.schema(schema_id))) is None:
+                raise UploadBlocked(f"schema {schema_id} of the topic cannot be read")
+            schema = parse_record(schemas_pb2.Schema, found.value)
+            schema.DiscardUnknownFields()
+            description.schemas[schema_id].CopyFrom(schema)
+            wanted += [reference.schema_id for reference in schema.references if reference.schema_id]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from copy import deepcopy
 from graphlib import CycleError, TopologicalSorter
 
 from magnetar.catalog.errors import operation_refused, too_many_changes
@@ -13,8 +14,18 @@ from magnetar.schema_registry.checker import SchemaChecker
 from magnetar.schema_registry.identity import Match, guid_digest
 from magnetar.schema_registry.store import SchemaStore
 from magnetar.schema_registry.subjects import PULSAR_CONTEXT
+from magnetar.tier.discovery import subject_form
 from magnetar.tier.objects import DamagedObject
 from magnetar.v1.tier_pb2 import ArchiveDescription
+
+
+def with_new_subjects(source: ArchiveDescription, old: str, new: str, kafka_namespace: str) -> ArchiveDescription:
+    """Returns a description in which the subjects of the topic `old` are those of the topic `new`."""
+    description = deepcopy(source)
+    for version in description.versions:
+        if form := subject_form(version.subject, old):
+            version.subject = form.format(new.removeprefix(f"{kafka_namespace}/"))
+    return description
 
 
 class RestoredSchemas:

@@ -4,6 +4,8 @@ A shard's objects are listed first, and its record is read afterwards and confir
 shard's record is always created before its objects, so a shard that has objects but no record must have been deleted.
 Shard ids and object numbers are never reused. A deletion is therefore still right if it is delayed, or if two brokers
 sweep at once. Objects with unrecognised names are never deleted.
+
+Objects that must be erased, by request or by their topic's policy, are deleted without the usual delay.
 """
 
 from __future__ import annotations
@@ -14,14 +16,17 @@ from math import inf
 
 from magnetar.broker.tier.sweep import Marker, outdated_descriptions, plan_sweep
 from magnetar.managed_log.tier_access import CONFIRM_ATTEMPTS, TierAccess
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import DamagedRecord, decode_shard, decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.undo import Fate
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable, absent, unchanged
 from magnetar.tier.names import STAGED_SUFFIX, NameKind, TopicFolder, parse_name, topics_prefix
 from magnetar.tier.store import ObjectInfo, StoreError, StoreUnavailable
-from magnetar.wire.names import is_name
+from magnetar.wire.names import SCHEDULE_SUFFIX, is_name, schedule_of
 
+FOREVER_US = 1 << 62
 TOPIC_DEPTH = 3
 """A topic's objects are below the folders of its tenant, its namespace and its name."""
 
@@ -79,13 +84,46 @@ class Sweeper:
             self._failed_paths = {claim: failed}
             raise failure
 
+    async def erase(self, topic: str) -> bool:
+        """Sweeps an erased topic and its schedule, and returns whether they are gone. Raises as `sweep` does."""
+        await self._tier.check_identity()
+        is_empty = True
+        for name in (topic, schedule_of(topic)):
+            prefix = f"{topics_prefix(self._tier.record.store_id)}{name}/"
+            await self._sweep_topic(prefix, 0)
+            for folder in {listed.folder for listed in await self._folders(prefix)}:
+                is_empty = is_empty and not await self._is_erased(folder, by_policy=False)
+        return is_empty
+
     async def _sweep_topic(self, prefix: str, old_us: int) -> None:
-        """Sweeps all topics that have had one name. A topic keeps a description as long as it has objects."""
+        """Sweeps all topics that have had one name."""
         folders = await self._folders(prefix)
+        erased = {folder for folder in sorted({one.folder for one in folders}) if await self._is_erased(folder)}
+        await self._sweep_folders(folders, old_us)
+        if erased:  # The first round has created their markers.
+            await self._sweep_folders([one for one in await self._folders(prefix) if one.folder in erased], FOREVER_US)
+
+    async def _sweep_folders(self, folders: list[_Listed], old_us: int) -> None:
+        """A topic keeps a description as long as it has objects."""
         with_objects = {one.folder for one in folders if one.shard_id and await self._sweep_shard(one, old_us)}
         for listed in folders:
             if not listed.shard_id:
                 await self._sweep_descriptions(listed, old_us, has_objects=listed.folder in with_objects)
+
+    async def _is_erased(self, folder: TopicFolder, *, by_policy: bool = True) -> bool:
+        records = ClusterRecords(self._metadata, self._keyspace)
+        found = await self._metadata.get(self._keyspace.topic(folder.topic))
+        topic = None if found is None else decode_topic(found.value)
+        if topic is not None and topic.created_us == folder.created_us and not topic.deleting:
+            return by_policy and await records.fate(topic) is Fate.ERASE
+        for name in sorted({folder.topic, folder.topic.removesuffix(SCHEDULE_SUFFIX)}):
+            if (
+                not name.endswith("/")
+                and (erasure := await records.erasure(name))
+                and folder.created_us <= erasure.until_us
+            ):
+                return True
+        return False
 
     async def _folders(self, prefix: str) -> list[_Listed]:
         folders: dict[tuple[TopicFolder, int], _Listed] = {}

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 from magnetar.catalog.topics import TopicCatalog
@@ -38,6 +38,7 @@ class TopicDeletions:
 
     Attributes:
         unfinished: The topics that were seen marked for deletion and whose records may still exist.
+        before_end: Is awaited with a marked topic's record before that record is deleted, perhaps several times.
     """
 
     def __init__(self, topics: TopicCatalog, served: ServedShards, rng: random.Random) -> None:
@@ -45,6 +46,7 @@ class TopicDeletions:
         self._served = served
         self._rng = rng
         self.unfinished: dict[str, None] = {}
+        self.before_end: Callable[[TopicRecord], Awaitable[None]] | None = None
 
     async def delete(self, topic: str) -> None:
         """Returns when nothing is left of the topic. After a failure, another call continues the deletion.
@@ -78,6 +80,8 @@ class TopicDeletions:
         for shard in record.shards:
             with _suppressed(common_pb2.ERROR_REASON_NOT_OWNER):
                 await self._served.delete(shard.shard_id)
+        if self.before_end is not None:
+            await self.before_end(record)
         await self._topics.finish_deleting(record.topic)
 
     def remember(self, topic: str) -> None:

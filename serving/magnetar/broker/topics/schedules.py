@@ -80,6 +80,7 @@ class Schedules(ShardFeature):
         self._idle: dict[int, int] = {}
         """The number of scheduled messages that are waiting in each idle shard."""
         self._shards: dict[str, tuple[int, ...]] = {}
+        self._restoring: set[str] = set()
 
     def shard_served(self, shard: ServedShard, topic: TopicRecord) -> None:
         if topic.purpose is TopicPurpose.SCHEDULE and self.target is not None:
@@ -178,12 +179,21 @@ class Schedules(ShardFeature):
         shards = [one for topic, ids in self._shards.items() if namespace_of(topic) == namespace for one in ids]
         return [shard_id for shard_id in shards if self._served.state(shard_id) in CLOSED]
 
-    def saw(self, topic: str, record: TopicRecord | None) -> None:
-        """Notes a topic's current record, which is None if the topic was deleted."""
-        if record is not None and record.purpose is TopicPurpose.SCHEDULE and not record.deleting:
-            self._shards[topic] = tuple(shard.shard_id for shard in record.shards)
-        else:
-            self._shards.pop(topic, None)
+    def saw(self, topic: str, record: TopicRecord | None) -> bool:
+        """Notes a topic's current record, which is None if the topic was deleted.
+
+        Returns whether the restore of a schedule has finished. Its shards then have messages, but no owner.
+        """
+        was_restoring = topic in self._restoring
+        self._restoring.discard(topic)
+        self._shards.pop(topic, None)
+        if record is None or record.purpose is not TopicPurpose.SCHEDULE or record.deleting:
+            return False
+        if record.restoring:
+            self._restoring.add(topic)
+            return False
+        self._shards[topic] = tuple(shard.shard_id for shard in record.shards)
+        return was_restoring
 
     def exists(self, schedule: str) -> bool:
         return schedule in self._shards

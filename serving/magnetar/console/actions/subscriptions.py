@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 from magnetar.client import Client, CursorDescription
 from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
+from magnetar.console.actions.undo import undoable
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, number, short, subscription_path, topic_path
 from magnetar.text.format import number_of
 from magnetar.text.position import HINT, message_id, parse_position, parse_time
+from magnetar.text.undo import topic_to_restore
 from magnetar.wire.filters import covers, filter_of, filter_text, parse_filter
 
 _FILTER = [FormField("where", "new filter", kind="lines", hint="one NAME=VALUE on each line, or nothing for no filter")]
 
 
 def subscription_changes(client: Client, topic: str, name: str) -> Changes:
+    source, changes = topic_to_restore(topic, name), _changes(client, topic, name)
+    return {path: replace(change, run=undoable(client, source, change.run)) for path, change in changes.items()}
+
+
+def _changes(client: Client, topic: str, name: str) -> Changes:
     subscriptions = client.admin.subscriptions
     words = (short(topic), name)
     back = (f"Subscription {name}", subscription_path(topic, name))

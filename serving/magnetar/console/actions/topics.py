@@ -9,6 +9,7 @@ from typing import Any
 from magnetar.client import Client, CutDescription
 from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
 from magnetar.console.actions.policy import policy_change
+from magnetar.console.actions.undo import undoable
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, message_path, number, short, topic_path
 from magnetar.text.format import human_bytes, number_of
@@ -94,7 +95,12 @@ class _TopicActions:
                     FormField("to", "target topic", hint="default: each message's original topic"),
                 ],
             ),
-            "delete": PageChange(f"Delete {self._name}", self.delete, self._back, typed=self._name),
+            "delete": PageChange(
+                f"Delete {self._name}",
+                undoable(self._client, self._topic, self.delete, is_deleted=True),
+                self._back,
+                typed=self._name,
+            ),
         }
 
     async def publish(self, values: Values, dry_run: bool) -> Outcome:

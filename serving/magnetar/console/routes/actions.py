@@ -25,6 +25,7 @@ from magnetar.console.actions.action import Changes, Outcome, PageChange
 from magnetar.console.actions.servers import bookie_changes, broker_changes, cluster_changes, operation_changes
 from magnetar.console.actions.subscriptions import subscription_changes
 from magnetar.console.actions.topics import topic_changes, topic_list_changes
+from magnetar.console.actions.undo import Restores
 from magnetar.console.routes.request import is_from_elsewhere, is_sent_by_this_site, topic_of
 from magnetar.console.views.action import NONCE, TOKEN, TYPED, change_page, done_page
 from magnetar.console.widgets.form import Values, parsed
@@ -52,7 +53,7 @@ class ChangePages:
         self._made: OrderedDict[str, asyncio.Task[Result]] = OrderedDict()
 
     def routes(self) -> Mapping[str, ChangesOf]:
-        client = self._client
+        client, restores = self._client, Restores(self._client)
         topic = "/topics/{tenant}/{namespace}/{topic}"
         return {
             f"{topic}/change/{{change}}": lambda request: topic_changes(client, topic_of(request)),
@@ -64,7 +65,7 @@ class ChangePages:
             "/rebalancing/{operation}/change/{change}": lambda request: operation_changes(
                 client, request.path_params["operation"]
             ),
-            "/topics/change/{change}": lambda _request: topic_list_changes(client),
+            "/topics/change/{change}": lambda _request: {**topic_list_changes(client), **restores.changes()},
             "/access/change/{change}": lambda _request: grant_changes(client),
             "/access/tokens/{id}/change/{change}": lambda request: token_changes(client, request.path_params["id"]),
             "/cluster/change/{change}": lambda _request: cluster_changes(client),

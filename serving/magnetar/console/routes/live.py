@@ -141,7 +141,8 @@ class LivePages:
         selection = select(names.value or (), paging.query, paging.number, order, traffic, usage.value)
         rows = await asyncio.gather(*map(self._topic_row, selection.names))
         page = topics_page(names, selection, paging.query, dict(zip(selection.names, rows, strict=True)), traffic)
-        create = [("Create a topic", change_path("/topics", "create"))] if self._permissions.changes else []
+        changes = ("Create a topic", "create"), ("Restore a topic", "restore")
+        create = [(text, change_path("/topics", name)) for text, name in changes if self._permissions.changes]
         return replace(page, actions=[*create, *page.actions], remarks=[*page.remarks, *missing([usage])])
 
     async def _topic_row(self, topic: str) -> TopicRow:

@@ -61,6 +61,7 @@ def cluster_page(
             Figure("-" if topics.value is None else f"{len(topics.value):,}", "", "topics"),
             figure("-" if bookies.value is None else stored_size(bookies.value), "stored, including replicas"),
             fullest_disk(bookies.value or ()),
+            *_undo_reach(health.value),
             *_cache_age(health),
         ],
         sections=[section for role, section in servers.items() if role not in failed],
@@ -81,6 +82,11 @@ def _summary(health: Seen[ClusterHealth], bookies: Sequence[BookieDescription]) 
     down = f"{number_of(len(found.down), 'server')} {'is' if len(found.down) == 1 else 'are'} down"
     available = "All data is fully replicated, and all shards are available"
     return ". ".join(filter(None, [down if found.down else "", available, disks_last(bookies)]))
+
+
+def _undo_reach(health: ClusterHealth | None) -> list[Figure]:
+    undo = None if health is None or health.overview is None else health.overview.undo
+    return [] if undo is None or not undo.period_s else [figure(human_seconds(undo.reach_s), "reach of undo")]
 
 
 def _cache_age(health: Seen[ClusterHealth]) -> list[Figure]:

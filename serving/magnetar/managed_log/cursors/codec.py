@@ -76,6 +76,20 @@ def encode_part(part: SnapshotPart) -> bytes:
     return cursor_pb2.CursorEntry(snapshot=stored).SerializeToString()
 
 
+def with_time(payload: bytes, time_us: int) -> bytes:
+    """Adds the time to an encoded entry. Protobuf merges messages that follow each other."""
+    return payload + cursor_pb2.CursorEntry(time_us=time_us).SerializeToString()
+
+
+def time_of(payload: bytes | memoryview) -> tuple[int, bool]:
+    """Returns an entry's time, or 0, and whether the entry is a part of a snapshot. Raises DamagedCursorEntry."""
+    try:
+        entry = cursor_pb2.CursorEntry.FromString(bytes(payload))
+    except DecodeError as error:
+        raise DamagedCursorEntry(f"cannot parse a cursor entry (bytes=`{len(payload)}`)") from error
+    return entry.time_us, entry.HasField("snapshot")
+
+
 def replay_entry(payload: bytes | memoryview, replay: CursorReplay) -> None:
     """Applies one cursor ledger entry to the replay. Call it in ledger order. Raises DamagedCursorEntry."""
     try:

@@ -119,6 +119,11 @@ class TransactionTable:
     def is_aborted(self, offset: int) -> bool:
         return offset in self.aborted
 
+    def is_unsettled(self, offset: int) -> bool:
+        """Returns whether the stored state has no outcome for a tagged message. Call this only before `replayed`."""
+        is_unknown = offset >= self.covered_offset and offset not in self._settled
+        return is_unknown or any(offset in part.offsets for part in self.parts.values())
+
     def aborted_between(self, start: int, end: int) -> BitMap64:
         found = BitMap64()
         found.add_range(start, end)

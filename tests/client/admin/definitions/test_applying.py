@@ -33,6 +33,7 @@ CHOICES = {
     "compaction_ratio": [0.1, 1.0],
     "tombstone_retention": [0, "2h"],
     "compare_keys": ["on", "off"],
+    "erase_deleted": ["on", "off"],
     "idempotency_window": ["30s", "1d"],
     "strict_idempotency": ["on", "off"],
     "pulsar_deduplication": ["on", "off"],

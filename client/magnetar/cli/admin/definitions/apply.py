@@ -25,9 +25,10 @@ from magnetar.cli.framework.command import (
     run_with_client,
 )
 from magnetar.cli.framework.output import emit_json, note, number_of, plain, printable
+from magnetar.cli.framework.undo_hint import UndoHint
 
 if TYPE_CHECKING:
-    from magnetar.client import ClusterDefinitions, DefinitionChange, DefinitionPlan
+    from magnetar.client import Client, ClusterDefinitions, DefinitionChange, DefinitionPlan
 
 TOPICS_SHOWN = 3
 _SIGNS = {"create": "+", "grant": "+", "update": "~", "revoke": "-"}
@@ -68,10 +69,15 @@ def apply(
     if plan.changes and not dry_run:
         if plan.drops_messages and not yes:
             _confirm(plan, can_ask=file != "-" and output is Output.table)
+        undo = UndoHint(None, output, not plan.drops_messages)
         with showing_progress("applying") as show:
-            run_with_client(
-                server, timeout, lambda client: client.admin.definitions.apply(plan, allow_drop=True, on_progress=show)
-            )
+
+            async def body(client: Client) -> None:
+                await undo.prepare(client)
+                await client.admin.definitions.apply(plan, allow_drop=True, on_progress=show)
+
+            run_with_client(server, timeout, body)
+        undo.show()
     with ending_with(EXIT_SOMETHING_TO_DO if dry_run and plan.changes else 0):
         if output is Output.json:
             found = {"changes": plain(plan.changes), "notices": plan.notices, "drops_messages": plan.drops_messages}

@@ -1,0 +1,144 @@
+"""`magnetar topics restore` and `cluster undo-window`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    EXIT_UNHEALTHY,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    TopicArgument,
+    ending_with,
+    run_with_client,
+)
+from magnetar.cli.framework.output import Size, emit_facts, emit_json, human_seconds, note, plain
+from magnetar.cli.framework.position import parse_time
+from magnetar.cli.framework.progress import progress_bar
+from magnetar.cli.framework.quantities import parse_period
+from magnetar.text.undo import reach_text
+
+if TYPE_CHECKING:
+    from magnetar.client import Client, RestoredTopic
+
+
+PROGRESS_STEPS = 10
+"""The number of progress lines if stderr is not a terminal."""
+
+
+def restore(
+    topic: TopicArgument,
+    at: Annotated[str, typer.Option("--at", metavar="TIME", help="The ISO 8601 time to return to.")],
+    as_topic: Annotated[
+        str | None, typer.Option("--as", metavar="TOPIC", help="The name of the new topic, if the old name is in use.")
+    ] = None,
+    accept_loss: Annotated[
+        bool, typer.Option("--accept-loss", help="Restore what is left if some data is gone.")
+    ] = False,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Creates a topic with the subscriptions of an earlier time, and all messages held then or received since.
+
+    Run it again to continue after an interruption. A dry run exits with 10 if some data is gone.
+    """
+    time = parse_time(at)
+    with _progress() as show:
+
+        async def body(client: Client) -> RestoredTopic:
+            return await client.admin.topics.restore(
+                topic,
+                time,
+                as_topic=as_topic,
+                accept_loss=accept_loss,
+                dry_run=dry_run,
+                on_progress=None if dry_run else show,
+            )
+
+        found = run_with_client(server, timeout, body)
+    with ending_with(EXIT_UNHEALTHY if dry_run and found.problems and not accept_loss else 0):
+        if output is Output.json:
+            emit_json({**plain(found), "dry_run": dry_run})
+            return
+        counts = (
+            ("scheduled", found.scheduled_messages),
+            ("unsettled", found.unsettled_messages),
+            ("lost", found.lost_messages),
+        )
+        emit_facts(
+            [
+                ("topic", found.topic),
+                ("messages", found.messages),
+                ("size", Size(found.size_bytes)),
+                ("subscriptions", ", ".join(found.subscriptions) or "none"),
+                *((f"{kind} messages", count) for kind, count in counts if count),
+                *(("problem", problem) for problem in found.problems),
+            ]
+        )
+        if dry_run:
+            note(f"{'a part of the' if found.problems else 'the'} topic can be restored; nothing was changed")
+        else:
+            note(f"the topic keeps all messages until you change that with `magnetar topics policy {found.topic}`")
+
+
+@contextmanager
+def _progress() -> Iterator[Callable[[int, int], None]]:
+    if sys.stderr.isatty():
+        from rich.progress import BarColumn, DownloadColumn, TextColumn, TimeRemainingColumn
+
+        columns = TextColumn("restoring"), BarColumn(), DownloadColumn(), TimeRemainingColumn()
+        with progress_bar(columns, None, is_transient=True) as update:
+            yield lambda done, total: update(completed=done, total=total or None)
+        return
+    shown = 0
+
+    def show(done: int, total: int) -> None:
+        nonlocal shown
+        if done < total and (step := PROGRESS_STEPS * done // total) > shown:
+            shown = step
+            note(f"{100 * done // total} % of {Size(total)} restored")
+
+    yield show
+
+
+def undo_window(
+    period: Annotated[
+        float | None,
+        typer.Option(
+            parser=parse_period, metavar="PERIOD", help="How long bookies keep deleted data. 0 turns undo off."
+        ),
+    ] = None,
+    disk_share: Annotated[
+        float | None,
+        typer.Option(metavar="FRACTION", help="The part of each disk that deleted data may fill, such as 0.1."),
+    ] = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows how far back `topics restore` reaches, or changes how much deleted data the bookies keep for it."""
+    found = run_with_client(
+        server,
+        timeout,
+        lambda client: client.admin.cluster.undo_window(period=period, disk_share=disk_share, dry_run=dry_run),
+    )
+    if output is Output.json:
+        emit_json({**plain(found), "dry_run": dry_run})
+        return
+    if dry_run:
+        note("after this change:")
+    share = f"{100 * found.disk_share:g} %"
+    emit_facts([("period", human_seconds(found.period_s)), ("disk share", share), ("undo", reach_text(found))])

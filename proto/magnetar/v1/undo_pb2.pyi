@@ -1,0 +1,126 @@
+from magnetar.v1 import archive_pb2 as _archive_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class UndoSettings(_message.Message):
+    __slots__ = ("period_s", "disk_share", "since_us")
+    PERIOD_S_FIELD_NUMBER: _ClassVar[int]
+    DISK_SHARE_FIELD_NUMBER: _ClassVar[int]
+    SINCE_US_FIELD_NUMBER: _ClassVar[int]
+    period_s: int
+    disk_share: float
+    since_us: int
+    def __init__(self, period_s: _Optional[int] = ..., disk_share: _Optional[float] = ..., since_us: _Optional[int] = ...) -> None: ...
+
+class Erasure(_message.Message):
+    __slots__ = ("until_us", "shard_ids", "done_bookies", "blocked_bookies", "was_replicated")
+    UNTIL_US_FIELD_NUMBER: _ClassVar[int]
+    SHARD_IDS_FIELD_NUMBER: _ClassVar[int]
+    DONE_BOOKIES_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_BOOKIES_FIELD_NUMBER: _ClassVar[int]
+    WAS_REPLICATED_FIELD_NUMBER: _ClassVar[int]
+    until_us: int
+    shard_ids: _containers.RepeatedScalarFieldContainer[int]
+    done_bookies: _containers.RepeatedScalarFieldContainer[str]
+    blocked_bookies: _containers.RepeatedScalarFieldContainer[str]
+    was_replicated: bool
+    def __init__(self, until_us: _Optional[int] = ..., shard_ids: _Optional[_Iterable[int]] = ..., done_bookies: _Optional[_Iterable[str]] = ..., blocked_bookies: _Optional[_Iterable[str]] = ..., was_replicated: bool = ...) -> None: ...
+
+class ConfigureUndoRequest(_message.Message):
+    __slots__ = ("period_s", "disk_share", "dry_run")
+    PERIOD_S_FIELD_NUMBER: _ClassVar[int]
+    DISK_SHARE_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    period_s: int
+    disk_share: float
+    dry_run: bool
+    def __init__(self, period_s: _Optional[int] = ..., disk_share: _Optional[float] = ..., dry_run: bool = ...) -> None: ...
+
+class ConfigureUndoResponse(_message.Message):
+    __slots__ = ("window",)
+    WINDOW_FIELD_NUMBER: _ClassVar[int]
+    window: UndoWindow
+    def __init__(self, window: _Optional[_Union[UndoWindow, _Mapping]] = ...) -> None: ...
+
+class UndoWindow(_message.Message):
+    __slots__ = ("settings", "reach_s", "kept_bytes")
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    REACH_S_FIELD_NUMBER: _ClassVar[int]
+    KEPT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    settings: UndoSettings
+    reach_s: float
+    kept_bytes: int
+    def __init__(self, settings: _Optional[_Union[UndoSettings, _Mapping]] = ..., reach_s: _Optional[float] = ..., kept_bytes: _Optional[int] = ...) -> None: ...
+
+class DescribeUndoRequest(_message.Message):
+    __slots__ = ("topic",)
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    def __init__(self, topic: _Optional[str] = ...) -> None: ...
+
+class DescribeUndoResponse(_message.Message):
+    __slots__ = ("at_us",)
+    AT_US_FIELD_NUMBER: _ClassVar[int]
+    at_us: int
+    def __init__(self, at_us: _Optional[int] = ...) -> None: ...
+
+class RestoreTopicAtRequest(_message.Message):
+    __slots__ = ("job_id", "topic", "source_topic", "at_us", "accept_loss", "dry_run")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_TOPIC_FIELD_NUMBER: _ClassVar[int]
+    AT_US_FIELD_NUMBER: _ClassVar[int]
+    ACCEPT_LOSS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    job_id: bytes
+    topic: str
+    source_topic: str
+    at_us: int
+    accept_loss: bool
+    dry_run: bool
+    def __init__(self, job_id: _Optional[bytes] = ..., topic: _Optional[str] = ..., source_topic: _Optional[str] = ..., at_us: _Optional[int] = ..., accept_loss: bool = ..., dry_run: bool = ...) -> None: ...
+
+class RestoreTopicAtResponse(_message.Message):
+    __slots__ = ("report",)
+    REPORT_FIELD_NUMBER: _ClassVar[int]
+    report: _archive_pb2.ArchiveReport
+    def __init__(self, report: _Optional[_Union[_archive_pb2.ArchiveReport, _Mapping]] = ...) -> None: ...
+
+class EraseTopicRequest(_message.Message):
+    __slots__ = ("topic", "dry_run")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    dry_run: bool
+    def __init__(self, topic: _Optional[str] = ..., dry_run: bool = ...) -> None: ...
+
+class EraseTopicResponse(_message.Message):
+    __slots__ = ("existed", "copies")
+    EXISTED_FIELD_NUMBER: _ClassVar[int]
+    COPIES_FIELD_NUMBER: _ClassVar[int]
+    existed: bool
+    copies: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, existed: bool = ..., copies: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class DescribeErasureRequest(_message.Message):
+    __slots__ = ("topic",)
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    def __init__(self, topic: _Optional[str] = ...) -> None: ...
+
+class DescribeErasureResponse(_message.Message):
+    __slots__ = ("requested_us", "waiting", "unreachable", "copies")
+    REQUESTED_US_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    COPIES_FIELD_NUMBER: _ClassVar[int]
+    requested_us: int
+    waiting: _containers.RepeatedScalarFieldContainer[str]
+    unreachable: _containers.RepeatedScalarFieldContainer[str]
+    copies: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, requested_us: _Optional[int] = ..., waiting: _Optional[_Iterable[str]] = ..., unreachable: _Optional[_Iterable[str]] = ..., copies: _Optional[_Iterable[str]] = ...) -> None: ...

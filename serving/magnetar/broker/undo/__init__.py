@@ -1,0 +1,1 @@
+"""Restores topics to an earlier time, and erases deleted topics. Start with `restore_task.py`."""

@@ -1,0 +1,154 @@
+"""Admin handlers for undo and erasure."""
+
+from __future__ import annotations
+
+from magnetar.broker.health.undo_window import undo_window
+from magnetar.broker.tier.jobs import ArchiveJobs
+from magnetar.broker.topics.deletion import TopicDeletions
+from magnetar.broker.undo.erasures import Erasures
+from magnetar.broker.undo.restore_task import TopicRestoreAt, UndoParts
+from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused, topic_name
+from magnetar.catalog.updates import RecordUpdater
+from magnetar.ledger.errors import LedgerError
+from magnetar.ledger.transport.copy_rpc import CopyUnavailable
+from magnetar.managed_log.cursors.codec import DamagedCursorEntry
+from magnetar.managed_log.errors import UploadBlocked
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import feature_blocker
+from magnetar.metadata.model.codec import DamagedRecord, decode_bookie
+from magnetar.metadata.model.levels import UNDO
+from magnetar.metadata.model.records import BookieRegistration
+from magnetar.metadata.model.undo import (
+    DISK_SHARE_MAX,
+    NO_UNDO_US,
+    OFF,
+    PERIOD_S_MAX,
+    Fate,
+    UndoSettings,
+    decode_undo,
+    encode_undo,
+)
+from magnetar.node.authorization import Resource, Rule
+from magnetar.node.declarations import Changes, rpc, sets_more_than
+from magnetar.node.rpc import Context, invalid_argument, unavailable
+from magnetar.runtime.supervisor import Supervisor
+from magnetar.schema_registry.errors import SchemaProblem
+from magnetar.tier.objects import DamagedObject
+from magnetar.tier.store import StoreError
+from magnetar.v1 import undo_pb2 as pb
+from magnetar.v1.archive_pb2 import ArchiveReport
+from magnetar.wire.entry import MalformedEntry
+
+MARGIN_US = 1_000_000
+"""The time to restore lies this far before a change, because the clocks of brokers and bookies differ a little."""
+FUTURE_US_MAX = 5_000_000
+JOB_ID_BYTES_MAX = 64
+
+
+class UndoAdmin:
+    def __init__(self, parts: UndoParts, deletions: TopicDeletions, background: Supervisor) -> None:
+        common = parts.common
+        self._parts = parts
+        self._store, self._keyspace, self._topics = common.metadata, common.keyspace, common.topics
+        self._now_us = common.now_us
+        self._records = ClusterRecords(self._store, self._keyspace)
+        self._deletions = deletions
+        self._jobs = ArchiveJobs(background)
+        self._erasures = Erasures(self._store, self._keyspace, self._topics, common.tier, background, self._now_us)
+        deletions.before_end = self._erasures.follow_policy
+
+    @rpc("RestoreTopicAt", needs=Rule.ADMIN, changes=Changes.REPORTED)
+    async def restore(self, request: pb.RestoreTopicAtRequest, context: Context) -> pb.RestoreTopicAtResponse:
+        """The job is audited once, when it starts, because it can make changes and then fail or lose its client."""
+        request.topic, request.source_topic = topic_name(request.topic), topic_name(request.source_topic)
+        context.check(Rule.ADMIN, Resource(request.source_topic))
+        if not 0 < request.at_us <= self._now_us() + FUTURE_US_MAX or len(request.job_id) > JOB_ID_BYTES_MAX:
+            raise invalid_argument("the time to restore must be in the recent past: check its time zone")
+
+        async def work(report: ArchiveReport) -> None:
+            await self._check_level("topics cannot be restored to an earlier time")
+            context.audit(request)
+            await TopicRestoreAt(self._parts, request, context.caller, report).run()
+
+        try:
+            return pb.RestoreTopicAtResponse(report=await self._jobs.poll(request.SerializeToString(), work))
+        except CopyUnavailable as error:
+            raise unavailable(f"the history cannot be read: {error}", retry_after_ms=RETRY_AFTER_MS) from None
+        except (LedgerError, TimeoutError) as error:
+            raise operation_refused(
+                "the bookies do not store the new topic: see `magnetar cluster health`, and run the command again "
+                f"(cause=`{error or 'no response in time'}`)"
+            ) from None
+        except (StoreError, DamagedObject) as error:
+            raise operation_refused(f"the topic's archive cannot be copied: {error}") from None
+        except (SchemaProblem, UploadBlocked) as error:
+            raise operation_refused(f"a schema of the topic cannot be restored: {error}") from None
+        except (DamagedRecord, DamagedCursorEntry, MalformedEntry) as error:
+            raise operation_refused(f"the topic's old data is damaged: {error}") from None
+
+    @rpc("DescribeUndo", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
+    async def describe_undo(self, request: pb.DescribeUndoRequest, _context: Context) -> pb.DescribeUndoResponse:
+        """The time is no earlier than the creation of the topic and its subscriptions, which would else be missing."""
+        can_keep = any(one.history_from_us and one.undo_from_us != NO_UNDO_US for one in await self._bookies())
+        if not can_keep or not (await self._records.undo()).period_s:
+            return pb.DescribeUndoResponse()
+        times = [self._now_us() - MARGIN_US]
+        if request.topic:
+            record = await self._topics.get(topic_name(request.topic))
+            if await self._records.fate(record) is not Fate.UNDO:
+                return pb.DescribeUndoResponse()
+            times.append(record.created_us)
+            times += [one.created_us for one in await self._topics.subscriptions.all(record.topic)]
+        return pb.DescribeUndoResponse(at_us=max(times))
+
+    @rpc("ConfigureUndo", needs=Rule.VIEW, changes=sets_more_than(), to_change=Rule.OPERATE)
+    async def configure(self, request: pb.ConfigureUndoRequest, _context: Context) -> pb.ConfigureUndoResponse:
+        if not sets_more_than()(request):
+            return pb.ConfigureUndoResponse(window=await self._window())
+        if request.period_s > PERIOD_S_MAX:
+            raise invalid_argument(f"deleted data is kept for at most 7 days (seconds=`{request.period_s}`)")
+        if request.HasField("disk_share") and not 0 < request.disk_share <= DISK_SHARE_MAX:
+            raise invalid_argument(
+                f"the share must be above 0 and at most {DISK_SHARE_MAX} (share=`{request.disk_share}`)"
+            )
+        await self._check_level("deleted data cannot be kept for undo")
+
+        def change(stored: UndoSettings | None) -> UndoSettings:
+            before = stored or OFF
+            period_s = request.period_s if request.HasField("period_s") else before.period_s
+            since_us = self._now_us() if period_s and not before.period_s else before.since_us
+            return UndoSettings(period_s, request.disk_share or before.disk_share, since_us)
+
+        updater = RecordUpdater(self._store, self._keyspace, "setting", decode_undo, encode_undo, None)
+        after, _ = await updater.update(self._keyspace.undo(), "undo", change, dry_run=request.dry_run)
+        return pb.ConfigureUndoResponse(window=await self._window(after))
+
+    @rpc("EraseTopic", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def erase(self, request: pb.EraseTopicRequest, _context: Context) -> pb.EraseTopicResponse:
+        topic = topic_name(request.topic)
+        await self._check_level("topics cannot be erased")
+        if (stored := await self._topics.find(topic)) is not None and not stored.record.deleting:
+            await self._topics.check_deletable(stored.record)
+        if request.dry_run:
+            was_replicated = stored is not None and bool(stored.record.geo.peer_origins)
+            copies = await self._erasures.copies(topic, was_replicated=was_replicated)
+            return pb.EraseTopicResponse(existed=stored is not None, copies=copies)
+        await self._erasures.request(topic, None if stored is None else await self._topics.mark_deleting(topic))
+        await self._deletions.finish(topic)
+        return pb.EraseTopicResponse(existed=stored is not None)
+
+    @rpc("DescribeErasure", needs=Rule.ADMIN, changes=Changes.ROUTINE)
+    async def describe_erasure(
+        self, request: pb.DescribeErasureRequest, _context: Context
+    ) -> pb.DescribeErasureResponse:
+        return await self._erasures.describe(topic_name(request.topic))
+
+    async def _window(self, settings: UndoSettings | None = None) -> pb.UndoWindow:
+        return undo_window(settings or await self._records.undo(), await self._bookies(), self._now_us())
+
+    async def _bookies(self) -> list[BookieRegistration]:
+        return [decode_bookie(item.value) async for item in self._records.under(self._keyspace.bookies_prefix())]
+
+    async def _check_level(self, what: str) -> None:
+        if blocker := await feature_blocker(self._store, self._keyspace, UNDO):
+            raise operation_refused(f"{what} yet: {blocker}")

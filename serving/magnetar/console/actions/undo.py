@@ -1,0 +1,143 @@
+"""Console actions that restore a topic to an earlier time, and the hints that lead to them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from datetime import datetime
+from urllib.parse import urlencode
+
+from magnetar.client import Client, MagnetarError, RestoredTopic
+from magnetar.client._admin.undo.topics import undo_time_if_known
+from magnetar.console.actions.action import Changes, Outcome, PageChange, Run, notes
+from magnetar.console.widgets.form import FormField, Values
+from magnetar.console.widgets.page import Cell, Section, change_path, command, remark, short, topic_path
+from magnetar.text.format import human_bytes, number_of
+from magnetar.text.position import parse_time
+from magnetar.text.undo import time_text
+
+WAIT_S = 5.0
+"""How long the page waits for a restore. The restore then continues for as long as the console runs."""
+RESTORES_MAX = 20
+_BACK = "All topics", "/topics"
+_PROGRESS = "Progress of restores", change_path("/topics", "restores")
+
+
+def _restore_path(topic: str, at: datetime, *, is_deleted: bool) -> str:
+    """Returns the URL of the form that restores a topic."""
+    values = {"topic": short(topic), "at": time_text(at), "as": None if is_deleted else f"{short(topic)}-restored"}
+    return f"{change_path('/topics', 'restore')}?{urlencode({name: value for name, value in values.items() if value})}"
+
+
+def undoable(client: Client, topic: str, run: Run, *, is_deleted: bool = False) -> Run:
+    """Adds a link to the outcome of a destructive change, which leads to the restore that undoes it."""
+
+    async def with_link(values: Values, dry_run: bool) -> Outcome:
+        at = None if dry_run else await undo_time_if_known(client.admin.topics, topic)
+        outcome = await run(values, dry_run)
+        if at is None:
+            return outcome
+        link = replace(
+            remark("", f"To undo this, restore {short(topic)}"), href=_restore_path(topic, at, is_deleted=is_deleted)
+        )
+        return replace(outcome, remarks=[*outcome.remarks, link])
+
+    return with_link
+
+
+@dataclass(slots=True)
+class _Restore:
+    task: asyncio.Task[RestoredTopic | str] | None = None
+    done_bytes: int = 0
+    total_bytes: int = 0
+
+    def advance(self, done_bytes: int, total_bytes: int) -> None:
+        self.done_bytes, self.total_bytes = done_bytes, total_bytes
+
+    @property
+    def is_running(self) -> bool:
+        return self.task is not None and not self.task.done()
+
+    def state(self) -> str:
+        if self.task is None or not self.task.done():
+            return f"{human_bytes(self.done_bytes)} of {human_bytes(self.total_bytes)} copied"
+        result = "it was interrupted" if self.task.cancelled() else self.task.result()
+        return f"failed: {result}" if isinstance(result, str) else f"restored {number_of(result.messages, 'message')}"
+
+
+class Restores:
+    """The restores that one user has started, by the name of the new topic."""
+
+    def __init__(self, client: Client) -> None:
+        self._topics = client.admin.topics
+        self._restores: dict[str, _Restore] = {}
+
+    def changes(self) -> Changes:
+        fields = [
+            FormField("topic", "topic", hint="it may have been deleted"),
+            FormField("at", "time", hint="in UTC, such as 2026-12-20 13:00"),
+            FormField("as", "name of the new topic", hint="default: the old name, if it is free"),
+        ]
+        return {
+            "restore": PageChange("Restore a topic to an earlier time", self._restore, _BACK, fields),
+            "restores": PageChange(_PROGRESS[0], self._progress, _BACK),
+        }
+
+    async def _restore(self, values: Values, dry_run: bool) -> Outcome:
+        topic, at = values.get("topic", "").strip(), parse_time(values.get("at", ""))
+        if at is None:
+            raise ValueError(f"{values.get('at', '')!r} is not a time: use one such as 2026-12-20 13:00")
+        name = values.get("as", "").strip() or topic
+        if dry_run:
+            found = await self._topics.restore(topic, at, as_topic=name, dry_run=True)
+            accept = ["--accept-loss"] if found.problems else []
+            return Outcome(
+                f"{short(found.topic)} would be created with {_contents(found)}",
+                "Restore what is left" if accept else "Restore topic",
+                remarks=notes(found.problems),
+                command=command("topics", "restore", topic, "--at", time_text(at), "--as", name, *accept),
+                chosen={"accept": "".join(accept)},
+            )
+        accept_loss = bool(values.get("accept"))
+        task = self._start(
+            name, lambda on: self._topics.restore(topic, at, as_topic=name, accept_loss=accept_loss, on_progress=on)
+        )
+        await asyncio.wait([task], timeout=WAIT_S)
+        if not task.done():
+            return Outcome(f"{name} is being restored: {self._restores[name].state()}", link=_PROGRESS)
+        if isinstance(result := task.result(), str):
+            raise ValueError(result)
+        link = f"Topic {short(result.topic)}", topic_path(result.topic)
+        return Outcome(
+            f"{short(result.topic)} was created with {_contents(result)}", remarks=notes(result.problems), link=link
+        )
+
+    def _start(
+        self, name: str, run: Callable[[Callable[[int, int], None]], Awaitable[RestoredTopic]]
+    ) -> asyncio.Task[RestoredTopic | str]:
+        if name in self._restores and self._restores[name].is_running:
+            raise ValueError(f"{name} is already being restored: {self._restores[name].state()}")
+        if len(self._restores) >= RESTORES_MAX:
+            self._restores = {other: one for other, one in self._restores.items() if one.is_running}
+        restore = self._restores[name] = _Restore()
+
+        async def result() -> RestoredTopic | str:
+            try:
+                return await run(restore.advance)
+            except MagnetarError as error:
+                return str(error)
+
+        restore.task = asyncio.create_task(result())
+        return restore.task
+
+    async def _progress(self, _values: Values, _dry_run: bool) -> Outcome:
+        rows = [(Cell(name), Cell(restore.state())) for name, restore in self._restores.items()]
+        section = Section("", ("new topic", "state"), rows, "You have started no restore in this console.")
+        return Outcome("Reload this page to follow the restores", sections=[section])
+
+
+def _contents(found: RestoredTopic) -> str:
+    scheduled = f", {number_of(found.scheduled_messages, 'scheduled message')}" if found.scheduled_messages else ""
+    subscriptions = f"the subscriptions {', '.join(found.subscriptions)}" if found.subscriptions else "no subscription"
+    return f"{number_of(found.messages, 'message')} ({human_bytes(found.size_bytes)}){scheduled} and {subscriptions}"

@@ -1,0 +1,80 @@
+"""The line that a destructive command prints undoes it, and an erasure leaves nothing in any file."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from contextlib import suppress
+
+import pytest
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("data")
+
+
+@pytest.fixture(scope="module")
+def cluster(magnetar, folder):
+    server = magnetar.start("standalone", "--data-dir", folder, "--port", 0, "--http-port", 0, "--output", "json")
+    try:
+        cluster = type(magnetar)(json.loads(server.process.stdout.readline())["server"])
+        while not json.loads(cluster.call("cluster", "undo-window", "--output", "json").out)["reach_s"]:
+            time.sleep(0.1)
+        yield cluster
+    finally:
+        server.end()
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "topics delete {}",
+        "subscriptions delete {} s",
+        "subscriptions seek {} s --to latest",
+        "topics policy {} --ttl 1s",
+    ],
+)
+def test_the_printed_line_undoes_a_command(cluster, mistake):
+    topic = "-".join(mistake.split()[:2])
+    cluster.call("topics", "create", topic)
+    cluster.call("subscriptions", "create", topic, "s")
+    cluster.call("produce", topic, "-m", "one", "-m", "two")
+    words = mistake.format(topic).split()
+    assert "undo" not in cluster.call(*words, "--dry-run").err
+    undo = cluster.call(*words).err.partition("to undo this, run: magnetar ")[2].splitlines()[0].split()
+    assert "nothing was changed" in cluster.call(*undo, "--dry-run").err
+    restored = json.loads(cluster.call(*undo, "--output", "json").out)
+    assert (restored["messages"], restored["subscriptions"]) == (2, ["s"])
+    described = json.loads(cluster.call("subscriptions", "describe", restored["topic"], "s", "--output", "json").out)
+    assert described["backlog_messages"] == 2
+    assert "reaches back" in cluster.call("cluster", "health").out
+
+
+def files_with(folder, text):
+    """Leaves out the metadata store, whose own history an erasure does not cover."""
+    found = []
+    for path in folder.glob("bookie*/**/*"):
+        with suppress(OSError):
+            found += [path.name] * (text.encode() in path.read_bytes())
+    return found
+
+
+def test_an_erasure_leaves_nothing_in_the_files_of_bookies(cluster, folder):
+    secret, other, name = (os.urandom(12).hex() for _ in range(3))
+    cluster.call("topics", "create", "person")
+    cluster.call("subscriptions", "create", "person", name)
+    cluster.call("produce", "person", "-m", secret)
+    cluster.call("produce", "others", "-m", other)
+    cluster.call("topics", "delete", "person")
+    assert files_with(folder, secret)
+    assert files_with(folder, name)
+    assert cluster.call("topics", "erasure", "person").is_refused(1, "no erasure was requested")
+    erased = cluster.call("topics", "delete", "person", "--erase")
+    assert (erased.code, erased.out.split()[-1], "undo" in erased.err) == (0, "complete", False)
+    assert (files_with(folder, secret), files_with(folder, name)) == ([], [])
+    assert other in cluster.call("read", "others").out
+    assert json.loads(cluster.call("topics", "erasure", "person", "--output", "json").out)["complete"]
