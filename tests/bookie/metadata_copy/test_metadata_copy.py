@@ -11,12 +11,13 @@ import pytest
 from magnetar.bookie.metadata_copy import follower, versions
 from magnetar.bookie.metadata_copy.rocksdb import FOLDER, RocksCopyStore
 from magnetar.bookie.metadata_copy.service import CopyService
-from magnetar.bookie.metadata_copy.store import MemoryCopyStore
+from magnetar.bookie.metadata_copy.store import CopyFailed, MemoryCopyStore
 from magnetar.ledger.transport.bookie_rpc import LacQuery
 from magnetar.ledger.transport.copy_rpc import CopyUnavailable, copy_of, read_versions
 from magnetar.ledger.transport.grpc_bookie import GrpcBookie
 from magnetar.ledger.transport.probe import NO_LEDGER
 from magnetar.metadata.forwarding import ForwardingStore
+from magnetar.metadata.model.codec import decode_bookie
 from magnetar.metadata.store import Delete, DeletePrefix, MetadataUnavailable, Put
 from testing.memory_store import MemoryStore
 
@@ -219,3 +220,19 @@ async def test_no_copy_is_written_below_the_feature_level(bookies, metadata, key
     await change(metadata, bookie, a=b"1")
     await bookie.stop()
     await copy.close()
+
+
+async def test_a_bookie_that_cannot_write_its_copy_says_so_and_still_frees_space(bookies, metadata, keyspace, writer):
+    class FullDisk(MemoryCopyStore):
+        def write(self, rows):
+            raise CopyFailed("no space left on device")
+
+    bookie = await bookies.start(copy=FullDisk())
+    await bookie.handlers.add(writer().add(0))
+    notices = ()
+    while not notices:
+        await asyncio.sleep(0.01)
+        notices = decode_bookie((await metadata.get(keyspace.bookie(bookie.id))).value).notices
+    assert "has no usable copy of the metadata" in notices[0]
+    assert (await bookie.handlers.read_lac(LacQuery(NO_LEDGER, 0, b"-", needs_revision=1))).copied_revision == 0
+    assert (await bookie.collector.collect()).deleted == (7,)

@@ -21,6 +21,7 @@ from magnetar.ledger import barrier
 from magnetar.ledger.barrier import BarrierStore
 from magnetar.metadata.cluster.backup_task import BackupError
 from magnetar.metadata.cluster.instance import join_cluster
+from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.access_codec import encode_mode
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.levels import METADATA_COPY
@@ -186,6 +187,27 @@ async def test_an_earlier_time_restores_deleted_records_but_no_revoked_grant(clu
     await cluster.start()
     assert await cluster.read() == [b"one"]
     assert not (await cluster.store.range(KEYSPACE.grants_prefix())).items
+
+
+async def test_transactions_are_in_doubt_only_if_they_precede_a_rebuild_that_was_not_exact(cluster):
+    async def rebuild(names, **options):
+        """Returns for each ledger whether the outcomes of its transactions may have been lost."""
+        await cluster.publish(b"one")
+        [shard] = cluster.broker.served
+        ledgers.append(shard.log.record.segments[-1].ledger_id)
+        for bookie in cluster.bookies.values():
+            await bookie.copy_follower.check_current()
+        await cluster.lose_store()
+        await cluster.rebuild(names, **options)
+        await cluster.start()
+        metadata = await ShardMetadata.load(cluster.store, KEYSPACE, shard.shard_id)
+        return [await metadata.predates_restore(ledger) for ledger in ledgers]
+
+    ledgers = []
+    assert await rebuild(NAMES) == [False]
+    assert await rebuild(NAMES[:1], accept_loss=True) == [True, True]
+    assert await rebuild(NAMES) == [True, True, False]
+    assert await rebuild(NAMES) == [True, True, False, False]
 
 
 async def test_a_bookie_with_a_cookie_creates_no_cluster(cluster):
