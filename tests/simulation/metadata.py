@@ -79,6 +79,7 @@ class MetadataServer:
         self.boundaries: Boundaries | None = None
         self.moments: Moments | None = None
         self.is_lost = False
+        self.watches: list[SimulatedWatch] = []
         self.lagging: set[str] = set()
         """The processes whose watches deliver nothing, although their leases are renewed."""
         self.applied: list[tuple[int, str, Sequence[Operation]]] | None = None
@@ -87,6 +88,10 @@ class MetadataServer:
     def replace(self, store: MemoryStore) -> None:
         """Puts another store in place of the lost one. Calls of earlier processes never reach it."""
         self.store, self.is_lost, self.lagging = store, False, set()
+        watches, self.watches = self.watches, []
+        for watch in watches:  # The processes of the simulator's own operators continue.
+            if watch._process.alive:
+                watch._pipe.send(watch._arrived, Reset())
         self.faults.stale.clear()
 
     def fall_behind(self, name: str, prefix: str) -> None:
@@ -230,7 +235,9 @@ class SimulatedMetadata:
         self, name: str, what: object, work: Callable[[], Coroutine[Any, Any, T]], response: asyncio.Future[T]
     ) -> None:
         server = self._server
-        if server.is_lost or (server.applied is not None and server.store is not self._first_store):
+        if server.is_lost or (
+            server.applied is not None and server.store is not self._first_store and not self._process.alive
+        ):
             return
 
         def performed(result: T | None, error: Exception | None) -> None:
@@ -264,6 +271,8 @@ class SimulatedWatch:
         self._wake: asyncio.Future[None] | None = None
         self._ended = False
         self._far_end: Any = None
+        if server.applied is not None:
+            server.watches.append(self)
         server.network.post(process.name, server.process, self._begin, prefix, from_revision)
 
     def __aiter__(self) -> AsyncIterator[WatchEvent]:

@@ -48,7 +48,7 @@ class CopiedCluster(Cluster):
         super().__init__(folder)
         self.copies = {name: MemoryCopyStore() for name in NAMES}
 
-    async def start(self):
+    async def start(self, **settings):
         for name in NAMES:
             await self.start_bookie(name, copy=self.copies[name])
         directory, plain = self.new_directory(), self.store
@@ -56,7 +56,7 @@ class CopiedCluster(Cluster):
         self._directories.append(directory)
         self.store = self.barrier = BarrierStore(plain, KEYSPACE, directory, 2, {METADATA_COPY})
         await self.barrier.start()
-        self.broker = await self.start_broker(segment_bytes=SEGMENT_BYTES)
+        self.broker = await self.start_broker(segment_bytes=SEGMENT_BYTES, **settings)
         self.store = plain
 
     def client(self):
@@ -208,6 +208,21 @@ async def test_transactions_are_in_doubt_only_if_they_precede_a_rebuild_that_was
     assert await rebuild(NAMES[:1], accept_loss=True) == [True, True]
     assert await rebuild(NAMES) == [True, True, False]
     assert await rebuild(NAMES) == [True, True, False, False]
+
+
+async def test_a_named_producer_and_a_consumer_continue_after_a_rebuild(cluster):
+    listen = f"127.0.0.1:{cluster.broker.port}"
+    async with cluster.client() as client, client.producer(TOPIC, name="writer") as producer:
+        async with client.queue_consumer(TOPIC, subscription="s", start=EARLIEST) as consumer:
+            await producer.send(b"before")
+            message = await consumer.receive(timeout=PATIENCE_S)
+            await cluster.lose_store()
+            await cluster.rebuild()
+            await cluster.start(listen=listen)
+            await producer.send(b"after")
+            await consumer.ack(message)
+        async with client.queue_consumer(TOPIC, subscription="s") as consumer:
+            assert (await consumer.receive(timeout=PATIENCE_S)).payload == b"after"
 
 
 async def test_a_bookie_with_a_cookie_creates_no_cluster(cluster):

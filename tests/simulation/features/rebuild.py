@@ -115,6 +115,7 @@ class Rebuild(Feature):
     async def _resume_tiering(self, client: Client) -> None:
         if self.run.has("tiers") or self.run.has("tier-drills"):
             await client.admin.tier.resume(take_over=True)
+            await client.admin.cluster.repair(forget_unknown=True)
 
     async def _rewind_observers(self, site: Site, revision: int, store: MemoryStore) -> None:
         """Makes the observers forget the undone changes. They remember what clients and bookies have seen."""
@@ -125,7 +126,7 @@ class Rebuild(Feature):
         past, observers = Boundaries(lambda _: None, world.disks, store, world.keyspace), world.boundaries
         for _, by, operations in kept:
             past.applied(by, operations)
-        for name in ("ledgers", "tasks", "owners", "history"):
+        for name in ("ledgers", "tasks", "owners", "history", "operations", "moves", "_carried", "_arrived"):
             setattr(observers.copies, name, getattr(past.copies, name))
         for name in ("_starts", "_ends", "_parents", "_layouts"):
             setattr(observers.lineages, name, getattr(past.lineages, name))

@@ -211,7 +211,8 @@ def restored(
 ) -> Record:
     """Returns the record as a restore stores it. `bookies` lists all bookies of the cluster.
 
-    After an exact rebuild, consumers can still acknowledge the messages that they received before it.
+    After an exact rebuild, consumers can still acknowledge the messages that they received before it, and named
+    producers are not fenced.
 
     Raises BackupUnusable or UnknownKey.
     """
@@ -245,7 +246,7 @@ def restored(
                 value = encode_namespace(as_restored(decode_namespace(value)))
             case KeyKind.SUBSCRIPTION:
                 value = encode_subscription(replace(decode_subscription(value), used_us=0))
-            case KeyKind.PRODUCER:
+            case KeyKind.PRODUCER if not is_exact:
                 producer = decode_producer(value)
                 value = encode_producer(replace(producer, epoch=producer.epoch + epochs))
             case KeyKind.OWNED:
