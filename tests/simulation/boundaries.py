@@ -71,6 +71,8 @@ class Boundaries:
         """Hears who recorded how far a subscription is in a sealed shard."""
         self.on_shard: Callable[[ShardRecord], None] = lambda record: None
         """Called with each shard record that is written."""
+        self.on_rewound: Callable[[ShardRecord], None] = lambda record: self.on_shard(record)
+        """Called with each shard record after a rebuild, which may have undone the last changes."""
         self.copies = Copies(fail, keyspace)
         self.lineages = Lineages(fail)
         self.strict: StrictRacks | None = None

@@ -56,6 +56,7 @@ class CompactedLog:
         self._compacted_at: dict[tuple[int, int], float] = {}
         self._floors: dict[int, float] = {}
         world.boundaries.on_shard = self._changed
+        world.boundaries.on_rewound = self._rewound
         self._observe_floors()
 
     def _observe_floors(self) -> None:
@@ -102,6 +103,13 @@ class CompactedLog:
                     present |= found
         if record.compaction.compacted_to > before.compaction.compacted_to:
             self._check_invariant(shard, record.compaction.compacted_to)
+
+    def _rewound(self, record: ShardRecord) -> None:
+        """Starts again from the record's segments, because a rewrite or the closing of a segment may be undone."""
+        if record.topic == self._topic:
+            self.records[record.shard_id], self.present[record.shard_id] = record, {}
+            self._seen_ledgers -= {record.next_ledger, *(one.ledger_id for one in self._segments(record))}
+            self._changed(record)
 
     def _segments(self, record: ShardRecord) -> list[Segment]:
         found: list[Segment] = []

@@ -225,6 +225,21 @@ async def test_a_named_producer_and_a_consumer_continue_after_a_rebuild(cluster)
             assert (await consumer.receive(timeout=PATIENCE_S)).payload == b"after"
 
 
+async def test_a_group_gets_all_messages_of_a_matching_topic_that_it_had_not_found_before_the_rebuild(cluster):
+    async with cluster.client() as client:
+        await client.admin.topics.create(f"{TOPIC}-first")
+        await client.admin.subscriptions.create(f"{TOPIC}-first", "group", type="queue", start=LATEST)
+    await cluster.publish(b"early")
+    await cluster.lose_store()
+    await cluster.rebuild()
+    await cluster.start()
+    async with (
+        cluster.client() as client,
+        client.queue_consumer(f"{TOPIC}*", subscription="group", start=LATEST) as queue,
+    ):
+        assert (await queue.receive(timeout=PATIENCE_S)).payload == b"early"
+
+
 async def test_a_bookie_with_a_cookie_creates_no_cluster(cluster):
     await cluster.lose_store()
     with pytest.raises(BookieStartError, match="cluster restore"):

@@ -100,8 +100,8 @@ class Rebuild(Feature):
         await asyncio.sleep(self.rng.random())  # The old brokers are still running.
         for name in world.hosts:
             world.kill(name)
-        await self._rewind_observers(site, revision, store)
         world.metadata.replace(store)
+        await self._rewind_observers(site, revision, store)
         for name in world.hosts:
             world.start_host(name)
         with suppress(MagnetarError):  # The faults may prevent it.
@@ -135,4 +135,4 @@ class Rebuild(Feature):
             if item.key.endswith("/record"):
                 record = decode_shard(item.value)
                 observers._shards[record.shard_id] = record
-                observers.on_shard(record)
+                observers.on_rewound(record)

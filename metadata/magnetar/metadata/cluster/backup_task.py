@@ -329,10 +329,16 @@ async def _fill(
     if interrupted:
         await _remove_rest(filling, store, keyspace)
     of_restores = dict.fromkeys((keyspace.restored(), keyspace.restore_id(), keyspace.exact_since()), b"")
+    has_topics = False
     with _opened(file) as lines:
         parse_header(next(lines))
         for record in parse_records(keyspace, lines):
             key, value = restored(keyspace, record, bookies, contents.skips, is_exact=contents.is_exact)
+            if not has_topics and key.startswith(keyspace.topics_prefix()):
+                # A group that consumes a pattern reads a topic from its first message only if the topic was created at
+                # a later revision than the group's subscriptions. Those come earlier in the file.
+                await filling.flush()
+                has_topics = True
             if key in of_restores:
                 of_restores[key] = value
             elif key not in contents.early and key != keyspace.tier():
