@@ -404,6 +404,8 @@ def test_tasks_that_exceed_their_time_limit_fail_and_do_not_stop_the_queue(shop,
     assert names == {"shop.tasks.hang", "shop.tasks.hang_in_a_coroutine"}
 
 
+WITHOUT_OPTIONS = 'del DATABASES["default"]["OPTIONS"]\n'
+
 READ_THEN_WRITE = """
     import time
 
@@ -422,6 +424,7 @@ READ_THEN_WRITE = """
 def test_tasks_on_sqlite_wait_for_each_other_even_if_requests_do_not(shop, client):
     shop.add("tasks.py", READ_THEN_WRITE)
     shop.add("settings.py", 'TASKS["default"]["OPTIONS"] = {}\nDATABASES["default"]["ATOMIC_REQUESTS"] = True\n')
+    shop.add("settings.py", WITHOUT_OPTIONS)
     shop.manage("migrate")
     assert "magnetar.W001" in shop.log
     enqueue(client, "shop.tasks.bill", *([number] for number in range(16)))
@@ -433,23 +436,27 @@ def test_tasks_on_sqlite_wait_for_each_other_even_if_requests_do_not(shop, clien
 
 
 BESIDE_A_WRITER = """
-import sqlite3, threading
-from django.db import transaction
+import sqlite3, threading, unittest
+from django.db import OperationalError, transaction
 from shop.models import Invoice
 
-relay = sqlite3.connect("shop.db", isolation_level=None, check_same_thread=False)
-relay.execute("BEGIN IMMEDIATE")
+relay = sqlite3.connect("shop.db", timeout=0, isolation_level=None, check_same_thread=False)
+with transaction.atomic():  # A transaction that only reads does not take the write lock.
+    Invoice.objects.count()
+    relay.execute("BEGIN IMMEDIATE")
+with unittest.TestCase().assertRaises(OperationalError), transaction.atomic():
+    Invoice.objects.get_or_create(reference="r", cents=1)
 threading.Timer(0.3, relay.rollback).start()
 with transaction.atomic():
     Invoice.objects.get_or_create(reference="r", cents=1)
 """
 
 
-def test_a_transaction_on_sqlite_waits_for_the_relay_unless_the_project_forbids_that(shop):
+def test_transactions_on_sqlite_take_the_lock_early_only_after_a_conflict(shop):
+    shop.add("settings.py", WITHOUT_OPTIONS)
     shop.add("run.py", "from django.core.management import call_command\ncall_command('migrate')\n" + BESIDE_A_WRITER)
     shop.manage("shell", "-c", "import shop.run")
-    assert "magnetar.W" not in shop.log
-    shop.add("settings.py", 'DATABASES["default"]["OPTIONS"] = {"transaction_mode": "DEFERRED"}\n')
+    assert "later ones take the lock when they begin" in shop.log
     shop.manage("check", "--fail-level", "WARNING", exit_code=1)
     assert "magnetar.W001" in shop.log
 

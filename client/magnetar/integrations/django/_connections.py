@@ -3,7 +3,8 @@
 1. Before the handler, connections that are too old or no longer work are closed, so that the handler opens new ones.
    That includes the idle connections of a pool.
 2. If the handler fails while a database refuses connections, an `Outage` begins and the message is postponed. The
-   outage would otherwise use up the attempts of valid messages and turn them into dead letters.
+   outage would otherwise use up the attempts of valid messages and turn them into dead letters. The first
+   conflicts for SQLite's lock postpone their messages too (see `_sqlite.py`).
 3. After the handler, connections are closed or kept as CONN_MAX_AGE says.
 
 A connection inside a transaction belongs to a test, and is left alone.
@@ -20,6 +21,7 @@ from django.db import Error, connections, reset_queries
 
 from magnetar.client.message import Message
 from magnetar.integrations.django._outage import Outage, answers
+from magnetar.integrations.django._sqlite import is_conflict
 
 
 class HandlerConnections:
@@ -42,7 +44,12 @@ class HandlerConnections:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         try:
-            if self._outage is None or not isinstance(error, Exception) or (alias := _unavailable_alias()) is None:
+            if self._outage is None or not isinstance(error, Exception):
+                return False
+            if is_conflict(error):
+                self._outage.postpone(self._message, str(error))
+                return True
+            if (alias := _unavailable_alias()) is None:
                 return False
             self._outage.begin(alias, error, self._message)
             return True

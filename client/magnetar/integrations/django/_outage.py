@@ -42,7 +42,7 @@ class Outage:
     def begin(self, alias: str, error: Exception, message: Message[Any]) -> None:
         """Records that a database is unavailable, and postpones the message whose handler has found that."""
         self._reasons[alias] = reason = str(error).strip().partition("\n")[0]
-        self._postpone(message, reason)
+        self.postpone(message, reason)
 
     def guarded(self, handle: Handler) -> Handler:
         """Returns a handler of the same kind, which calls `handle` only while no database is known to be down."""
@@ -51,7 +51,7 @@ class Outage:
     def _call_or_wait(self, handle: Handler, message: Message[Any]) -> object:
         if not (reasons := list(self._reasons.values())):
             return handle(message)
-        self._postpone(message, reasons[0])
+        self.postpone(message, reasons[0])
         if self._lasts():
             time.sleep(PAUSE_S)
         return None
@@ -59,12 +59,12 @@ class Outage:
     async def _await_or_wait(self, handle: Any, message: Message[Any]) -> object:
         if not (reasons := list(self._reasons.values())):
             return await handle(message)
-        self._postpone(message, reasons[0])
+        self.postpone(message, reasons[0])
         if await asyncio.to_thread(self._lasts):
             await asyncio.sleep(PAUSE_S)
         return None
 
-    def _postpone(self, message: Message[Any], reason: str) -> None:
+    def postpone(self, message: Message[Any], reason: str) -> None:
         log.warning("waiting for the database, so a message is postponed (id=`%s`): %s", message.id, reason)
         self._consumer.postpone(message, DELAY_S)
 

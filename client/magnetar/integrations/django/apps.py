@@ -8,7 +8,7 @@ from django.db.backends.signals import connection_created
 
 from magnetar.integrations.django._schemas import check_declared_schemas
 from magnetar.integrations.django._settings import check_settings
-from magnetar.integrations.django._sqlite import check_transaction_modes, lock_at_begin
+from magnetar.integrations.django._sqlite import check_transaction_modes, watch_conflicts
 
 
 class MagnetarConfig(AppConfig):  # type: ignore[misc]
@@ -20,4 +20,4 @@ class MagnetarConfig(AppConfig):  # type: ignore[misc]
         checks.register(check_settings)
         checks.register(check_transaction_modes)
         checks.register(check_declared_schemas, "magnetar", deploy=True)
-        connection_created.connect(lock_at_begin)
+        connection_created.connect(watch_conflicts)

@@ -9,7 +9,8 @@ TASKS = {"default": {"BACKEND": "magnetar.integrations.django.tasks.MagnetarBack
 if name := os.environ.get("PGDATABASE"):
     DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": name, "CONN_MAX_AGE": 600}}
 else:
-    DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}}
+    options = {"transaction_mode": "IMMEDIATE"}
+    DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db", "OPTIONS": options}}
 
 ALLOWED_HOSTS = ["localhost", "127.0.0.1"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
