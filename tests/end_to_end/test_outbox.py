@@ -483,7 +483,7 @@ async def test_a_session_locks_its_changed_rows_before_it_inserts_the_message(po
     sessions = sessionmaker(with_an_account(postgres_url), autoflush=False)
     with closing(scoped_session(sessions) if is_scoped else sessions()) as session:
         session.get(Account, 1).state = "paid"
-        Outbox("t", flush=False).send(session, b"paid")
+        Outbox("t", lock=False).send(session, b"paid")
         assert not is_locked(postgres_url)
         Outbox("t").send(session, b"paid")
         assert is_locked(postgres_url)
@@ -497,6 +497,43 @@ async def test_a_session_locks_its_changed_rows_before_it_inserts_the_message(po
     async with engine.begin() as connection:
         await Outbox("t").asend(connection, b"x")
     assert status(postgres_url).rows == 1
+
+
+def test_sending_does_not_flush_objects_that_are_still_incomplete(url):
+    with Session(with_an_account(url), autoflush=False) as session, session.begin():
+        changed = session.get(Account, 1)
+        changed.state = None
+        session.add(added := Account(id=2))
+        changed.state = added.state = Outbox("t").send(session, b"x")
+    assert status(url).rows == 1
+
+
+def test_a_row_is_locked_again_after_the_rollback_of_a_savepoint(postgres_url):
+    with Session(with_an_account(postgres_url), autoflush=False) as session:
+        for _ in range(2):
+            savepoint = session.begin_nested()
+            session.get(Account, 1).state = "paid"
+            Outbox("t").send(session, b"paid")
+            assert is_locked(postgres_url)
+            savepoint.rollback()
+            assert not is_locked(postgres_url)
+
+
+def test_a_row_with_a_refused_idempotency_key_is_not_overtaken(sqlite_url, client, topic):
+    client.admin.topics.create(topic)
+    client.admin.topics.policy(topic, strict_idempotency="on")
+    with client.producer(topic) as producer:
+        producer.send(b"first", key="k", idempotency_key="reused")
+    with transaction(sqlite_url) as connection:
+        Outbox(topic).send(connection, b"refused", key="k", idempotency_key="reused")
+        Outbox(topic).send(connection, b"later", key="k")
+        Outbox(topic).send(connection, b"unrelated", key="other")
+    Relay(sqlite_url, client).run(wait=False)
+    with client.reader(topic, start="earliest", stop="latest") as reader:
+        assert [one.payload for one in reader] == [b"first", b"unrelated"]
+    found = status(sqlite_url)
+    assert (found.rows, found.failed_rows) == (2, 1)
+    assert "another payload" in found.failures[0].error
 
 
 def test_a_session_can_send_with_an_incomplete_new_object_and_during_a_flush(sqlite_url):

@@ -607,6 +607,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         try:
             is_scheduled = any(one.due_us is not None for one in messages)
             target = cast("Producer[Any]", await self._scheduled.producer()) if is_scheduled else self
+            target._router.keeps_key_order = True
             await call.run(partial(self._enqueue_ordered, target), target._router.batching, target._lifetime)
         except MagnetarError as error:
             if target is None and self._lifetime.over is None and not isinstance(error, (*OUTAGES, TopicNotFound)):

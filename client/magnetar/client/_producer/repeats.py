@@ -32,6 +32,13 @@ def without_repeats(batch: Batch, repeats: Sequence[RepeatedMessage], topic: str
     return parts
 
 
+def refused_whole(batch: Batch, topic: str) -> list[Batch]:
+    """Fails all messages of a rejected batch in which an idempotency key was refused."""
+    parts = _divided(batch, [(batch.shard, list(range(batch.count)))])
+    parts[0].failed(IdempotencyKeyReused(f"{_REUSED} (topic=`{topic}`)"))
+    return parts
+
+
 class ReuseWarnings:
     """Logs the first message that reuses an idempotency key for another payload, and then ever fewer of them."""
 

@@ -36,16 +36,16 @@ class Outbox(Generic[SentT]):
     Args:
         topic: The topic name.
         schema: See `magnetar.client.Client.producer`.
-        flush: Whether `send` first flushes a SQLAlchemy session that has changed or deleted objects. Without that, the
-            messages of two transactions that change the same row can be published in the wrong order.
+        lock: Whether `send` first locks the rows of a SQLAlchemy session's changed or deleted objects. Without that,
+            the messages of two transactions that change the same row can be published in the wrong order.
 
     Attributes:
         topic: The full topic name, `tenant/namespace/topic`.
     """
 
-    def __init__(self, topic: str, *, schema: SchemaOf[SentT] | None = None, flush: bool = True) -> None:
+    def __init__(self, topic: str, *, schema: SchemaOf[SentT] | None = None, lock: bool = True) -> None:
         self.topic = full_topic(topic)
-        self._flush = flush
+        self._lock = lock
         self._values = None if schema is None else values_of(schema)
         if self._values is not None and self._values.schema.type == ANY:
             raise InvalidArgument("an outbox needs a specific schema: Schema.any() is for consumers")
@@ -81,7 +81,7 @@ class Outbox(Generic[SentT]):
             Exception: The database library's own error.
         """
         row = self._row(payload, key, properties, event_time, deliver_at, deliver_after, idempotency_key)
-        _insert(connection, row, self._flush)
+        _insert(connection, row, self._lock)
         return row.idempotency_key
 
     async def asend(
@@ -98,7 +98,7 @@ class Outbox(Generic[SentT]):
     ) -> str:
         """Like `send`, for a connection of asyncpg, or an asynchronous one of psycopg or SQLAlchemy."""
         row = self._row(payload, key, properties, event_time, deliver_at, deliver_after, idempotency_key)
-        await _insert_async(connection, row, self._flush)
+        await _insert_async(connection, row, self._lock)
         return row.idempotency_key
 
     def _row(
@@ -146,7 +146,7 @@ _QUESTION_MARKS = _statement(lambda _: "?")
 _NUMBERED = _statement(lambda number: f"${number}")
 
 
-def _insert(connection: Any, row: NewRow, flush: bool) -> None:
+def _insert(connection: Any, row: NewRow, lock: bool) -> None:
     libraries = libraries_of(connection)
     _check_not_pool(connection)
     if _is_async(connection):
@@ -154,7 +154,7 @@ def _insert(connection: Any, row: NewRow, flush: bool) -> None:
     if "sqlalchemy" in libraries:
         from magnetar.integrations.outbox._sqlalchemy import insert
 
-        insert(connection, row, flush)
+        insert(connection, row, lock)
     elif is_django(connection) or libraries & {"sqlite3", "psycopg", "psycopg2"}:
         # A new cursor leaves the results of the application's cursor intact.
         cursor = (connection if hasattr(connection, "cursor") else connection.connection).cursor()
@@ -169,7 +169,7 @@ def _insert(connection: Any, row: NewRow, flush: bool) -> None:
         )
 
 
-async def _insert_async(connection: Any, row: NewRow, flush: bool) -> None:
+async def _insert_async(connection: Any, row: NewRow, lock: bool) -> None:
     libraries = libraries_of(connection)
     _check_not_pool(connection)
     if not _is_async(connection):
@@ -180,7 +180,7 @@ async def _insert_async(connection: Any, row: NewRow, flush: bool) -> None:
     if "sqlalchemy" in libraries:
         from magnetar.integrations.outbox._sqlalchemy import insert_async
 
-        await insert_async(connection, row, flush)
+        await insert_async(connection, row, lock)
     elif "asyncpg" in libraries:
         await connection.execute(_NUMBERED, *row)
     else:

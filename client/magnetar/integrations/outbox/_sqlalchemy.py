@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 from sqlalchemy.exc import UnboundExecutionError
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction, scoped_session
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.integrations.outbox._rows import TABLE, NewRow
+
+UNFLUSHED_MAX = 1_000
+"""A session with more changed objects is flushed. A loop would otherwise examine all of them for each message."""
+
+_locked: WeakKeyDictionary[SessionTransaction, set[object]] = WeakKeyDictionary()
+"""The identities of the objects whose rows each transaction has locked."""
 
 _INSERT = sa.text(
     f"INSERT INTO {TABLE} ({', '.join(NewRow._fields)}) VALUES ({', '.join(f':{one}' for one in NewRow._fields)})"
@@ -50,23 +57,54 @@ def _reflect_id(inspector: sa.Inspector, table: sa.Table, column: dict[str, Any]
         column.update(identity={}, nullable=False)
 
 
-def insert(connection: Any, row: NewRow, flush: bool) -> None:
+def insert(connection: Any, row: NewRow, lock: bool) -> None:
     """Inserts a row through a blocking session or connection."""
     session = connection() if isinstance(connection, scoped_session) else connection
     if not isinstance(session, Session):
         connection.execute(_INSERT, row._asdict())
         return
     bind = _bind_of(session)
-    # The UPDATE or DELETE takes the row lock that orders two transactions, so it must precede the message. New objects
-    # need no lock, and may still be incomplete. An event listener can call this function during a flush.
-    if flush and (session.dirty or session.deleted) and not session._flushing:
-        session.flush()
+    if lock:
+        _lock_changed_rows(session)
     session.execute(_INSERT, row._asdict(), bind_arguments={"bind": bind} if bind is not None else None)
 
 
-async def insert_async(connection: Any, row: NewRow, flush: bool) -> None:
+async def insert_async(connection: Any, row: NewRow, lock: bool) -> None:
     """Like `insert`, for an asynchronous session, scoped session or connection."""
-    await (connection if hasattr(connection, "run_sync") else connection()).run_sync(insert, row, flush)
+    await (connection if hasattr(connection, "run_sync") else connection()).run_sync(insert, row, lock)
+
+
+def _lock_changed_rows(session: Session) -> None:
+    """Takes the row locks of the session's next flush. They order two transactions, so they must precede the message.
+
+    A flush would fail for an object that is still incomplete. SQLite needs no row locks, because the message's INSERT
+    locks the whole database.
+    """
+    deleted = session.deleted
+    if not (changed := [*session.dirty, *deleted]):
+        return
+    if len(changed) > UNFLUSHED_MAX and not session._flushing:  # An event listener can send during a flush.
+        session.flush()
+        return
+    # The rollback of a savepoint releases its locks.
+    transaction = session.get_nested_transaction() or session.get_transaction()
+    locked = set() if transaction is None else _locked.setdefault(transaction, set())
+    by_mapper: dict[Mapper[Any], list[InstanceState[Any]]] = {}
+    for one in changed:
+        state = sa.inspect(one)
+        if state.key not in locked and (one in deleted or session.is_modified(one, include_collections=False)):
+            by_mapper.setdefault(state.mapper.base_mapper, []).append(state)
+    for mapper in sorted(by_mapper, key=lambda one: one.class_.__name__):
+        _lock_rows(session, mapper, by_mapper[mapper])
+        locked.update(state.key for state in by_mapper[mapper])
+
+
+def _lock_rows(session: Session, mapper: Mapper[Any], states: list[InstanceState[Any]]) -> None:
+    connection = session.connection({"mapper": mapper, "instance": states[0].obj()})
+    if connection.dialect.name == "postgresql" and isinstance(mapper.local_table, sa.Table):
+        key = mapper.primary_key
+        rows = sa.select(*key).where(sa.tuple_(*key).in_([state.identity for state in states])).order_by(*key)
+        connection.execute(rows.with_for_update(key_share=True))  # This is the lock of an UPDATE.
 
 
 def _bind_of(session: Session) -> Any:
