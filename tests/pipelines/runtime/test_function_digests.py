@@ -79,3 +79,21 @@ def test_a_record_of_an_earlier_release_has_no_such_digest():
         b'"functions": {"f": "00"}}'
     )
     assert StepRecord.decode(StateRow(stored)).uses == {}
+
+
+def test_the_constants_of_an_installed_program_count_but_not_those_of_its_libraries(tmp_path):
+    def installed(name, source, **names):
+        (path := tmp_path / "site-packages" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(source)
+        exec(compile(source, str(path), "exec"), names)
+        return names
+
+    library = installed("library/tools.py", "SIZE = 1\ndef pad(x):\n    return x + SIZE\n")
+    rates = installed("shop/rates.py", "RATE = 2\ndef rate():\n    return RATE\n")
+    source = "def points(x):\n    return pad(x) * rate()\n"
+    points = installed("shop/steps.py", source, pad=library["pad"], rate=rates["rate"])["points"]
+    before = uses_digest(points)
+    library["SIZE"] = 5
+    assert uses_digest(points) == before
+    rates["RATE"] = 3
+    assert uses_digest(points) != before

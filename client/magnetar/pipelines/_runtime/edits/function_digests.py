@@ -2,7 +2,8 @@
 
 One digest covers the source of a function. A second covers what the function names, at any depth: plain values such as
 numbers, texts and containers of them, and the functions, classes and modules of the program. Installed libraries, the
-contents of files, and objects such as connections are left out.
+contents of files, and objects such as connections are left out. The program can be installed too, so the package that
+defines the function is never a library.
 """
 
 from __future__ import annotations
@@ -45,13 +46,15 @@ def source_digest(code: Any) -> str:
 
 def uses_digest(function: Any) -> str:
     """Returns a digest of the current values of the constants and helpers that a function names."""
-    return _Walk().digest(function, ())
+    code = getattr(inspect.unwrap(function.func if isinstance(function, partial) else function), "__code__", None)
+    return _Walk(_package_of(code.co_filename) if code else None).digest(function, ())
 
 
 class _Walk:
     """Visits each function and class once, in an order that is the same in every process."""
 
-    def __init__(self) -> None:
+    def __init__(self, package: str | None) -> None:
+        self._package = package
         self._seen: dict[int, Any] = {}
         self._left = VALUES_MAX
 
@@ -67,18 +70,20 @@ class _Walk:
         if isinstance(value, _PLAIN):
             return _digest(hex(value) if isinstance(value, int) else f"{type(value).__name__} {value}")
         if isinstance(value, set | frozenset):  # Their order differs between processes, so none may be cut off.
-            return _digest(" ".join(sorted(_Walk().digest(one, (), max(depth + 1, DEPTH_MAX - 2)) for one in value)))
+            depth = max(depth + 1, DEPTH_MAX - 2)
+            return _digest(" ".join(sorted(_Walk(self._package).digest(one, (), depth) for one in value)))
         if id(value) in self._seen:
             return ""
         if not isinstance(value, tuple | ModuleType):
             self._seen[id(value)] = value
-        return _digest(" ".join(self.digest(part, used, depth + 1) for part, used in _parts(value, tuple(names))))
+        parts = _parts(value, tuple(names), self._package)
+        return _digest(" ".join(self.digest(part, used, depth + 1) for part, used in parts))
 
 
-def _parts(value: Any, names: tuple[str, ...]) -> Iterator[tuple[Any, tuple[str, ...]]]:
+def _parts(value: Any, names: tuple[str, ...], package: str | None) -> Iterator[tuple[Any, tuple[str, ...]]]:
     """Yields the values that make up a value, each with the attributes that may be read from it."""
     parts: Iterable[Any] = ()
-    if isinstance(value, FunctionType) and _is_own(value.__code__.co_filename):
+    if isinstance(value, FunctionType) and _is_own(value.__code__.co_filename, package):
         yield from _named_by(value)
     elif isinstance(value, dict):
         parts = (part for item in value.items() for part in item)
@@ -91,18 +96,18 @@ def _parts(value: Any, names: tuple[str, ...]) -> Iterator[tuple[Any, tuple[str,
     elif isinstance(value, MethodType):
         parts = value.__func__, value.__self__
     elif isinstance(value, ModuleType):
-        is_own = _is_own(vars(value).get("__file__"))
+        is_own = _is_own(vars(value).get("__file__"), package)
         parts = [vars(value)[name] for name in names if is_own and name in vars(value)]
     elif isinstance(value, type):
-        members = [one for base in value.__mro__ if _is_own_class(base) for one in vars(base).items()]
+        members = [one for base in value.__mro__ if _is_own_class(base, package) for one in vars(base).items()]
         parts = [one for name, one in members if not name.startswith("_") or isinstance(one, FunctionType)]
     elif isinstance(value, staticmethod | classmethod):
         parts = [value.__func__]
     elif isinstance(value, property):
         parts = [value.fget]
-    elif dataclasses.is_dataclass(value) and _is_own_class(type(value)):
+    elif dataclasses.is_dataclass(value) and _is_own_class(type(value), package):
         parts = [type(value), *(getattr(value, one.name, None) for one in dataclasses.fields(value))]
-    elif isinstance(value, SimpleNamespace) or _is_own_class(type(value)):
+    elif isinstance(value, SimpleNamespace) or _is_own_class(type(value), package):
         parts = type(value), getattr(value, "__dict__", None)
     elif callable(value):  # Decorators such as `functools.cache` keep the function here.
         parts = [inspect.getattr_static(value, "__wrapped__", None)]
@@ -133,18 +138,24 @@ def _is_proxy(value: Any) -> bool:
     return any("__class__" in vars(base) for base in type(value).__mro__[:-1])
 
 
-def _is_own_class(kind: type) -> bool:
+def _is_own_class(kind: type, package: str | None) -> bool:
     try:
-        return _is_own(inspect.getfile(kind))
+        return _is_own(inspect.getfile(kind), package)
     except (OSError, TypeError):
         return False
 
 
-def _is_own(file: str | None) -> bool:
-    """Returns whether a file belongs to the program instead of Python or an installed library."""
-    if not file or file.startswith(("<", _LIBRARY)):
-        return False
-    return re.search(r"[/\\](site|dist)-packages[/\\]", file) is None
+def _is_own(file: str | None, package: str | None) -> bool:
+    """Returns whether a file belongs to the program, which may be this installed package, instead of a library."""
+    if file and (installed := _package_of(file)):
+        return installed == package
+    return bool(file and not file.startswith(("<", _LIBRARY)))
+
+
+def _package_of(file: str) -> str | None:
+    """Returns the name of the installed top-level package or module that has a file, or None."""
+    found = re.search(r"[/\\](?:site|dist)-packages[/\\]([^/\\]+)", file)
+    return found[1] if found else None
 
 
 def _digest(text: str) -> str:
