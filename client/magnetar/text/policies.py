@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Any
 
 from magnetar.runtime.durations import could_mean_months
-from magnetar.runtime.policies import FOREVER, NEVER, PERIOD_MAX, PERIOD_WORDS, POLICIES, Kind
+from magnetar.runtime.policies import NEVER, PERIOD_WORDS, POLICIES, Kind
 from magnetar.text.quantities import human_period, human_rate, human_size, parse_period, parse_size, parse_traffic
 
 
@@ -40,8 +40,7 @@ def shown_value(name: str, value: Any) -> str:
     if setting.zero and not value:
         return setting.zero
     if isinstance(value, timedelta):
-        is_forever = setting.kind is Kind.RETENTION and value == PERIOD_MAX
-        return FOREVER if is_forever else human_period(value.total_seconds())
+        return human_period(value.total_seconds())
     return _FORMATS.get(setting.kind, str)(value)
 
 

@@ -140,10 +140,10 @@ def test_no_interface_takes_months_for_minutes_silently(cli: Any, tmp_path: Any)
     assert "6M means minutes, not months" in cli.call(*printed).err
 
 
-def test_all_interfaces_read_and_show_unlimited_retention_as_forever(cli: Any) -> None:
+def test_all_interfaces_read_forever_and_show_it_as_released_versions_do(cli: Any) -> None:
     cli.call("topics", "create", "kept")
     text, printed = preview(cli, "kept", retention="forever")
-    assert text.startswith(" Changed settings setting value source former value retention time forever topic none")
+    assert text.startswith(" Changed settings setting value source former value retention time 36500d topic none")
     assert "retention size no limit default" in text
-    assert re.search(r"^retention +forever +topic", cli.call(*printed).out, re.MULTILINE)
-    assert 'retention = "forever"' in cli.call("export", "public/default").out
+    assert re.search(r"^retention +36500d +topic", cli.call(*printed).out, re.MULTILINE)
+    assert 'retention = "36500d"' in cli.call("export", "public/default").out

@@ -9,7 +9,7 @@ from typing import Any
 
 from magnetar.client._admin.policies import ENCODINGS, PolicyDescription
 from magnetar.runtime.durations import could_mean_months, parse_seconds
-from magnetar.runtime.policies import NEVER, PERIOD_WORDS, POLICIES, Kind
+from magnetar.runtime.policies import FOREVER, NEVER, PERIOD_WORDS, POLICIES, Kind
 from magnetar.runtime.sizes import parse_size, parse_traffic
 
 POLICY_KEYS = {key: POLICIES[key] for key in ("auto", "min_shards", "max_shards", "split_above", "cleanup", *POLICIES)}
@@ -43,7 +43,8 @@ def _period(words: Mapping[str, timedelta | str]) -> Form:
             raise ValueError(f'{value!r} could mean months or minutes: write days as in "30d", or minutes as in "30m"')
         return seconds
 
-    word_for = {meant: word for word, meant in words.items()}
+    # Clients of 0.3.0 cannot read FOREVER, and scripts compare an export with an earlier one.
+    word_for = {meant: word for word, meant in words.items() if word != FOREVER}
     return Form(read, lambda value: word_for.get(value) or _write_period(value))
 
 
