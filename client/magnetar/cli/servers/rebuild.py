@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from magnetar.cli.framework.command import EXIT_USAGE, Output, fail
 from magnetar.cli.framework.output import emit_facts, emit_json, note, printable
 from magnetar.rpc.address import split_address
-from magnetar.text.position import parse_time
 
 if TYPE_CHECKING:
     from magnetar.roles.metadata_rebuild import Rebuilt
@@ -34,6 +33,8 @@ def time_us_in(text: str) -> int:
     """Parses the value of --at, and returns 0 if it is empty."""
     if not text:
         return 0
+    from magnetar.text.position import parse_time
+
     at = parse_time(text, note=lambda words: note(f"magnetar: {words}"))
     if at is None or not 0 < at.timestamp() <= time.time():
         fail(f"--at needs a time in the past, such as 2026-03-01T12:30:00Z: {text!r}", EXIT_USAGE)
