@@ -99,7 +99,7 @@ def test_a_task_repeats_only_if_its_worker_was_killed(tmp_path):
         assert all(len(set(workers)) == len(workers) for workers in repeated.values())
         early = [(own[0].worker, due_s[name] - own[0].time_s) for name, own in starts.items()]
         print("early:", [(worker, round(early_s, 3)) for worker, early_s in early if early_s > 0])
-        # gevent starts a timer from the time at which its loop last woke up.
+        # A timer of gevent is early by as long as the worker was preempted while it set the timer.
         assert [one for one in early if one[1] > (1 if one[0].startswith("gevent") else 0)] == []
         assert all(world.workers[name].poll() is None for name in running.values())
 
@@ -116,10 +116,10 @@ def test_the_memory_of_a_worker_does_not_grow_with_delayed_tasks(tmp_path, url, 
         # The requests of the real sender are joined, because one request for each task would take minutes.
         publish, lines, due = Gateways.publish, [], None
 
-        def join(gateways, topic, own, deliver_after):
+        def join(gateways, topic, own, timeout_s, deliver_after):
             lines.extend(own)
             if len(lines) == 1000:
-                publish(gateways, topic, lines, deliver_after=deliver_after)
+                publish(gateways, topic, lines, timeout_s, deliver_after=deliver_after)
                 lines.clear()
 
         monkeypatch.setattr(Gateways, "publish", join)

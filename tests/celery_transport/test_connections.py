@@ -5,8 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
+import time
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -17,8 +19,9 @@ from kombu.exceptions import OperationalError
 
 from magnetar.client import EARLIEST, LATEST
 from magnetar.client.sync import connect
-from magnetar.integrations.celery import GatewayUnavailable, Refused
+from magnetar.integrations.celery import GatewayUnavailable, Refused, _gateways
 from magnetar.integrations.celery._gateways import Gateways
+from magnetar.integrations.celery._settings import settings_of
 from testing.ports import free_port
 
 JOBS = Queue("jobs")
@@ -131,7 +134,9 @@ connection = kombu.Connection(sys.argv[1])
 queue = connection.SimpleQueue("jobs")
 queue.put("held")
 queue.get(timeout=60)
+waker = connection.connection.waker
 if os.fork() == 0:
+    assert connection.connection.waker is not waker  # The child would take the signals that are meant for the parent.
     queue.put("from the child")
     connection.close()
     sys.exit()
@@ -145,6 +150,42 @@ def test_a_forked_process_sends_and_closes_without_disturbing_its_parent(url):
     assert ran.stdout == "from the child None\n", ran.stderr
 
 
+UNDER_GEVENT = """
+import gevent.monkey
+gevent.monkey.patch_all()
+import sys, time, kombu, magnetar.integrations.celery
+
+def on_message(message):
+    clocks.append(gevent.get_hub().loop.now())
+    gevent.monkey.get_original("time", "sleep")(0.2)
+
+clocks = []
+with kombu.Connection(sys.argv[1]) as connection, connection.Consumer([kombu.Queue("jobs")], on_message=on_message):
+    time.sleep(0.2)
+    while len(clocks) < 3:
+        connection.drain_events(timeout=60)
+print([later - earlier > 0.1 for earlier, later in zip(clocks, clocks[1:])])
+"""
+
+
+def test_the_clock_of_gevents_timers_is_current_for_each_message(url):
+    with Connection(url) as connection:
+        for body in "abc":
+            send(connection, body)
+    ran = subprocess.run([sys.executable, "-c", UNDER_GEVENT, url], capture_output=True, text=True, timeout=PATIENCE_S)
+    assert ran.stdout == "[True, True]\n", ran.stderr
+
+
+def test_a_monitor_receives_events(tmp_path, url):
+    with World(tmp_path, url, task_send_sent_event=True) as world, world.app.connection_for_read() as connection:
+        events = []
+        receiver = world.app.events.Receiver(connection, handlers={"task-sent": events.append})
+        with receiver.consumer_context(wakeup=False) as (own, _, _):
+            sent = world.send("work", "watched")
+            own.drain_events(timeout=PATIENCE_S)
+        assert [event["uuid"] for event in events] == [sent.id]
+
+
 def test_any_gateway_that_responds_is_used(url, namespace):
     dead = f"magnetar://127.0.0.1:{free_port()}/{namespace}"
     for urls in f"{dead};{url}", f"{url};{dead}":
@@ -153,6 +194,60 @@ def test_any_gateway_that_responds_is_used(url, namespace):
             assert receive().payload == "job"
     with Connection(dead) as connection, pytest.raises(OperationalError, match="no gateway has completed"):
         connection.ensure_connection(max_retries=0)
+
+
+@contextmanager
+def failing(namespace, *, hangs):
+    """Provides the URL of a server that seems ready, and then hangs or responds as a proxy without a route does."""
+    finished = threading.Event()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.rfile.read(int(self.headers.get("content-length", 0)))
+            if self.path == "/readyz" or (hangs and "/create" in self.path):
+                self.send_response(204)
+                self.end_headers()
+            elif hangs:
+                finished.wait()
+            else:
+                self.send_error(404)
+
+        do_POST = do_GET
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            yield f"magnetar://127.0.0.1:{server.server_port}/{namespace}"
+        finally:
+            finished.set()
+            server.shutdown()
+
+
+def test_the_404_of_a_proxy_is_an_outage_and_not_a_missing_queue(namespace):
+    with failing(namespace, hangs=False) as proxy, Connection(proxy) as connection:
+        for operation in JOBS(connection).purge, lambda: connection.default_channel.basic_get("jobs"):
+            with pytest.raises(GatewayUnavailable, match="404"):
+                operation()
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_publish_soon_leaves_a_failing_gateway_for_the_next(url, namespace, monkeypatch, hangs):
+    monkeypatch.setattr(_gateways, "FAILOVER_S", 0.2)
+    with failing(namespace, hangs=hangs) as first, Connection(f"{first};{url}") as connection:
+        monkeypatch.setitem(_gateways._preferred, settings_of(connection).gateways, 0)
+        began_s = time.monotonic()
+        connection.Producer().publish("job", routing_key="jobs")
+        assert time.monotonic() - began_s < _gateways.RESPONSE_S
+        with consuming(connection, no_ack=True) as receive:
+            assert receive().payload == "job"
+
+
+def test_the_timeout_of_a_publish_is_honored(namespace):
+    with failing(namespace, hangs=True) as hung, Connection(hung) as connection:
+        began_s = time.monotonic()
+        with pytest.raises(GatewayUnavailable, match="timed out"):
+            connection.Producer().publish("job", routing_key="jobs", timeout=0.1)
+        assert time.monotonic() - began_s < _gateways.RESPONSE_S
 
 
 @pytest.mark.parametrize(
@@ -169,7 +264,17 @@ def test_a_wrong_setting_is_refused_at_once(url, options, problem):
         Connection(url, transport_options=options).connect()
 
 
-def test_the_grants_of_the_manual_suffice_over_tls(tmp_path):
+def test_an_option_of_redis_that_separates_or_orders_queues_gets_one_warning(url, caplog):
+    options = {"global_keyprefix": "staging", "queue_order_strategy": "priority", "visibility_timeout": 3600}
+    for _ in range(2):
+        with Connection(url, transport_options=options) as connection:
+            connection.connect()
+    warnings = [record.getMessage() for record in caplog.records if record.name == "magnetar.celery"]
+    assert [warning.split()[3] for warning in warnings] == ["global_keyprefix", "queue_order_strategy"]
+
+
+@pytest.mark.parametrize("pool", [None, pytest.param("gevent", marks=pytest.mark.long)])
+def test_the_grants_of_the_manual_suffice_over_tls(tmp_path, pool):
     options = "--secure", "--gateway-port", 0, "--no-console", "--output", "json"
     with standalone(tmp_path / "server", *options) as process:
         addresses, ready = addresses_of(process)
@@ -182,14 +287,26 @@ def test_the_grants_of_the_manual_suffice_over_tls(tmp_path):
         host, ca = addresses.http.removeprefix("https://"), str(Path(ready["context"]).with_name("ca.crt"))
         options = {"token_file": str(tmp_path / "token")}
         with World(tmp_path, f"magnetars://{host}/shop/tasks", options, broker_use_ssl={"ca_certs": ca}) as world:
-            world.start("one", "gevent")
-            assert world.app.control.ping(timeout=PATIENCE_S, limit=1)
+            if pool:
+                world.start("one", pool)
+                assert world.app.control.ping(timeout=PATIENCE_S, limit=1)
+            else:
+                with world.app.connection_for_read() as connection:
+                    assert Queue("celery")(connection).get() is None  # This creates the queue.
             with Connection(f"magnetars://:{tokens['b']}@{host}/shop/tasks?ssl_ca_certs={ca}") as sender:
                 world.send("work", "secret", connection=sender, producer=sender.Producer())
                 world.app.control.revoke("some id", connection=sender)
                 with pytest.raises(Refused, match="permission"), consuming(sender, Queue("celery")) as receive:
                     receive()
-            world.until_done("secret")
-            world.stop("one")
+                with pytest.raises(Refused, match=r"start a worker for it first.*shop/tasks/jobs"):
+                    send(sender, "early")
+            with pytest.raises(Refused, match="magnetars://"):
+                send(Connection(f"magnetar://{host}/shop/tasks"), "plain")
+            if pool:
+                world.until_done("secret")
+                world.stop("one")
+                assert "Traceback" not in world.log("one")
+            else:
+                with world.app.connection_for_read() as own, consuming(own, Queue("celery"), no_ack=True) as receive:
+                    assert receive().payload[0] == ["secret"]
             assert world.backlog() == 0
-            assert "Traceback" not in world.log("one")

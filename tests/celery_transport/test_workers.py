@@ -21,7 +21,9 @@ def dead_letters(client, namespace):
         return list(reader)
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent", pytest.param("threads", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "pool", ["prefork", *(pytest.param(pool, marks=pytest.mark.long) for pool in ("gevent", "threads"))]
+)
 def test_a_pool_runs_each_task_once_and_obeys_commands(tmp_path, url, pool):
     with World(tmp_path, url, {"lease_timeout": 4}, has_routes=True) as world:
         world.start("one", pool, "-c", "3", "--max-tasks-per-child", "2")

@@ -164,8 +164,11 @@ class Channel(StdChannel):  # type: ignore[misc]
         described = {"content_type": content_type, "content_encoding": content_encoding}
         return {"body": body, "headers": headers or {}, "properties": properties, **described}
 
-    def basic_publish(self, message: Mapping[str, Any], exchange: str = "", routing_key: str = "", **_: Any) -> None:
-        self._session.sender.publish(message, exchange or "", routing_key or "")
+    def basic_publish(
+        self, message: Mapping[str, Any], exchange: str = "", routing_key: str = "", **options: Any
+    ) -> None:
+        timeout_s = options.get("confirm_timeout") or options.get("timeout")
+        self._session.sender.publish(message, exchange or "", routing_key or "", timeout_s)
 
     # --- receiving ---
 
@@ -229,7 +232,9 @@ class Channel(StdChannel):  # type: ignore[misc]
         return partial(consumer.callback, self._leased_message(lease, consumer.no_ack))
 
     def _topics_to_pull(self, queue: str) -> list[str]:
-        return list(map(self._session.sender.create_queue, self._session.settings.topics_of(queue)))
+        topics = list(map(self._session.sender.create_queue, self._session.settings.topics_of(queue)))
+        self._session.check_level(topics[0])
+        return topics
 
     def _started_receiver(self) -> Receiver:
         if self._receiver is None:

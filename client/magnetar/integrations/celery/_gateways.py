@@ -21,6 +21,9 @@ from magnetar.integrations.celery._settings import SUBSCRIPTION, Settings
 RESPONSE_S = 35.0
 """How long a response may take. A gateway waits up to 30 seconds for its cluster."""
 
+FAILOVER_S = 5.0
+"""How long a publish waits for one gateway while another is left to try. A web request is often waiting for it."""
+
 _preferred: dict[object, int] = {}
 """For each list of gateways, the index of the one that this process tries first."""
 
@@ -31,6 +34,7 @@ class Request(NamedTuple):
     body: bytes | None = None
     headers: Mapping[str, str] | None = None
     timeout_s: float = RESPONSE_S
+    is_urgent: bool = False
 
 
 class Gateways:
@@ -64,7 +68,8 @@ class Gateways:
     def publish(self, topic: str, lines: Sequence[bytes], timeout_s: float = RESPONSE_S, **query: object) -> None:
         """Stores messages, each of which is given as an envelope in JSON."""
         path = self.path(topic, "messages", envelope="true", **query)
-        self.send(Request("POST", path, b"\n".join(lines), {"content-type": "application/jsonl"}, timeout_s))
+        headers = {"content-type": "application/jsonl"}
+        self.send(Request("POST", path, b"\n".join(lines), headers, timeout_s, is_urgent=True))
 
     def create(self, topic: str, **policy: object) -> None:
         """Creates a topic. A caller that may not set the policy leaves that to the workers."""
@@ -119,8 +124,11 @@ class Gateways:
         idle, tries_left = self._take_idle(), len(addresses)
         while tries_left and not self._is_interrupted:
             connection = idle or self._connection(*addresses[index])
+            timeout_s = (
+                min(request.timeout_s, FAILOVER_S) if request.is_urgent and tries_left > 1 else request.timeout_s
+            )
             try:
-                response = self._start(connection, request, headers)
+                response = self._start(connection, request._replace(timeout_s=timeout_s), headers)
                 data = b"" if is_stream and response.status == 200 else response.read()
                 if response.status >= 300:
                     raise _error_of(response.status, data)
@@ -194,6 +202,10 @@ def _error_of(status: int, data: bytes) -> Exception:
         message = error["message"]
     except (ValueError, LookupError, TypeError):
         error, message = {}, f"the server responded with the status {status}: check that the URL names a gateway"
+        if status == 404:  # Some load balancers respond so while they have no gateway. It says nothing about a topic.
+            return GatewayUnavailable(message)
+    if error.get("code") == "tls_required":
+        return Refused("the gateway requires TLS: begin the broker URL with magnetars://")
     if error.get("code") == "no_such_path":
         return Refused("the gateway is too old for Celery: upgrade it")
     # The primary of a replicated namespace may be changing.

@@ -19,6 +19,7 @@ from kombu.exceptions import DecodeError
 from kombu.serialization import loads
 
 from magnetar.integrations.celery._broadcasts import Follower
+from magnetar.integrations.celery._errors import Refused
 from magnetar.integrations.celery._gateways import Gateways
 from magnetar.integrations.celery._settings import Settings
 
@@ -67,7 +68,16 @@ class Revocations:
         self._revoked_s: OrderedDict[str, float] = OrderedDict()
         self._has_forgotten = False
         # A worker must be allowed to set the retention, without which revocations would be lost after 7 days.
-        gateways.post(gateways.path(TOPIC, "create", retention=RETENTION_S))
+        try:
+            gateways.post(gateways.path(TOPIC, "create", retention=RETENTION_S))
+        except Refused as error:
+            if error.status != 403:
+                raise
+            raise Refused(
+                "a worker's token needs the permission to set how long revocations are kept: grant it `admin` on "
+                f"`{settings.namespace}/__*`",
+                error.status,
+            ) from error
         page: Any = {"position": "earliest", "at_end": False, "messages": [None]}
         while page["messages"] and not page["at_end"]:
             page = gateways.get(gateways.path(TOPIC, "messages", start=page["position"], max_messages=1000))

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 from magnetar.integrations.celery._broadcasts import TTL_S, EventSender
-from magnetar.integrations.celery._gateways import Gateways
+from magnetar.integrations.celery._errors import Refused
+from magnetar.integrations.celery._gateways import RESPONSE_S, Gateways
 from magnetar.integrations.celery._messages import delay_of, envelope
 from magnetar.integrations.celery._revocations import RETENTION_S, TOPIC, revocation_in
 from magnetar.integrations.celery._routes import Routes
@@ -44,8 +45,8 @@ class Sender:
         self._events: dict[str, EventSender] = {}
         self._has_warned = False
 
-    def publish(self, message: Mapping[str, Any], exchange: str, routing_key: str) -> None:
-        """Returns when the message is durable, unless it is an event."""
+    def publish(self, message: Mapping[str, Any], exchange: str, routing_key: str, timeout_s: float | None) -> None:
+        """Returns when the message is durable, unless it is an event. `timeout_s` applies to each gateway."""
         if exchange in self._routes.event_exchanges:
             if exchange not in self._events:
                 self._events[exchange] = EventSender(Gateways(self._settings), exchange_topic(exchange))
@@ -60,13 +61,22 @@ class Sender:
             self._gateways.publish(self._create(TOPIC, retention=RETENTION_S), [revocation])
         query: dict[str, Any] = {"deliver_after": f"{attempt.delay_s:.3f}"} if attempt.delay_s else {}
         for topic in self._topics_for(exchange, routing_key, properties.get("priority") or 0):
-            self._gateways.publish(topic, [line], **query)
+            self._gateways.publish(topic, [line], timeout_s or RESPONSE_S, **query)
         del properties[ATTEMPT]
 
     def create_queue(self, topic: str) -> str:
         """Creates the subscription before the first message, because a topic without one keeps messages for 7 days."""
         if topic not in self._created:
-            self._gateways.post(self._gateways.queue_path(topic, "create"))
+            try:
+                self._gateways.post(self._gateways.queue_path(topic, "create"))
+            except Refused as error:
+                if error.status != 403:
+                    raise
+                raise Refused(
+                    "the token may not create this queue: start a worker for it first, or grant the token `consume` "
+                    f"(topic=`{self._settings.namespace}/{topic}`)",
+                    error.status,
+                ) from error
             self._created.add(topic)
         return topic
 

@@ -6,7 +6,6 @@ import os
 import socket
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
 
 from magnetar.integrations.celery._errors import Refused
 from magnetar.integrations.celery._gateways import Gateways, Request
@@ -77,10 +76,24 @@ class Session:
         self.audiences: dict[str, dict[str, Audience]] = {}
         self.transient: set[str] = set()
         self.revocations: Revocations | None = None
+        self._wakers: dict[int, Waker] = {}
+        self._has_level = False
 
-    @cached_property
+    @property
     def waker(self) -> Waker:
-        return Waker()
+        """Each process has its own, because forked processes would take each other's signals from a shared one."""
+        if (pid := os.getpid()) not in self._wakers:
+            self._wakers[pid] = Waker()
+        return self._wakers[pid]
+
+    def check_level(self, topic: str) -> None:
+        """Raises Refused if the cluster cannot release messages yet.
+
+        Each message that a worker returns would then use up an attempt, and could become a dead letter without running.
+        """
+        if not self._has_level:
+            self.gateways.post(self.gateways.queue_path(topic, "release"), {"receipts": []})
+            self._has_level = True
 
     def load_revocations(self) -> None:
         if self.revocations is None and self._apps:
@@ -89,6 +102,6 @@ class Session:
     def close(self) -> None:
         if self.revocations is not None and self.pid == os.getpid():
             self.revocations.follower.stop()
-        if "waker" in vars(self):
-            self.waker.close()
+        for waker in self._wakers.values():
+            waker.close()
         self.gateways.close()

@@ -94,6 +94,21 @@ def settings_of(connection: Any) -> Settings:
     return settings
 
 
+def ignored_in(options: Mapping[str, Any]) -> list[str]:
+    """Returns a warning for each option of another broker on which it depends which worker gets which task."""
+    warnings = [
+        f"the transport option {name} has no effect: give each application its own namespace in the broker URL"
+        for name in ("global_keyprefix", "queue_name_prefix")
+        if options.get(name)
+    ]
+    if options.get("queue_order_strategy") in ("priority", "sorted"):
+        warnings.append(
+            "the transport option queue_order_strategy has no effect, and a worker's queues take turns: give urgent "
+            "tasks a priority, or workers of their own"
+        )
+    return warnings
+
+
 def _number(options: Mapping[str, Any], name: str, default: int, minimum: int, maximum: int) -> float:
     value = options.get(name, default)
     if not isinstance(value, int | float) or not minimum <= value <= maximum:

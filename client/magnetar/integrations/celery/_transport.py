@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
+import sys
+from functools import cache
 from itertools import count
 from time import monotonic
 from typing import Any
@@ -13,7 +16,9 @@ from magnetar.integrations.celery._channel import Channel
 from magnetar.integrations.celery._errors import GatewayUnavailable, Refused
 from magnetar.integrations.celery._routes import EXCHANGE_TYPES
 from magnetar.integrations.celery._session import Session
-from magnetar.integrations.celery._settings import PORT, settings_of
+from magnetar.integrations.celery._settings import PORT, ignored_in, settings_of
+
+_warn_once = cache(logging.getLogger("magnetar.celery").warning)
 
 
 class Transport(base.Transport):  # type: ignore[misc]
@@ -38,6 +43,8 @@ class Transport(base.Transport):  # type: ignore[misc]
         return {"hostname": "localhost", "port": PORT}
 
     def establish_connection(self) -> Session:
+        for warning in ignored_in(self.client.transport_options):
+            _warn_once(warning)
         return Session(settings_of(self.client))
 
     def close_connection(self, connection: Session) -> None:
@@ -79,6 +86,16 @@ class Transport(base.Transport):  # type: ignore[misc]
         for index, channel in enumerate(self._channels):
             if (deliver := channel.next_delivery()) is not None:
                 self._channels.append(self._channels.pop(index))  # The channels take turns.
+                _update_gevent_clock()
                 deliver()
                 return True
         return False
+
+
+def _update_gevent_clock() -> None:
+    """Keeps a task from starting before its ETA.
+
+    gevent counts a timer from the time at which its loop last woke up, and many messages are delivered in between.
+    """
+    if (monkey := sys.modules.get("gevent.monkey")) is not None and monkey.is_module_patched("socket"):
+        sys.modules["gevent"].get_hub().loop.update_now()
