@@ -26,16 +26,18 @@ RUNS = (
 
 PROGRAM = """
 import json, sys
-from simulation import run
+from simulation import finders, run
 
 def outcome(features, plant):
     chosen = run.parser_of_options().parse_args(["--with", features, "--plant", plant, "--calls", "1", "--seed", "1"])
     chosen.simulation, chosen.plants = run.Simulation, run.planted.PLANTS
     chosen.jobs = 1
+    outcomes = []
     for found in run.outcomes(range(1, 6 if plant else 2), chosen):
-        if found.violation and not found.violation.startswith("internal error"):
-            break
-    return found.violation, found.digest
+        outcomes.append((found.violation, found.digest))
+        if plant and found.violation.startswith(finders.load()[plant].rule):
+            return outcomes[-1]
+    return next((one for one in outcomes if one[0] and not one[0].startswith("internal error")), outcomes[-1])
 
 print(json.dumps([outcome(*one) for one in json.load(sys.stdin)]))
 """
