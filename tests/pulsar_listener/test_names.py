@@ -116,3 +116,8 @@ async def test_keys_from_both_kinds_of_producers_are_reported(raw, native, broke
     await raw.sync()
     assert await warns(None) == (False, False)
     assert await warns("k") == (True, True)
+
+
+async def test_a_native_client_is_told_the_escaped_name(native):
+    with pytest.raises(MagnetarError, match="write tg%3Ajobs "):
+        await native.admin.topics.describe("tg:jobs")

@@ -43,6 +43,7 @@ NON_DURABLE = "%non-durable"
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,248}", re.ASCII)
 _NOT_IN_NAMES = re.compile(r"^[.-]|[^A-Za-z0-9_.-]")
 _SHOWN_LENGTH_MAX = 64
+_OF_PULSAR = "tenant", "namespace", "topic", "subscription"
 
 
 class InvalidName(ValueError):
@@ -91,9 +92,11 @@ def retains_messages(subscription: str) -> bool:
 def check_name(kind: str, value: str) -> str:
     """Returns the value if it is a valid name. Otherwise raises InvalidName with a message that mentions `kind`."""
     if not is_name(value):
+        may_be_escaped = kind in _OF_PULSAR and 0 < len(value) <= _SHOWN_LENGTH_MAX and value.isprintable()
+        remedy = f": if a Pulsar client uses this name, write {escaped(value)}" if may_be_escaped else ""
         raise InvalidName(
             f"a {kind} must have 1 to {NAME_LENGTH_MAX} letters, digits, '_', '.' or '-', and cannot start with '.' "
-            f"or '-' ({kind}=`{_shown(value)}`)"
+            f"or '-'{remedy} ({kind}=`{_shown(value)}`)"
         )
     return value
 

@@ -45,7 +45,7 @@ async def _outcome(broker: Broker, received: Request, request: HttpRequest) -> R
     host, port = received.scope["server"]
     local = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     try:
-        context = await context_of(broker, request, "Pulsar's requests")
+        context = await context_of(broker, request, "Pulsar's requests", trusts_loopback=True)  # As on the Pulsar port.
         asked = AdminRequest(request.method, received.scope["path"], request.query, request.body, local)
         result = await handle(broker.api, context, asked)
     except Exception as error:

@@ -19,7 +19,7 @@ from magnetar.auth.authorizer import AccessView
 from magnetar.catalog.errors import too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import PULSAR, SCHEMA_MODES, SCHEMAS
+from magnetar.metadata.model.levels import ESCAPED_NAMES, PULSAR, SCHEMA_MODES, SCHEMAS
 from magnetar.metadata.model.schema_records import (
     SCHEMA_ID_MAX,
     Compatibility,
@@ -286,6 +286,8 @@ class SchemaRegistry:
         await self._store.require(SCHEMAS, "schemas cannot be registered")
         if subject.startswith(PULSAR_CONTEXT):
             await self._store.require(PULSAR, "Pulsar's schemas cannot be registered")
+            if "%" in subject:  # An older broker could no longer list the subjects.
+                await self._store.require(ESCAPED_NAMES, "a topic with this name cannot have schemas")
         if not is_topic_name(subject, self._namespace):
             await self._store.require(SCHEMA_MODES, "a subject that is not named after a topic cannot be used")
 

@@ -5,13 +5,19 @@ from __future__ import annotations
 import asyncio
 import ssl
 from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 from datetime import timedelta
 
 import httpx
 import pytest
 from prometheus_client import CollectorRegistry
 
+from magnetar.http_api.callers import context_of
+from magnetar.http_api.formats import HttpRequest
 from magnetar.http_api.schemas import SchemaRest
+from magnetar.metadata.model.codec import encode_counter
+from magnetar.metadata.store import Put
+from magnetar.node.rpc import RpcError
 from magnetar.node.telemetry import HttpServer
 from magnetar.node.tls import ServerCertificate
 from magnetar.pulsar.admin.routes import ROUTES
@@ -343,7 +349,6 @@ async def test_every_route_needs_a_permission_and_changes_are_audited(ask, http,
             assert await ask(request, body) == 403, request
     assert await ask(f"PUT {TOPICS}/app-1") == 204
     assert await ask(f"GET {TOPICS}") == ["persistent://public/default/app-1"]
-    assert await ask(f"GET http://127.0.0.1:{http.base_url.port}{TOPICS}") == 403
     assert await ask(f"DELETE {TOPICS}/app-1") == 204
 
     def is_audited(method):
@@ -380,3 +385,26 @@ async def test_the_python_client_looks_topics_up_over_https_with_a_token(http, t
 async def test_a_broker_without_the_listener_has_no_routes(cluster, certificate, ca):
     async with http_client(await cluster.start_broker(), certificate, ca) as http:
         assert (await http.put(ORDERS)).status_code == 404
+
+
+async def test_with_access_control_only_this_machine_may_use_plain_http(ask, http, token, broker):
+    plain = f"http://127.0.0.1:{http.base_url.port}"
+    assert await ask(f"PUT {plain}{TOPICS}/app-1") == 403
+    http.headers["authorization"] = f"Bearer {token}"
+    assert await ask(f"PUT {plain}{TOPICS}/app-1") == 204
+    assert await ask(f"PUT {plain}{TOPICS}/other") == 403
+    assert (await http.get(f"{plain}/subjects")).status_code == 403
+    local = HttpRequest("GET", "admin", {}, {}, {}, b"", f"Bearer {token}", "::1:5000", is_encrypted=False)
+    assert (await context_of(broker, local, "requests", trusts_loopback=True)).caller.principal == "token:app"
+    for peer in "192.0.2.1:5000", "2001:db8::1:5000", "":
+        with pytest.raises(RpcError, match="use https"):
+            await context_of(broker, replace(local, peer=peer), "requests", trusts_loopback=True)
+
+
+async def test_no_schema_gets_a_subject_that_an_older_broker_cannot_list(cluster, certificate, ca):
+    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(9))])
+    async with http_client(await cluster.start_broker(pulsar_listen="127.0.0.1:0"), certificate, ca) as http:
+        for topic, status in ("ab", 200), ("a:b", 412):
+            response = await http.post(f"/admin/v2/schemas/public/default/{topic}/schema", json={"type": "STRING"})
+            assert response.status_code == status
+        assert (await http.get("/subjects")).json() == [":.pulsar:ab"]

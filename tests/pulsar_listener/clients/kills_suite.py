@@ -44,5 +44,6 @@ COMMANDS = {
 def test_no_confirmed_message_is_lost_and_keys_stay_in_order(language: str, tmp_path: Path) -> None:
     command = COMMANDS[language]()
     with Cluster(tmp_path, bookies=4, brokers=3, pulsar=True) as cluster:
-        # Spring acknowledges only the last of several messages, cumulatively. Other partitions would keep a backlog.
+        # This release of Spring acknowledges only the last of several messages, cumulatively. Other partitions keep a
+        # backlog, also on Pulsar (spring-projects/spring-pulsar#1344).
         run_with_kills(cluster, language, command, KILLS, 1 if language == "spring" else PARTITIONS)
