@@ -72,6 +72,8 @@ class ChangeFanOut:
         self._retry = partial(background.keep_running, retry_if=is_unavailable)
         """Starts work that no later event would trigger again, and retries it for as long as an outage lasts."""
         self._sweep_wanted = asyncio.Event()
+        self._awaiting_opening: set[tuple[int, str]] = set()
+        """The shards that will read a subscription's record once they are open, and so need no further notice."""
 
     def subscribe(self) -> None:
         """Registers the callbacks with the watches. Call this before the watches start."""
@@ -173,13 +175,18 @@ class ChangeFanOut:
             self._retry(partial(self._drop_cursors, topic, name), "subscription deleted")
         elif (layout := self._topics.known_layout(topic)) is not None:
             for one in layout.shards:
-                if self._served.state(one.shard_id) is ServingState.OPENING:
+                is_opening = self._served.state(one.shard_id) is ServingState.OPENING
+                if is_opening and (one.shard_id, name) not in self._awaiting_opening:
                     changed = partial(self._change_when_open, one.shard_id, name)
                     self._retry(changed, "subscription changed")
 
     async def _change_when_open(self, shard_id: int, subscription: str) -> None:
         """Applies a subscription's record to a shard that is being opened, and may have listed its subscriptions."""
-        await self._served.wait_while_busy(shard_id)
+        self._awaiting_opening.add((shard_id, subscription))
+        try:
+            await self._served.wait_while_busy(shard_id)
+        finally:
+            self._awaiting_opening.discard((shard_id, subscription))
         if (shard := self._served.get(shard_id)) is not None:
             await shard.subscription_changed(subscription)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Container
 from dataclasses import replace
+from weakref import WeakValueDictionary
 
 from magnetar.catalog.errors import (
     already_exists,
@@ -40,6 +41,18 @@ Subscription records omit this value, as the records of older releases do.
 """
 
 
+class _Amendment:
+    """Changes of a subscription's excluded shards that are written together. `stored` is the resulting record."""
+
+    def __init__(self) -> None:
+        self.is_excluded: dict[int, bool] = {}
+        self.stored: SubscriptionRecord | None = None
+
+    def applied_to(self, record: SubscriptionRecord) -> SubscriptionRecord:
+        others = [one for one in record.excluded_shards if one not in self.is_excluded]
+        return replace(record, excluded_shards=(*others, *(one for one, wanted in self.is_excluded.items() if wanted)))
+
+
 class SubscriptionRecords:
     """Reads and changes the records. `shadows` has the part that concerns replicated subscriptions."""
 
@@ -61,6 +74,8 @@ class SubscriptionRecords:
         self._now_us = now_us
         # All partitions of a topic change the same record at once, and would use up each other's attempts.
         self._amending = asyncio.Lock()
+        self._amendments = WeakValueDictionary[int, _Amendment]()
+        """The changes that wait for that lock, by subscription ID."""
 
     async def get(self, topic: str, name: str) -> SubscriptionRecord | None:
         found = await self._store.get(self._keyspace.subscription(topic, name))
@@ -85,8 +100,12 @@ class SubscriptionRecords:
             if record is not None and record == reported:
                 return record
             is_present = absent(key) if found is None else unchanged(key, found.mod_revision)
-            if await self._holds(is_present):
+            present = await compare_with_present(self._store, self._keyspace, is_present)
+            if present.succeeded:
                 return record
+            # A record that keeps changing would fail every confirmation, but a read after the transaction needs none.
+            if (read := await self._store.range(key, limit=1)).revision >= present.revision:
+                return next((decode_subscription(item.value) for item in read.items if item.key == key), None)
         raise too_many_changes("subscription", name)
 
     async def revision(self) -> int:
@@ -298,14 +317,23 @@ class SubscriptionRecords:
         return await self._update(record.topic, record.name, record.subscription_id, change)
 
     async def set_excluded(self, record: SubscriptionRecord, shard_id: int, *, is_excluded: bool) -> SubscriptionRecord:
-        """Adds a shard to `excluded_shards` or removes it. Raises the same errors as `set_type`."""
+        """Adds a shard to `excluded_shards` or removes it. Raises the same errors as `set_type`.
 
-        def change(current: SubscriptionRecord) -> SubscriptionRecord:
-            others = tuple(one for one in current.excluded_shards if one != shard_id)
-            return replace(current, excluded_shards=(*others, shard_id) if is_excluded else others)
-
-        async with self._amending:
-            return await self._update(record.topic, record.name, record.subscription_id, change)
+        Concurrent calls share one write, because every shard of the topic has to look at every version of the record.
+        """
+        number = record.subscription_id
+        amendment = self._amendments.setdefault(number, _Amendment())
+        amendment.is_excluded[shard_id] = is_excluded
+        try:
+            async with self._amending:
+                if amendment.stored is None:
+                    if self._amendments.get(number) is amendment:
+                        del self._amendments[number]
+                    amendment.stored = await self._update(record.topic, record.name, number, amendment.applied_to)
+                return amendment.stored
+        finally:
+            # After a failure, the next caller repeats the write. It must not undo a later change of this shard.
+            amendment.is_excluded.pop(shard_id, None)
 
     async def _update(
         self, topic: str, name: str, subscription_id: int, change: Callable[[SubscriptionRecord], SubscriptionRecord]
