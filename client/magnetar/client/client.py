@@ -39,7 +39,7 @@ from magnetar.client.consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 from magnetar.client.message import Message
 from magnetar.client.positions import EARLIEST, LATEST, Edge, Start
-from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression, Producer
+from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression, KeyHash, Producer
 from magnetar.client.schema import SchemaOf, SentT, ValueT
 from magnetar.client.table import TABLE_BYTES_DEFAULT, TableView
 from magnetar.client.transaction import TIMEOUT_S_MAX, Transaction
@@ -129,6 +129,7 @@ class Client(OnlyAsync):
         create: bool = True,
         schema: SchemaOf[SentT] | None = None,
         timeout: float | None = None,
+        key_hash: KeyHash | None = None,
     ) -> Producer[SentT]:
         """Creates a producer for a topic. Use it with `async with`.
 
@@ -146,6 +147,8 @@ class Client(OnlyAsync):
             schema: A Pydantic model, `Schema.avro(text)` or `Schema.json(text)`. `send` then takes model instances or
                 dicts. Entering the producer registers the schema, or raises SchemaMismatch.
             timeout: Seconds without progress after which calls fail. None uses the client's timeout.
+            key_hash: Chooses the partitions of keys as Pulsar's clients do: "pulsar-java" for the default of Java,
+                "pulsar-boost" for that of Python and C++, or "pulsar-murmur3".
 
         Returns:
             A producer that is not open yet.
@@ -166,6 +169,7 @@ class Client(OnlyAsync):
             access=access,
             create=create,
             schema=None if schema is None else SchemaWriter(schema, self.admin.schemas),
+            key_hash=key_hash,
         )
         lifetime.closer = producer.close
         return producer

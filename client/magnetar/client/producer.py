@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from array import array
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -37,6 +37,7 @@ from magnetar.client._producer.batching import (
 )
 from magnetar.client._producer.key_order import OUTAGES, KeyOrderedSend, OrderedMessage, OrderedOutcomes
 from magnetar.client._producer.outcomes import Span, SpansEnded, failure_of_call
+from magnetar.client._producer.pulsar_keys import HASHES
 from magnetar.client._producer.receipts import MessageIds, Receipt
 from magnetar.client._producer.router import Router
 from magnetar.client._producer.scheduled import ScheduledSends, due_time_us, scheduled_properties
@@ -73,7 +74,7 @@ from magnetar.wire import names
 from magnetar.wire.batch import FOR_SUBSCRIPTION
 from magnetar.wire.compression import Codec
 from magnetar.wire.idempotency import IDEMPOTENCY_KEY, fingerprint
-from magnetar.wire.slots import slot_of, slot_of_rare, slots_of
+from magnetar.wire.slots import slot_of_rare, slots_of
 
 PENDING_BYTES_DEFAULT = 64 << 20
 SEQUENCE_MAX = (1 << 62) - 1
@@ -88,6 +89,7 @@ SEND_MANY_CHUNK = 4096
 
 Compression: TypeAlias = Literal["none", "lz4", "zstd"]
 Access: TypeAlias = Literal["shared", "exclusive"]
+KeyHash: TypeAlias = Literal["pulsar-java", "pulsar-murmur3", "pulsar-boost"]
 
 _CODECS: Mapping[str, Codec] = {"none": Codec.NONE, "lz4": Codec.LZ4, "zstd": Codec.ZSTD}
 _new = object.__new__
@@ -116,6 +118,7 @@ def _with_properties(
     properties: Sequence[Mapping[str, str] | None] | None,
     event_times: Sequence[datetime | None] | None,
     first_sequence: int | None,
+    slot_of: Callable[[bytes], int],
 ) -> list[tuple[OutgoingMessage, int]]:
     """Returns each message with its cost. Raises InvalidArgument or MessageTooLarge."""
     messages: list[tuple[OutgoingMessage, int]] = []
@@ -162,14 +165,13 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         schedule_of: str = "",
         only_subscription: str | None = None,
         schema: SchemaWriter | None = None,
+        key_hash: KeyHash | None = None,
     ) -> None:
-        """Validates the options. See `Client.producer` for the public options.
+        """Validates the options, which `Client.producer` describes.
 
-        Args:
-            only_subscription: If set, only this subscription of the topic receives the messages.
-            schema: Serializes the application's values to payloads.
+        If `only_subscription` is set, only that subscription of the topic receives the messages.
         """
-        _check_options(batching, compression, access, max_pending_bytes)
+        _check_options(batching, compression, access, max_pending_bytes, key_hash)
         self.topic = full_topic(topic)
         self.name = "" if name is None else checked_name("producer", name)
         self._lifetime, self._time_slice = lifetime, lifetime.time_slice
@@ -188,6 +190,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             create=create,
             extensions=[(FOR_SUBSCRIPTION, only_subscription.encode())] if only_subscription else (),
             schedule_of=schedule_of,
+            key_hash=key_hash or "",
         )
         self._scheduled = ScheduledSends(
             self.topic,
@@ -540,7 +543,12 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             if any(cost > MESSAGE_BYTES_MAX for _, _, cost in chunks):
                 check_sizes(values, encoded)
             column = None if properties is None else property_column(properties, len(values))
-            each = _with_properties(values, encoded, column, event_times, sequence) if column or event_times else None
+            slot_of = self._router.slot_of
+            each = (
+                _with_properties(values, encoded, column, event_times, sequence, slot_of)
+                if column or event_times
+                else None
+            )
             columns = values, encoded or repeat(None), column or repeat(None)
             if self._router.refusal(zip(*columns, strict=False)) is not None:
                 await self._check_rules(list(zip(*columns, strict=False)))
@@ -561,6 +569,10 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         """Raises InvalidArgument if the topic needs a key. The message would otherwise stay in the schedule forever."""
         if key is None:
             self._router.check_rules(b"", None, None)
+        elif self._router.key_hash:  # Brokers would publish the message to the key's native partition.
+            raise InvalidArgument(
+                "a producer with a key_hash cannot schedule messages that have keys: send them when due"
+            )
 
     async def _send_valid(
         self,
@@ -712,7 +724,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         elif routes:
             key_bytes, slot, _ = self._route(key)
         else:
-            slot = slot_of(key_bytes := key_to_bytes(key))
+            slot = self._router.slot_of(key_bytes := key_to_bytes(key))
         if idempotency_key is not None:
             own = {IDEMPOTENCY_KEY: checked_idempotency_key(idempotency_key, sequence).decode()}
             pairs = own if pairs is None else pairs | own
@@ -920,9 +932,9 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         return numbers
 
     def _slots_of(self, keys: Sequence[bytes | None]) -> array[int]:
-        if None not in keys:
+        if None not in keys and not self._router.key_hash:
             return slots_of(keys)  # type: ignore[arg-type]  # there is no None
-        keyless = self._router.slot_for_keyless()
+        keyless, slot_of = self._router.slot_for_keyless(), self._router.slot_of
         return array("H", [keyless if key is None else slot_of(key) for key in keys])
 
     # --- routing ---
@@ -934,7 +946,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             route = None
         if route is None:
             key_bytes = key_to_bytes(key)
-            slot = slot_of(key_bytes)
+            slot = self._router.slot_of(key_bytes)
             route = key_bytes, slot, self._router.outbox_for(slot)
             if len(key_bytes) > MESSAGE_BYTES_MAX:
                 raise too_large(len(key_bytes))
@@ -1050,7 +1062,8 @@ class TransactionSends:
 
     def each_of(self, chunk: _Chunk) -> list[tuple[OutgoingMessage, int]]:
         """Returns the messages of a `checked_many` result one by one, each with its trace context."""
-        return [self._producer._with_context(*one) for one in _with_properties(chunk[0], chunk[1], None, None, None)]
+        each = _with_properties(chunk[0], chunk[1], None, None, None, self._producer._router.slot_of)
+        return [self._producer._with_context(*one) for one in each]
 
     def add(self, call: tuple[OutgoingMessage, int] | _Chunk) -> None:
         """Adds a result of `checked` or `checked_many`."""
@@ -1109,7 +1122,11 @@ class TransactionSends:
         return {(self._producer.topic, shard) for batch in batches for shard in batch.shards()}
 
 
-def _check_options(batching: Batching, compression: Compression, access: Access, max_pending_bytes: int) -> None:
+def _check_options(
+    batching: Batching, compression: Compression, access: Access, max_pending_bytes: int, key_hash: KeyHash | None
+) -> None:
+    if key_hash not in (None, *HASHES):
+        raise InvalidArgument(f"key_hash must be None or one of {', '.join(HASHES)} (key_hash=`{key_hash}`)")
     if not isinstance(batching, Batching):
         raise InvalidArgument(f"batching must be a Batching, such as Batching(linger=0.005) (batching=`{batching}`)")
     if compression not in _CODECS:

@@ -106,7 +106,7 @@ from magnetar.client.positions import (
     ShardPosition,
     Start,
 )
-from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression
+from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression, KeyHash
 from magnetar.client.schema import Schema, SchemaOf, SentT, ValueT, ValueT_co, ValueT_contra
 from magnetar.wire.filters import Where
 
@@ -1101,6 +1101,7 @@ class Client(_OnlyBlocking):
         create: bool = True,
         schema: SchemaOf[SentT] | None = None,
         timeout: float | None = None,
+        key_hash: KeyHash | None = None,
     ) -> Producer[SentT]:
         """Creates a producer to use in a `with` block. See `magnetar.client.Client.producer`."""
         inner = self._inner.producer(
@@ -1113,6 +1114,7 @@ class Client(_OnlyBlocking):
             create=create,
             schema=schema,
             timeout=timeout,
+            key_hash=key_hash,
         )
         return Producer(self._portal, inner)
 

@@ -243,7 +243,7 @@ class _TracedProducer(Producer[Any]):
         each: Sequence[tuple[OutgoingMessage, int]] | None,
         sequence: int | None,
     ) -> MessageIds:
-        each = each or _with_properties(values, keys, None, None, sequence)
+        each = each or _with_properties(values, keys, None, None, sequence, self._router.slot_of)
         own_links = [_links([_context_in(own)]) if own else [] for (_, _, _, own, _, _), _ in each]
         links = [link for some in own_links for link in some][:LINKS_MAX]
         kind = trace.SpanKind.CLIENT if values and all(own_links) else trace.SpanKind.PRODUCER

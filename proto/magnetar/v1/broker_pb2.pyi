@@ -33,7 +33,7 @@ LEASE_ACTION_CHECK: LeaseAction
 LEASE_ACTION_RETURN: LeaseAction
 
 class Layout(_message.Message):
-    __slots__ = ("topic", "epoch", "shards", "created_us", "requires_keys", "batch_bytes_max", "message_bytes_max", "has_partitions", "has_pulsar_keys")
+    __slots__ = ("topic", "epoch", "shards", "created_us", "requires_keys", "batch_bytes_max", "message_bytes_max", "has_partitions", "has_pulsar_keys", "partition_shards")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -43,6 +43,7 @@ class Layout(_message.Message):
     MESSAGE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     HAS_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     HAS_PULSAR_KEYS_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_SHARDS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     epoch: int
     shards: _containers.RepeatedCompositeFieldContainer[ShardLocation]
@@ -52,7 +53,8 @@ class Layout(_message.Message):
     message_bytes_max: int
     has_partitions: bool
     has_pulsar_keys: bool
-    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardLocation, _Mapping]]] = ..., created_us: _Optional[int] = ..., requires_keys: bool = ..., batch_bytes_max: _Optional[int] = ..., message_bytes_max: _Optional[int] = ..., has_partitions: bool = ..., has_pulsar_keys: bool = ...) -> None: ...
+    partition_shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardLocation, _Mapping]]] = ..., created_us: _Optional[int] = ..., requires_keys: bool = ..., batch_bytes_max: _Optional[int] = ..., message_bytes_max: _Optional[int] = ..., has_partitions: bool = ..., has_pulsar_keys: bool = ..., partition_shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ShardLocation(_message.Message):
     __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "owner")

@@ -72,6 +72,7 @@ __all__ = [
     "IDEMPOTENCY",
     "KAFKA_RECORDS",
     "KEYED",
+    "KEY_HASH",
     "KEY_TYPE",
     "MUST_UNDERSTAND",
     "NO_SEQUENCE",
@@ -136,6 +137,8 @@ IDEMPOTENCY = 14
 """Extension with a fingerprint of each message's idempotency key (see `idempotency.py`)."""
 PULSAR = 15
 """Extension with what only Pulsar's clients read (see `pulsar/extension.py`)."""
+KEY_HASH = 16
+"""Extension that names the hash by which a native producer chose the partition. The slots are folded into its shard."""
 MUST_UNDERSTAND = 0x8000
 CHUNK = 3 | MUST_UNDERSTAND
 """Extension that marks the only payload as a part of a larger message (see `pulsar/extension.py`)."""

@@ -43,7 +43,14 @@ GROWN_BYTES_MAX = 1 << 20
 _PRESENT = re.compile(b"\1+")
 _DIVIDER = bytes(PLACEHOLDERS_MAX)
 _OF_WHOLE_BATCH = frozenset(
-    {batches.SCHEMA_ID, batches.KEY_TYPE, batches.FOR_SUBSCRIPTION, batches.SCHEDULED_BY, batches.DELIVER_AT}
+    {
+        batches.SCHEMA_ID,
+        batches.KEY_TYPE,
+        batches.KEY_HASH,
+        batches.FOR_SUBSCRIPTION,
+        batches.SCHEDULED_BY,
+        batches.DELIVER_AT,
+    }
 )
 """The batch extensions that describe the batch as a whole, and so stay correct when messages are removed."""
 

@@ -27,6 +27,7 @@ from magnetar.shard.shard import ServedShard, check_tag, fenced
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import (
     BODY_BYTES_MAX,
+    KEY_HASH,
     PULSAR,
     BatchBody,
     BatchHeader,
@@ -160,7 +161,11 @@ class Publishing:
                 f"the batch is too large: send smaller messages (bytes=`{header.length}` "
                 f"uncompressed=`{header.body_size}` messages=`{header.count}` max=`{limit}`)",
             )
-        if not shard.has_native_keys and header.keyed and not extension_of(data, PULSAR):
+        if (
+            not shard.has_native_keys
+            and header.keyed
+            and not (extension_of(data, PULSAR) or extension_of(data, KEY_HASH))
+        ):
             shard.has_native_keys = True
         return None if shard.log.keeping.compaction is None else _check_keys(shard.topic, header, data)
 

@@ -30,12 +30,14 @@ from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import regroup
 from magnetar.client._producer.outcomes import Span, unawaited_in
+from magnetar.client._producer.pulsar_keys import slots_by
 from magnetar.client._producer.receipts import BatchEnded
 from magnetar.client._producer.shard_producer import ShardProducer
 from magnetar.client._producer.throttled_timeout import wait_while_throttled
 from magnetar.client._producer.topic_rules import fitted, refusal
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ProduceStream
+from magnetar.client._transport.features import PULSAR_EXTRAS, check_feature
 from magnetar.client._transport.lookup import Layout
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client._transport.rpc import BROKER_SERVICE
@@ -51,7 +53,7 @@ from magnetar.client.errors import (
 )
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
-from magnetar.wire.batch import FOR_SUBSCRIPTION
+from magnetar.wire.batch import FOR_SUBSCRIPTION, KEY_HASH
 from magnetar.wire.slots import SLOTS, slot_of
 
 NO_EPOCH = 1 << 63
@@ -86,6 +88,8 @@ class Router:
             sender overtakes them.
         failed: The batches with failed messages whose receipts were not being awaited at the time.
         awaiting: For each running `send_many` call, the messages that it has yet to await.
+        key_hash: The name of Pulsar's hash that chooses the partitions of keys, or "".
+        slot_of: Returns the slot of a key. Any thread may call it.
 
     Args:
         schedule_of: If this topic holds the scheduled messages of another topic, that topic's name. Otherwise empty.
@@ -107,13 +111,16 @@ class Router:
         schedule_of: str = "",
         extensions: Sequence[tuple[int, bytes]] = (),
         layout: Layout | None = None,
+        key_hash: str = "",
     ) -> None:
         self.producer_id = identity
         self.epoch = 0
         self.exclusive_epoch = 0
         self.name = name
         self.codec = codec
-        self.extensions = extensions
+        self.extensions = [*extensions, (KEY_HASH, key_hash.encode())] if key_hash else extensions
+        self.key_hash = key_hash
+        self.slot_of: Callable[[bytes], int] = slot_of
         self.batching = batching
         self.next_sequence = 0
         self.counted = False
@@ -162,7 +169,11 @@ class Router:
         Args:
             exclusive: Whether to fence all other producers of the topic.
         """
+        if self.key_hash:
+            await check_feature(self._cluster.brokers, PULSAR_EXTRAS, "a producer cannot have a key_hash")
         await self._find_shards()
+        if self.key_hash:
+            self.slot_of = slots_by(self.key_hash, self._layout)
         self._unlisten = self._cluster.layouts.listen(self._topic, self._adopt)
         if self.name:
             await self._register()
@@ -351,6 +362,11 @@ class Router:
         if layout.same_shards(self._layout):
             self._layout = layout
             return
+        if self.key_hash and self._row:
+            problem = f"the topic's partitions have changed, so keys belong in other ones (topic=`{self._topic}`)"
+            unconfirmed = ClusterUnavailable(f"the message may or may not be stored, because {problem}")
+            self._end(ClientClosed(f"the producer has stopped, because {problem}"), unconfirmed=unconfirmed)
+            return
         self._next = layout
         still_open = {shard.shard_id for shard in layout.shards if shard.open}
         for shard_producer in self._row:
@@ -502,11 +518,11 @@ class Router:
 
     def sends_keys(self) -> None:
         """Called for each batch that has keys."""
-        if self._layout.has_pulsar_keys and not self._has_warned_of_keys:
+        if self._layout.has_pulsar_keys and not self.key_hash and not self._has_warned_of_keys:
             self._has_warned_of_keys = True
             log.warning(
                 "Pulsar's clients also publish keys to this topic, and choose other partitions for them, so a key that "
-                "both publish loses its order: publish each key with one kind of client (topic=`%s`)",
+                "both publish loses its order: pass key_hash= with the hash that they use (topic=`%s`)",
                 self._topic,
             )
 

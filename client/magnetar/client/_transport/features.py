@@ -24,6 +24,8 @@ FILTERS = "filters"
 """The feature that lets subscriptions have filters."""
 FILTER_CHANGES = "filter-changes"
 """The feature that lets the filter of a subscription be replaced."""
+PULSAR_EXTRAS = "pulsar-extras"
+"""The feature that lets batches say that Pulsar's hashes have chosen their partition."""
 
 
 async def check_delivery(brokers: Brokers, otherwise: str) -> None:

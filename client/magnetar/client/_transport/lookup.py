@@ -87,6 +87,7 @@ class Layout:
     message_bytes_max: int = 0
     has_partitions: bool = False
     has_pulsar_keys: bool = False
+    partition_shards: tuple[int, ...] = ()
     is_stale: bool = False
 
     @classmethod
@@ -104,7 +105,7 @@ class Layout:
         )
         by_slot = tuple(sorted(shards, key=lambda shard: shard.first_slot))
         rules = layout.requires_keys, layout.batch_bytes_max, layout.message_bytes_max
-        partitioning = layout.has_partitions, layout.has_pulsar_keys
+        partitioning = layout.has_partitions, layout.has_pulsar_keys, tuple(layout.partition_shards)
         return cls(layout.topic, layout.epoch, by_slot, layout.created_us, *rules, *partitioning)
 
     def shard(self, shard_id: int) -> ShardLocation | None:

@@ -27,7 +27,7 @@ from magnetar.client.client import FROM_ENVIRONMENT
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import Message
 from magnetar.client.positions import EARLIEST, Start
-from magnetar.client.producer import PENDING_BYTES_DEFAULT, Compression
+from magnetar.client.producer import PENDING_BYTES_DEFAULT, Compression, KeyHash
 from magnetar.client.schema import SchemaLike, SchemaOf, SentT, ValueT
 
 
@@ -55,6 +55,7 @@ class SharedClient:
         max_pending_bytes: int = PENDING_BYTES_DEFAULT,
         create: bool = True,
         timeout: float | None = None,
+        key_hash: KeyHash | None = None,
     ) -> SharedProducer[SentT]:
         """Declares a producer. Equal arguments return the same object. See `magnetar.client.Client.producer`.
 
@@ -67,6 +68,7 @@ class SharedClient:
             "max_pending_bytes": max_pending_bytes,
             "create": create,
             "timeout": timeout,
+            "key_hash": key_hash,
         }
         with self._connection.lock:
             known = self._producers.setdefault(full_topic(topic), [])

@@ -140,7 +140,10 @@ ESCAPED_NAMES = "escaped-names"
 """The names of topics and subscriptions can have escaped characters, such as `%3A`."""
 
 PULSAR_EXTRAS = "pulsar-extras"
-"""Pulsar's clients publish chunks, and the metadata records their tenants, their namespaces and their use of keys."""
+"""Pulsar's clients publish chunks, and the metadata records their tenants, their namespaces and their use of keys.
+
+Native producers can use Pulsar's key hashes.
+"""
 
 FEATURE_LEVELS = {
     ELASTIC: 2,

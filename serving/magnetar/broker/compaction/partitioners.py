@@ -14,6 +14,7 @@ from magnetar.metadata.model.records import TopicRecord
 from magnetar.v1 import compaction_pb2 as pb
 from magnetar.wire.batch import (
     BODY_BYTES_MAX,
+    KEY_HASH,
     PULSAR,
     BatchBody,
     BatchHeader,
@@ -83,8 +84,8 @@ def followed_by_batch(batch: bytes | memoryview, place: pb.PartitionPlace, candi
 
 
 def _has_key_slots(batch: bytes | memoryview, header: BatchHeader) -> bool:
-    """The slots of a Pulsar client's messages are folded into the shard, so they do not show where the keys belong."""
-    return header.keyed and PULSAR not in dict(extensions(batch, header))
+    """With Pulsar's hashes, the slots are folded into the shard, so they do not show where the keys belong."""
+    return header.keyed and dict(extensions(batch, header)).keys().isdisjoint((PULSAR, KEY_HASH))
 
 
 def _has_slots(place: pb.PartitionPlace, lowest: int, highest: int) -> bool:

@@ -15,6 +15,7 @@ from magnetar.broker_api.publishing import COLUMN_BYTES_MAX
 from magnetar.catalog.companion_topics import Role
 from magnetar.catalog.errors import RETRY_AFTER_MS, NameNotFound, checked_name, topic_name
 from magnetar.catalog.geo_topics import check_claim
+from magnetar.catalog.partitions import partition_shards
 from magnetar.catalog.policy import rules_of
 from magnetar.catalog.shard_history import why_foreign
 from magnetar.catalog.topics import TopicCatalog
@@ -405,6 +406,7 @@ class Resolver:
             requires_keys=rules_of(record, self._topics.policies.known).compaction is not None,
             has_partitions=bool(record.partitions),
             has_pulsar_keys=record.has_pulsar_keys,
+            partition_shards=partition_shards(record) if record.partitions else (),
             batch_bytes_max=self._max_message_bytes,
             message_bytes_max=self._max_message_bytes + COLUMN_BYTES_MAX,
             shards=[

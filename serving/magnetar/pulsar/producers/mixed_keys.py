@@ -35,7 +35,7 @@ def key_notices(broker: BrokerApi) -> list[str]:
     topics = sorted({shard.topic for shard in broker.lookup.all_served() if shard.has_native_keys})
     return [
         f"topic {topic} gets keys from Pulsar's clients and from native ones, which choose different partitions, so a "
-        "key that both publish loses its order: publish each key with one kind of client"
+        "key that both publish loses its order: give native producers a key_hash, or use one kind of client"
         for topic in topics
         if (record := broker.topics.known_layout(topic)) is not None and record.has_pulsar_keys
     ][:NOTICES_MAX]
