@@ -88,8 +88,8 @@ class Space:
         notices = [self._overdue] if self._overdue else []
         if stuck_bytes := self._store.usage().stuck_bytes:
             notices.append(
-                "a file of the store cannot be rewritten and may be damaged, so it keeps deleted entries: restart the "
-                f"bookie after its next scrub, or drain it (bytes=`{stuck_bytes}`)"
+                "a file of the store cannot be rewritten, so it keeps deleted entries: restart the bookie if its disk "
+                f"was full; otherwise the file is damaged, so drain the bookie (bytes=`{stuck_bytes}`)"
             )
         return tuple(notices)
 

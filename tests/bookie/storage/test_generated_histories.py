@@ -15,7 +15,7 @@ import pytest
 
 from magnetar.bookie.storage import options
 from magnetar.bookie.storage.entry_store import EntryQuery, GroupWrites, LedgerMark, RewriteGoal
-from magnetar.bookie.storage.generations import extents
+from magnetar.bookie.storage.generations import extents, rewriting
 from magnetar.bookie.storage.rocksdb import RocksEntryStore
 from magnetar.wire.envelope import encode
 from testing.crash_copy import crash_copy
@@ -77,8 +77,10 @@ class History:
             self.model[ledger_id] = {}
             self.deleted_tags.append(self.tag(ledger_id))
             self.incarnations[ledger_id] += 1
-        if self.random.random() < 0.5:
+        if (chance := self.random.random()) < 0.5:
             await self.store.reclaim(ledger_ids)
+        elif chance < 0.75 and (rewriter := self.store._reclaimer._rewriter):
+            await self.store._reclaimer._run(rewriter.release_some)  # This may release only a part of a ledger.
 
     async def rewrite(self):
         """Adds, deletions and reads continue meanwhile."""
@@ -151,6 +153,7 @@ async def test_a_store_behaves_like_a_dictionary(tmp_path, monkeypatch, seed):
     history = History(tmp_path / "host", seed)
     monkeypatch.setattr(options, "generation_bytes", lambda _: history.random.choice([10_000, 100_000, 1_000_000]))
     monkeypatch.setattr(extents, "EXTENTS_MAX", history.random.choice([6, 1000]))
+    monkeypatch.setattr(rewriting, "RELEASED_RUNS_MAX", [3, 2048, 3][seed % 3])
     steps = {
         history.add: 30, history.delete: 6, history.rewrite: 4, history.flush: 3, history.kill: 2,
         history.kill_in_a_rewrite: 2, history.restart: 1, history.purge: 1, history.check: 4,

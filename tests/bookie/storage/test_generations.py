@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import time
 
 import psutil
 import pytest
 from bookie.storage.test_rocksdb_damage import flip
 
 from magnetar.bookie.space import rewrite_goal
-from magnetar.bookie.storage import options
+from magnetar.bookie.storage import options, reclaiming
 from magnetar.bookie.storage.disk import gauge_of
 from magnetar.bookie.storage.entry_store import (
     Damaged,
@@ -22,8 +23,9 @@ from magnetar.bookie.storage.entry_store import (
     StillOnDisk,
     StoreDamaged,
     StoreFailed,
+    StoreStalled,
 )
-from magnetar.bookie.storage.generations import extents
+from magnetar.bookie.storage.generations import extents, keys, rewriting
 from magnetar.bookie.storage.rocksdb import RocksEntryStore
 from magnetar.wire.envelope import encode
 from testing.crash_copy import crash_copy
@@ -94,6 +96,99 @@ async def test_a_full_store_writes_each_byte_about_twice(stores, size_bytes, led
     before = written_bytes(store)
     await write(store, range(1, ledgers + 1), range(count, 2 * count), size_bytes)
     assert 1.8 < (written_bytes(store) - before) / 20_000_000 < (2.45 if size_bytes == 200 else 2.3)
+
+
+async def test_entries_that_fill_the_blocks_of_a_memtable_badly_do_not_split_a_generation(stores, monkeypatch):
+    """Both parts of a generation would have its marker. Overlapping tables are rewritten instead of being moved."""
+    monkeypatch.setattr(options, "MEMTABLE_FULL_MIN", options.GENERATION_FULL_MAX)
+    store = await stores()
+    for entry_id in range(80):
+        await write(store, [1], [entry_id], 53_000)
+    store._writer.flush_all()
+    numbers = [number for first, last in generations_of_tables(store) for number in range(first, last + 1)]
+    assert len(numbers) == len(set(numbers)) > 2
+
+
+def generations_of_tables(store):
+    found = [(table["start_key"], table["end_key"]) for table in store._database.db.live_files()]
+    return [(keys.generation_of(a), keys.generation_of(b)) for a, b in found if len(a) == keys.ENTRY_KEY.size]
+
+
+async def test_a_striped_ledger_is_released_in_small_groups_and_with_few_tombstones(stores, tmp_path, monkeypatch):
+    monkeypatch.setattr(rewriting, "RELEASED_RUNS_MAX", 100)
+    store = await stores()
+    await write(store, [1, 2], range(0, 2000, 2), 100)
+    await commit(store, GroupWrites(deleted=[1]))
+    before = store._writer.group
+    await store.reclaim(())
+    assert store._writer.group - before >= 10
+    garbage = [run for _, run in store._writer.generations.index.garbage(0, 100)]
+    assert (len(garbage), sum(run.size_bytes for run in garbage)) == (10, 1000 * 116)
+    await store.purge(lambda: NO_GARBAGE, everything=True)
+    assert files_with(tmp_path, tag(1)) == []
+    assert (await read(store, 2, 2000))[::2] == [entry(2, n, 100) for n in range(0, 2000, 2)]
+
+
+async def test_loading_a_new_ledger_does_not_pass_the_tombstones_of_deleted_ones(stores):
+    store = await stores()
+
+    async def cpu_s_to_load(ledger_ids):
+        await write(store, ledger_ids, [0], 100)
+        began = time.process_time()
+        assert {state.last_entry for state in (await store.load(ledger_ids)).values()} == {0}
+        return time.process_time() - began
+
+    usual_s = await cpu_s_to_load(range(1, 2001))
+    await delete(store, range(1, 2001))
+    assert await cpu_s_to_load(range(3001, 5001)) < 8 * usual_s
+
+
+async def test_a_stalled_rewrite_leaves_no_tombstones_beside_later_entries(stores, monkeypatch):
+    """Their common table would overlap all newer tables of the family, and would be compacted with them."""
+    store = await stores()
+    await write(store, [1, 2, 3], range(10))
+    await delete(store, [1, 2])
+    writer, calls = store._writer, []
+
+    def stalls_after_one(build, write=writer.write_unnumbered):
+        if calls:
+            raise StoreStalled("too many memtables")
+        calls.append(write(build))
+
+    monkeypatch.setattr(rewriting, "TOMBSTONES_PER_WRITE", 1)
+    monkeypatch.setattr(writer, "write_unnumbered", stalls_after_one)
+    with pytest.raises(StoreStalled):
+        await rewrite(store)
+    writer.end_generation(changes_family=True)
+    await write(store, [4], range(10))
+    writer.flush_all()
+    newest = writer.generations.last_generations[0]
+    assert (newest, newest) in generations_of_tables(store)
+
+
+@pytest.mark.parametrize("purges", [False, True])
+async def test_a_long_pass_over_the_former_layout_lets_new_garbage_be_freed(stores, monkeypatch, purges):
+    store = await stores(allows_downgrade=True)
+    await write(store, [1, 2], range(20), 16_000)
+    store = await stores()
+    await delete(store, [1])
+    await write(store, [3], range(100))
+    former, extents_, garbage = store._writer.ledger_order, store._writer.generations.index.extents, []
+
+    def compact(key_range, compact=former.compact):
+        if not garbage:
+            store._writer.commit(GroupWrites(deleted=[3]))
+            store._reclaimer._rewriter.release_some()
+        garbage.append(extents_.garbage_bytes)
+        compact(key_range)
+
+    ranges = former.table_ranges() * 3
+    monkeypatch.setattr(former, "table_ranges", lambda above_last_level=False: [] if above_last_level else ranges)
+    monkeypatch.setattr(former, "compact", compact)
+    monkeypatch.setattr(reclaiming, "PLAN_LIFETIME_S", 0)
+    await (store.purge(lambda: NO_GARBAGE, everything=False) if purges else rewrite(store))
+    assert garbage[:2] == [100 * 1016, 0]
+    assert (former.garbage_bytes(), await is_whole(store, 2, 20, 16_000)) == (0, True)
 
 
 @pytest.mark.parametrize("size_bytes", [1000, 16_000])

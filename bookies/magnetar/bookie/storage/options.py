@@ -77,6 +77,11 @@ disk, that would stall all of their write-ahead logs at once.
 """
 GENERATION_FULL_MAX = 0.9
 """A generation ends at this fraction of a memtable at the latest, so that RocksDB never flushes a part of one."""
+ARENA_ALLOWANCE = 1.25
+"""RocksDB may let a memtable of generations grow by this factor, because it also counts the unused ends of its blocks.
+
+Entries of about 210 kB leave a fifth of each block unused.
+"""
 GENERATION_BLOCK_BYTES = 16 << 10
 UNSPLIT_BYTES = 4 << 30
 """A file size that no rewrite reaches. Each extent thus has one table, and no two tables share a blob file."""
@@ -205,7 +210,7 @@ def _generations_options(memory_bytes: int, cache: Any) -> Any:
     tables = _table_options(cache, has_filter=False)  # Only keys that the index has are looked up.
     tables.set_block_size(GENERATION_BLOCK_BYTES)
     tables.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())
-    options = _options(_wal_bytes(memory_bytes) // MEMTABLES_MAX, tables)
+    options = _options(int(_wal_bytes(memory_bytes) // MEMTABLES_MAX * ARENA_ALLOWANCE), tables)
     # A requested flush waits while it would leave room for only one more memtable.
     options.set_max_write_buffer_number(MEMTABLES_MAX + 1)
     options.set_num_levels(2)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -22,6 +23,7 @@ from magnetar.bookie.storage.generations.entries import MOVED_AT_ONCE
 from magnetar.bookie.storage.generations.extents import Step
 from magnetar.bookie.storage.generations.rewriting import Rewriter
 from magnetar.bookie.storage.io_priority import Flushes
+from magnetar.bookie.storage.ledger_order import KeyRange
 from magnetar.bookie.storage.wal_directory import empty_unused_logs, log_inodes
 
 PLAN_LIFETIME_S = 2.0
@@ -48,6 +50,8 @@ class Reclaimer:
         self._flushes = Flushes()
         self._logs_started = 0
         self._oldest_lock = asyncio.Lock()
+        self._oldest_tables: deque[KeyRange] = deque()
+        """The tables in `entries` that the current pass over that family has yet to compact."""
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="bookie-compact")
 
     def close(self) -> None:
@@ -101,10 +105,10 @@ class Reclaimer:
         if await self._rewrite_extents(goal):
             return True
         garbage_bytes = self._ledger_order.garbage_bytes()
-        if garbage_bytes <= goal.garbage_share * (file_bytes(self._ledger_order.family) - garbage_bytes):
+        allowed_bytes = goal.garbage_share * (file_bytes(self._ledger_order.family) - garbage_bytes)
+        if garbage_bytes <= allowed_bytes and not self._oldest_tables:
             return False
-        await self._rewrite_oldest(goal)
-        return self._ledger_order.garbage_bytes() < garbage_bytes
+        return await self._rewrite_oldest(goal) or self._ledger_order.garbage_bytes() < garbage_bytes
 
     async def _rewrite_extents(self, goal: RewriteGoal) -> bool:
         """Runs the first steps of a plan. Returns whether there were any."""
@@ -118,18 +122,28 @@ class Reclaimer:
                 break
         return bool(steps)
 
-    async def _rewrite_oldest(self, goal: RewriteGoal) -> None:
-        """Rewrites as many of the oldest blob files in `entries` as fit, by compacting one table at a time."""
-        former = self._ledger_order
+    async def _rewrite_oldest(self, goal: RewriteGoal) -> bool:
+        """Begins or continues a pass over `entries`. Returns whether the pass is unfinished.
+
+        A pass rewrites as many of the oldest blob files as fit, by compacting one table at a time. It can take hours,
+        so each call does only a part of it. Otherwise the garbage in generations could fill the disk meanwhile.
+        """
+        former, tables = self._ledger_order, self._oldest_tables
         if goal.room_bytes < OLDEST_ROOM_BYTES_MIN:
-            return
+            return False
         async with self._oldest_lock:
+            if not tables:
+                tables += await self._run(former.table_ranges)
             await self._run(former.rewrite_oldest, min(OLDEST_SHARE, goal.room_bytes / file_bytes(former.family)))
+            deadline = time.monotonic() + PLAN_LIFETIME_S
             try:
-                for keys in await self._run(former.table_ranges):
-                    await self._paced(goal, former.compact, keys)
+                while tables:
+                    await self._paced(goal, former.compact, tables.popleft())
+                    if time.monotonic() > deadline:
+                        break
             finally:
                 await self._run(former.rewrite_oldest, 0.0)
+            return bool(tables)
 
     async def purge(self, goal: Callable[[], RewriteGoal], *, everything: bool) -> None:
         await self.reclaim(())
@@ -158,11 +172,13 @@ class Reclaimer:
         await self._run(self._with_urgent_flushes, flush, former.family)
         for keys in await self._run(lambda: former.table_ranges(above_last_level=True)):
             await self._paced(goal(), former.compact, keys)
+            await self._rewrite_extents(goal())
         before = await self._run(former.blob_files)
         for _ in range(PURGE_PASSES_MAX):
             if not former.garbage_bytes() or before.isdisjoint(await self._run(former.blob_files)):
                 return
-            await self._rewrite_oldest(goal())
+            while await self._rewrite_oldest(goal()):
+                await self._rewrite_extents(goal())
         raise _no_room()
 
     async def _purge_logs(self) -> None:

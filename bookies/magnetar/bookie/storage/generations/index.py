@@ -3,21 +3,22 @@
 The index changes only as a part of a commit group, in two phases. A `Change` first adds records to the group's write
 batch, and alters nothing in memory, because RocksDB may refuse the batch. `RunIndex.apply` follows the write.
 
-A ledger can have tens of thousands of runs, and no add should wait for them. Deleting a ledger therefore stores one
-record, which hides its runs at once. A later group *releases* the ledger, which means that it records the runs as
-garbage. If the ledger is copied back earlier, the group with its first new entry releases it. The new entries are in
-newer generations, so removing the garbage never affects them.
+A striped ledger can have millions of runs, and no add should wait for them. Deleting a ledger therefore stores one
+record, which hides its runs at once. Later groups *release* the ledger, which means that they record the runs as
+garbage. If the ledger is copied back earlier, the group with its first new entry releases the rest. The new entries are
+in newer generations, so removing the garbage never affects them, even if it spans the gaps between runs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import Any
 
 from magnetar.bookie.storage.families import records
 from magnetar.bookie.storage.generations import keys
 from magnetar.bookie.storage.generations.extents import Extent, Extents
-from magnetar.bookie.storage.generations.runs import OpenRuns, Run, split
+from magnetar.bookie.storage.generations.runs import OpenRuns, Run, spanning, split
 from magnetar.runtime.clock import wall_clock_us
 
 
@@ -50,10 +51,11 @@ class RunIndex:
         if ledger_id in self.deleted:
             return None
         iterator = self.family.iter()
+        # A new ledger has no runs yet. Seeking backwards from it would pass the tombstones of all released ledgers.
+        if not any(records(iterator, keys.run_key(ledger_id, 0), keys.run_key(ledger_id + 1, 0))):
+            return None
         iterator.seek_for_prev(keys.run_key(ledger_id, keys.ID_MAX))
         iterator.status()
-        if not iterator.valid() or iterator.key() < keys.run_key(ledger_id, 0):
-            return None
         return keys.decode_run(iterator.key(), iterator.value()).last
 
     def garbage(self, first: int, last: int) -> Iterator[tuple[int, Run]]:
@@ -105,17 +107,20 @@ class Change:
         self.deleted.add(ledger_id)
         self._batch.put(keys.deleted_key(ledger_id), b"", self._handle)
 
-    def release(self, ledger_id: int) -> int:
-        """Records the runs of a deleted ledger as garbage, and returns their number."""
+    def release(self, ledger_id: int, runs_max: int | None = None) -> int:
+        """Records the first runs of a deleted ledger as garbage, or all of them, and returns their number."""
         if ledger_id in self.released:
             return 0
-        runs = _runs(self._iterator, ledger_id, 0, keys.ID_MAX)
-        for run in runs:
+        stored = records(self._iterator, keys.run_key(ledger_id, 0), keys.run_key(ledger_id + 1, 0))
+        runs = [keys.decode_run(key, value) for key, value in islice(stored, runs_max)]
+        for run in spanning(runs):
             self._discard(ledger_id, run)
         if runs:
-            self._batch.delete_range(keys.run_key(ledger_id, 0), keys.run_key(ledger_id + 1, 0), self._handle)
-        self._batch.delete(keys.deleted_key(ledger_id), self._handle)
-        self.released.add(ledger_id)
+            start, last = keys.run_key(ledger_id, runs[0].last), keys.run_key(ledger_id, runs[-1].last)
+            self._batch.delete_range(start, last + b"\0", self._handle)
+        if len(runs) != runs_max:
+            self._batch.delete(keys.deleted_key(ledger_id), self._handle)
+            self.released.add(ledger_id)
         return len(runs)
 
     def rewritten(self, step: Sequence[Extent], *, is_empty: bool) -> None:

@@ -32,7 +32,7 @@ from magnetar.bookie.storage.generations.keys import ENTRY_FAMILIES, ENTRY_KEY, 
 from magnetar.bookie.storage.generations.runs import family_of
 
 RELEASED_RUNS_MAX = 2048
-"""A group releases further ledgers only while it has fewer runs than this, because adds wait for it."""
+"""A group releases at most this many runs, because adds wait for it."""
 TOMBSTONES_PER_WRITE = 2048
 """Writing a batch blocks the interpreter, for a few milliseconds at this size."""
 
@@ -95,7 +95,7 @@ class Rewriter:
         def release(change: Change) -> None:
             runs = 0
             for ledger_id in islice(self._index.deleted, RELEASED_RUNS_MAX):
-                if (runs := runs + change.release(ledger_id)) >= RELEASED_RUNS_MAX:
+                if (runs := runs + change.release(ledger_id, RELEASED_RUNS_MAX - runs)) >= RELEASED_RUNS_MAX:
                     break
 
         if not self._index.deleted:
@@ -132,9 +132,11 @@ class Rewriter:
         family = entries.families[number]
         self._deactivate(number)
         tables = level_0_tables(family)
-        self._write_tombstones(step)
-        flush(family)
-        entries.move(first, last)
+        try:
+            self._write_tombstones(step)
+        finally:  # After a stall, the first tombstones would otherwise share their memtable with later entries.
+            flush(family)
+            entries.move(first, last)
         if level_0_tables(family) > tables:
             raise StoreFailed("a file cannot be rewritten: it may be damaged, and RocksDB's file LOG has the details")
         is_empty = not any(extent.live_bytes for extent in step) and last < entries.last_generations[number]

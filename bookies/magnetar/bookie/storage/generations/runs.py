@@ -9,8 +9,9 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from operator import attrgetter
 
 FAMILY_BIT = 1 << 31
@@ -57,6 +58,13 @@ def split(old: Run, newer: Sequence[Run]) -> tuple[list[Run], list[Run]]:
     if start <= old.last:
         kept.append(old.part(start, old.last))
     return kept, replaced
+
+
+def spanning(runs: Iterable[Run]) -> Iterator[Run]:
+    """Joins those of a ledger's sorted runs that follow each other in one generation, regardless of gaps."""
+    for generation, grouped in groupby(runs, key=attrgetter("generation")):
+        some = list(grouped)
+        yield Run(some[0].first, some[-1].last, generation, sum(run.size_bytes for run in some))
 
 
 class OpenRuns:
