@@ -192,10 +192,12 @@ class RocksEntryStore:
             self._prepare_next_start()
         # RocksDB's lock is released when the last reference to a column family is dropped, not by close().
         del self._reclaimer, self._reader, self._writer
-        self._database.close()
-        flushes.set_urgent(False)
-        self._side_file.close()
-        self._wal.close()
+        try:
+            self._database.close()
+        finally:  # RocksDB reports an earlier failure again.
+            flushes.set_urgent(False)
+            self._side_file.close()
+            self._wal.close()
 
     def _prepare_next_start(self) -> None:
         """Indexes the current generation, so that the next start need not read it, and flushes a separate log."""
