@@ -8,10 +8,14 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from magnetar.bookie.metadata_copy.rebuilding import Options, Sources, rebuild
+from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.client import LATEST, Client
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from testing.broker_world import PATIENCE_S, eventually
+from testing.faulty_store import FaultyStore
+from testing.memory_store import MemoryStore
 from testing.tier_world import Tiered
 
 
@@ -47,6 +51,21 @@ class Undoable(Tiered):
         tier = replace(self.settings)
         self.broker = await self.start_broker(tier_settings=tier, trim_interval_s=0.02, **settings)
         self.client = await Client(self.broker.address, timeout=PATIENCE_S).__aenter__()
+
+    async def rebuild(self, **options):
+        """Loses the metadata store, rebuilds it from the bookies' copies, and starts all servers again."""
+        await self.moment()
+        await self.client.__aexit__(None, None, None)
+        await self.kill(self.broker)
+        await self.stop()
+        names, self.bookies, self._directories = list(self.bookies), {}, []
+        self.store = FaultyStore(MemoryStore())
+        sources = Sources(names, lambda name: CopyService(name, self.copies[name]), lambda _: "")
+        await rebuild(self.store, sources, Options(has_servers=False, **options), now_us=self.now_us())
+        for name in names:
+            await self.start_bookie(name)
+        await self.moment()
+        await self.new_broker()
 
     async def moment(self):
         """Returns a time after all earlier changes, and before all later ones."""

@@ -329,6 +329,30 @@ async def test_a_wrong_time_is_explained(cluster):
         await topics.restore("t", at)
 
 
+async def test_a_time_before_an_exact_rebuild_is_restored(cluster):
+    at = await with_backlog(cluster)
+    async with cluster.client.producer("t") as producer:
+        await (await begun(cluster.client, producer, b"-1"))("abort")
+    await cluster.admin.subscriptions.seek("t", "s", LATEST)
+    for number in (20, 21):
+        await cluster.rebuild()
+        await cluster.send("t", [number])
+        await cluster.collect()
+    assert (await cluster.admin.topics.restore("t", at, as_topic="u")).problems == ()
+    await cluster.send("u", [22])
+    assert await cluster.backlog("u", "s", 18) == list(range(5, 23))
+
+
+async def test_a_time_before_reused_offsets_is_refused_and_beyond_the_reach(cluster):
+    at = await with_backlog(cluster)
+    cluster.ahead_us = 3600 * 1_000_000
+    await cluster.rebuild(at_us=int(at.timestamp() * 1e6))
+    with pytest.raises(OrderRefused, match="used twice"):
+        await cluster.admin.topics.restore("t", at, as_topic="u")
+    await eventually(lambda: all(one._registered.history_from_us for one in cluster.bookies.values()))
+    assert 0 < (await cluster.admin.cluster.undo_window()).reach_s < 60
+
+
 async def test_the_suggested_time_finds_what_was_created_a_moment_ago(cluster):
     await cluster.admin.topics.create("t")
     await cluster.admin.subscriptions.create("t", "s", type="queue")
@@ -398,7 +422,10 @@ async def test_a_random_history_is_restored_as_a_model_says(cluster, seed):
     model = Model(cluster, seed)
     await model.run(10)
     at, waiting, first = await cluster.moment(), set(model.waiting), model.next
-    await model.run(14)
+    await model.run(7)
+    if seed % 3 == 1:
+        await cluster.rebuild()
+    await model.run(7)
     if seed % 2:
         await cluster.admin.topics.delete("t")
     await cluster.collect()

@@ -67,6 +67,7 @@ from magnetar.metadata.model.records import (
     Restored,
     TopicPurpose,
 )
+from magnetar.metadata.model.undo import decode_undo, encode_undo
 from magnetar.metadata.store import (
     OPERATIONS_MAX,
     TXN_BYTES_MAX,
@@ -339,6 +340,10 @@ async def _fill(
                 # a later revision than the group's subscriptions. Those come earlier in the file.
                 await filling.flush()
                 has_topics = True
+            if key == keyspace.undo() and not contents.is_exact:
+                # Offsets are reused from now on, so no topic can be restored to an earlier time.
+                with suppress(DamagedRecord):
+                    value = encode_undo(replace(decode_undo(value), since_us=now_us))
             if key in of_restores:
                 of_restores[key] = value
             elif key not in contents.early and key != keyspace.tier():

@@ -23,7 +23,7 @@ class UndoSettings:
     Attributes:
         period_s: How long bookies keep deleted ledgers while they have the space.
         disk_share: The fraction of a disk that these ledgers may fill.
-        since_us: When undo was last turned on, or 0 if it has been on since the cluster was created.
+        since_us: When undo was last turned on or old metadata was restored, or 0 if neither has happened.
     """
 
     period_s: int = 24 * 3600

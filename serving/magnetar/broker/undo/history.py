@@ -96,10 +96,8 @@ class History:
         pages = await self._read(self._keyspace.pages_prefix(shard_id), at_us, decode_page)
         if (past := shard_past(versions, pages.values(), at_us)) is None:
             raise operation_refused(f"the history has no record of a shard: choose a later time (shard=`{shard_id}`)")
-        if past.last.lost_ends != past.then.lost_ends:
-            changed_us = max(
-                one.time_us for one in versions if one.record and one.record.lost_ends < past.last.lost_ends
-            )
+        if (reuses := past.last.offset_reuses) != past.then.offset_reuses:
+            changed_us = max(one.time_us for one in versions if one.record and one.record.offset_reuses != reuses)
             after_us = min(one.time_us for one in versions if one.time_us > changed_us or one is versions[-1])
             raise operation_refused(
                 "offsets may have been used twice since that time, because a loss was accepted or the metadata was "
