@@ -166,3 +166,17 @@ def test_apply_reports_what_a_listed_principal_keeps_beyond_the_file(cli: Any) -
         assert f"narrow/x/*: {kept} is not in the file, but stays" in shown
         assert "unrelated" not in shown
     assert "stays" not in cli.run("apply", "-", "--prune-grants", "narrow", input=file).err
+
+
+def test_apply_warns_of_a_revocation_that_no_bookie_has_copied(magnetar: Any, tmp_path: Path) -> None:
+    (copy := tmp_path / "bookie0" / "metadata-copy").mkdir(parents=True)
+    (copy / "CURRENT").write_text("The copy is damaged.")
+    copy.with_suffix(".discarded").write_text("This file keeps the bookie from replacing it.")
+    server = magnetar.start(*ARGUMENTS, tmp_path, "--bookies", 1)
+    try:
+        cli = type(magnetar)(json.loads(server.process.stdout.readline())["server"])
+        cli.call("access", "grant", "token:nia", "consume", "narrow/x/*")
+        applied = cli.run("apply", "-", "--prune-grants", "narrow", input=b'{"grants": []}')
+        assert (applied.code, "warning: the change is in effect, but too few bookies" in applied.err) == (0, True)
+    finally:
+        server.end()

@@ -252,3 +252,18 @@ async def test_grants_and_tokens_are_listed_and_revoked(browser: httpx.AsyncClie
     assert [one.topics for one in await access.list()] == ["shop/us/*"]
     await change(browser, f"/access/tokens/{token.id}/change/revoke", typed=token.id)
     assert await access.tokens.list() == []
+
+
+async def test_a_revocation_that_bookies_have_not_copied_shows_its_warning(
+    browser: httpx.AsyncClient, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def not_copied(_store: object) -> str:
+        return "too few bookies have copied it"
+
+    token = await client.admin.access.tokens.create("ann", expires=timedelta(days=1))
+    await client.admin.access.grant("token:ann", "shop/*/*", "consume")
+    monkeypatch.setattr("magnetar.broker.admin.access.access_warning", not_copied)
+    grant = {"principal": "token:ann", "actions": "consume", "topics": "shop/*/*"}
+    for path, values in (("change/revoke", grant), (f"tokens/{token.id}/change/revoke", {"typed": token.id})):
+        planned, done = await change(browser, f"/access/{path}", **values)
+        assert ("too few bookies" in planned, "too few bookies" in done) == (False, True)

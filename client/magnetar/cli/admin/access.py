@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
@@ -110,24 +109,21 @@ def revoke(
             principal, topics, actions or (), subscriptions=subscription, dry_run=dry_run
         )
 
-    with _showing_warnings():
+    with showing_warnings():
         _show_grants(run_with_client(server, timeout, body), principal, dry_run, output)
 
 
-class _Warnings(logging.Handler):
-    def emit(self, record: logging.LogRecord) -> None:
-        note(f"magnetar: warning: {record.getMessage()}")
-
-
 @contextmanager
-def _showing_warnings() -> Iterator[None]:
-    """Prints the warnings that the client logs if a change could be lost with the metadata store."""
-    log, handler = logging.getLogger("magnetar.client.access"), _Warnings()
-    log.addHandler(handler)
-    try:
-        yield
-    finally:
-        log.removeHandler(handler)
+def showing_warnings() -> Iterator[None]:
+    """Prints the warnings that a change could be lost with the metadata store."""
+    from magnetar.client._admin.access import collecting_warnings
+
+    with collecting_warnings() as warnings:
+        try:
+            yield
+        finally:
+            for warning in warnings:
+                note(f"magnetar: warning: {warning}")
 
 
 def _show_grants(grants: list[AccessGrant], principal: str, dry_run: bool, output: Output) -> None:
@@ -234,7 +230,7 @@ def mode(
     async def body(client: Client) -> AccessStatus:
         return await client.admin.access.mode(None if mode is None else mode.value, dry_run=dry_run)
 
-    with _showing_warnings():
+    with showing_warnings():
         status = run_with_client(server, timeout, body)
     if output is Output.json:
         emit_json({**plain(status), "dry_run": dry_run})
@@ -296,7 +292,7 @@ def revoke_token(
     async def body(client: Client) -> AccessToken:
         return await client.admin.access.tokens.revoke(id, dry_run=dry_run)
 
-    with _showing_warnings():
+    with showing_warnings():
         revoked = run_with_client(server, timeout, body)
     if output is Output.json:
         emit_json({**plain(revoked), "dry_run": dry_run})

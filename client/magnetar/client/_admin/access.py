@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Literal, TypeAlias, get_args
@@ -293,9 +295,26 @@ class AccessControl(AdminCalls):
         return AccessStatus(_name_of(_MODES, response.mode), tuple(response.obstacles))
 
 
+_WARNINGS: ContextVar[list[str] | None] = ContextVar("access_warnings", default=None)
+
+
+@contextmanager
+def collecting_warnings() -> Iterator[list[str]]:
+    """Provides a list that receives the warnings of this task's changes, which are otherwise only logged."""
+    warnings: list[str] = []
+    token = _WARNINGS.set(warnings)
+    try:
+        yield warnings
+    finally:
+        _WARNINGS.reset(token)
+
+
 def _warn(warning: str) -> None:
-    if warning:
-        logging.getLogger("magnetar.client.access").warning(warning)
+    if not warning:
+        return
+    logging.getLogger("magnetar.client.access").warning(warning)
+    if (collected := _WARNINGS.get()) is not None and warning not in collected:
+        collected.append(warning)
 
 
 def _action(name: str) -> access_pb2.Action:

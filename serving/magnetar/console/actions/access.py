@@ -6,8 +6,8 @@ from functools import partial
 from typing import cast
 
 from magnetar.client import AccessGrant, Client
-from magnetar.client._admin.access import AccessAction
-from magnetar.console.actions.action import Changes, Outcome, PageChange
+from magnetar.client._admin.access import AccessAction, collecting_warnings
+from magnetar.console.actions.action import Changes, Outcome, PageChange, notes
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import (
     Cell,
@@ -44,11 +44,13 @@ def grant_changes(client: Client) -> Changes:
         if not (principal and actions and topics and subscriptions):  # To `revoke`, an empty value means "all".
             raise ValueError("fill in the principal, the permissions, the topics and the subscriptions")
         change = client.admin.access.grant if verb == "grant" else client.admin.access.revoke
-        grants = await change(principal, topics, actions, subscriptions=subscriptions, dry_run=dry_run)
+        with collecting_warnings() as warnings:
+            grants = await change(principal, topics, actions, subscriptions=subscriptions, dry_run=dry_run)
         return Outcome(
             f"{principal} {'would have' if dry_run else 'now has'} {number_of(len(grants), 'grant')}",
             f"{verb.capitalize()} permissions",
             [Section("", GRANT_COLUMNS, [grant_cells(one) for one in grants])] if grants else [],
+            notes(warnings),
             command=command("access", verb, principal, ",".join(actions), topics, "--subscription", subscriptions),
         )
 
@@ -60,8 +62,9 @@ def grant_changes(client: Client) -> Changes:
 
 def token_changes(client: Client, id: str) -> Changes:
     async def revoke(_values: Values, dry_run: bool) -> Outcome:
-        token = await client.admin.access.tokens.revoke(id, dry_run=dry_run)
+        with collecting_warnings() as warnings:
+            token = await client.admin.access.tokens.revoke(id, dry_run=dry_run)
         text = f"This token of {token.name} {'would be' if dry_run else 'was'} revoked, which disconnects its clients"
-        return Outcome(text, "Revoke token", command=command("access", "token", "revoke", id))
+        return Outcome(text, "Revoke token", remarks=notes(warnings), command=command("access", "token", "revoke", id))
 
     return {"revoke": PageChange(f"Revoke token {id}", revoke, _BACK, typed=id)}

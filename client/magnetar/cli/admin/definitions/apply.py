@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from magnetar.cli.admin.access import showing_warnings
 from magnetar.cli.admin.definitions.progress import showing_progress
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
@@ -70,7 +71,7 @@ def apply(
         if plan.drops_messages and not yes:
             _confirm(plan, can_ask=file != "-" and output is Output.table)
         undo = UndoHint(None, output, not plan.drops_messages)
-        with showing_progress("applying") as show:
+        with showing_warnings(), showing_progress("applying") as show:
 
             async def body(client: Client) -> None:
                 await undo.prepare(client)
