@@ -249,8 +249,8 @@ class Collector:
         found = await self._metadata.get(key)
         if found is None or decode_text(found.value) != self._instance_id:
             raise ForeignStore(
-                "the metadata of this bookie's cluster is gone: stop all servers, and restore it with `magnetar "
-                f"cluster restore` (cluster=`{self._keyspace.cluster}`)"
+                "the metadata of this bookie's cluster is gone: rebuild it with `magnetar cluster restore "
+                f"--from-bookies` (cluster=`{self._keyspace.cluster}`)"
             )
         return unchanged(key, found.mod_revision)
 

@@ -176,7 +176,9 @@ class Watermark:
             seen = _on_disk(self._entries)
             instance, restore, stored = found = [await self._metadata.get(key) for key in keys]
             if instance is None or decode_text(instance.value) != self._cookie.instance_id:
-                raise ForeignStore("the metadata of this bookie's cluster is gone: run `magnetar cluster restore`")
+                raise ForeignStore(
+                    "the metadata of this bookie's cluster is gone: run `magnetar cluster restore --from-bookies`"
+                )
             conditions = [unchanged(key, one.mod_revision if one else 0) for key, one in zip(keys, found, strict=True)]
             number, restore_id = decode_counter(stored.value) if stored else 0, restore.value if restore else b""
             if not seen.is_ahead_of(number, restore_id):

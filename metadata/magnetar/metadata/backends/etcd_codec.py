@@ -88,8 +88,8 @@ class StoreIdentity:
             self.has_rejected = True
             raise BadResponse(
                 "the server's revision is lower than one that it reported earlier: if etcd was restored from a "
-                "snapshot, stop all bookies and brokers, and use `magnetar cluster restore`: "
-                f"revision=`{header.revision}` seen=`{asked_at}`"
+                "snapshot, stop it, empty its directories, start it, and run `magnetar cluster restore "
+                f"--from-bookies`: revision=`{header.revision}` seen=`{asked_at}`"
             )
         self.revision = max(self.revision, header.revision)
 

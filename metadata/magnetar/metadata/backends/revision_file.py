@@ -52,8 +52,9 @@ class RevisionFile:
         if durable > revision and data == _encode(cluster_id, durable):
             raise MetadataError(
                 f"the metadata database has lost confirmed changes, because {self._log.name} was missing or damaged: "
-                f"restore a backup into an empty directory, or delete {self._path} to accept the loss of the newest "
-                f"topics and messages (revision=`{revision}` expected=`{durable}`)"
+                "move the database away and run `magnetar cluster restore` with --from-bookies or a backup, or delete "
+                f"{self._path} to accept the loss of the newest topics and messages "
+                f"(revision=`{revision}` expected=`{durable}`)"
             )
 
     def write(self, cluster_id: int, revision: int) -> None:

@@ -171,7 +171,10 @@ class Tables:
         execute(f"PRAGMA journal_size_limit = {WAL_BYTES_MAX}")
         damage = execute("PRAGMA quick_check(1)").fetchone()[0]
         if damage != "ok":
-            raise MetadataError(f"the database is damaged: restore a backup: check=`{damage}`")
+            raise MetadataError(
+                "the database is damaged: move it away, and run `magnetar cluster restore` with --from-bookies or a "
+                f"backup: check=`{damage}`"
+            )
         self._sync_log()
 
     def _sync_log(self) -> None:
