@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from magnetar.text.format import human_bytes, human_seconds
-from magnetar.wire.names import SCHEDULE_SUBSCRIPTION, SCHEDULE_SUFFIX
+from magnetar.wire.names import SCHEDULE_SUBSCRIPTION, SCHEDULE_SUFFIX, restored_name
 
 if TYPE_CHECKING:
     from magnetar.client import UndoWindow
@@ -23,7 +23,8 @@ def topic_to_restore(topic: str, subscription: str) -> str:
 
 def undo_command(topic: str, at: datetime, *, is_deleted: bool = False) -> str:
     """Returns the command that undoes the changes since a time. Names of topics need no quotes in a shell."""
-    return f"magnetar topics restore {topic} --at {time_text(at)}" + ("" if is_deleted else f" --as {topic}-restored")
+    target = "" if is_deleted else f" --as {restored_name(topic)}"
+    return f"magnetar topics restore {topic} --at {time_text(at)}{target}"
 
 
 def reach_text(window: UndoWindow) -> str:

@@ -129,6 +129,11 @@ class TopicName:
         return f"{self.tenant}/{self.namespace}/{self.topic}"
 
 
+def restored_name(topic: str) -> str:
+    """Returns the name that commands and the console suggest for a restored copy of the topic."""
+    return f"{topic}-restored"
+
+
 def schedule_of(topic: str) -> str:
     """Returns the name of the topic that holds this topic's scheduled messages until they are due."""
     return topic + SCHEDULE_SUFFIX

@@ -174,6 +174,14 @@ async def test_an_erasure_empties_the_archive_and_names_dead_letters(cluster):
     assert state.copies == ("public/default/failed has the topic's dead letters: erase it too",)
 
 
+async def test_an_erasure_names_the_copy_that_an_undo_has_left(cluster):
+    await cluster.send("t", [1])
+    await cluster.admin.topics.restore("t", await cluster.moment(), as_topic="t-restored")
+    await cluster.admin.topics.erase("t", wait=False)
+    [copy] = (await erased(cluster, "t")).copies
+    assert copy.startswith("public/default/t-restored may be a restored copy")
+
+
 async def test_the_policy_erases_trimmed_messages_and_the_deleted_topic(cluster, monkeypatch):
     purged = asyncio.Event()
     eraser = cluster.bookies["bookie0"].deleted.eraser

@@ -54,6 +54,14 @@ def test_the_printed_line_undoes_a_command(cluster, mistake):
     assert "reaches back" in cluster.call("cluster", "health").out
 
 
+def test_the_printed_line_undoes_a_first_subscription_that_skips_messages(cluster):
+    cluster.call("produce", "unread", "-m", "one", "-m", "two")
+    created = cluster.call("subscriptions", "create", "unread", "look", "--from", "latest")
+    undo = created.err.partition("to undo this, run: magnetar ")[2].splitlines()[0].split()
+    restored = json.loads(cluster.call(*undo, "--output", "json").out)
+    assert (restored["messages"], restored["subscriptions"]) == (2, [])
+
+
 def files_with(folder, text):
     """Leaves out the metadata store, whose own history an erasure does not cover."""
     found = []

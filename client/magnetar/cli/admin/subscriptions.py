@@ -61,11 +61,13 @@ def create(
 ) -> None:
     """Creates a subscription, so that the topic retains messages for consumers that have not started yet."""
     position, conditions = parse_position(start, message_ids=False), parse_where(where)
+    undo = UndoHint(topic, output, dry_run)
 
     async def body(client: Client) -> None:
         from magnetar.client._core.names import checked_name
 
-        await warn_of_first_subscription(client, topic, position, conditions)
+        if await warn_of_first_subscription(client, topic, position, conditions):
+            await undo.prepare(client)
         if not dry_run:
             await client.admin.subscriptions.create(
                 topic, subscription, type=type.value if type else None, start=position, where=dict(conditions)
@@ -78,6 +80,7 @@ def create(
         emit_json({"topic": topic, "subscription": subscription, "type": type, "dry_run": dry_run})
     else:
         note(f"subscription {subscription} of {topic} {'would be' if dry_run else 'is'} created")
+        undo.show()
 
 
 @app.command("list")

@@ -13,23 +13,25 @@ if TYPE_CHECKING:
     from magnetar.wire.filters import Filter
 
 
-async def warn_of_first_subscription(client: Client, topic: str, start: Position, where: Filter) -> None:
-    """Warns if a subscription that is about to be created ends the retention of the messages that it skips."""
+async def warn_of_first_subscription(client: Client, topic: str, start: Position, where: Filter) -> bool:
+    """Warns, and returns true, if a subscription that is about to be created lets the messages that it skips go."""
     from magnetar.client import EARLIEST, MagnetarError
     from magnetar.client._admin.definitions.drops import drops_once_subscribed, has_messages
     from magnetar.client._admin.definitions.keys import values_of
 
     if start == EARLIEST and not where:
-        return
+        return False
     with suppress(MagnetarError):  # The command may work without these calls, for example on an older broker.
         found = await client.admin.topics.describe(topic, open_only=True)
         if found.subscriptions or not has_messages(found):
-            return
+            return False
         if drops_once_subscribed(values_of(await client.admin.topics.policy(topic))):
             note(
                 f"warning: {topic} can delete the messages that its first subscription skips, within seconds; "
                 f"`magnetar topics policy {topic} --retention 7d` keeps those that it still has"
             )
+            return True
+    return False
 
 
 async def warn_of_policy(

@@ -25,6 +25,7 @@ from magnetar.metadata.store import Delete, MetadataError, MetadataStore, Put, u
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.tier.store import StoreError
 from magnetar.v1.undo_pb2 import DescribeErasureResponse
+from magnetar.wire.names import restored_name
 
 REMEMBERED_US = 7 * 24 * 3600 * 1_000_000
 """A finished erasure is forgotten after this time, when the next one is requested."""
@@ -122,6 +123,8 @@ class Erasures:
         async for other in self._topics.all():
             if other.purpose is TopicPurpose.DEAD_LETTERS and other.source == topic and len(found) < COPIES_MAX:
                 found.append(f"{other.topic} has the topic's dead letters: erase it too")
+            elif other.topic == restored_name(topic):
+                found.append(f"{other.topic} may be a restored copy of the topic: erase it too")
         return found
 
     async def _bookies(self) -> set[str]:

@@ -16,6 +16,7 @@ from magnetar.console.widgets.page import Cell, Section, change_path, command, r
 from magnetar.text.format import human_bytes, number_of
 from magnetar.text.position import parse_time
 from magnetar.text.undo import time_text
+from magnetar.wire.names import restored_name
 
 WAIT_S = 5.0
 """How long the page waits for a restore. The restore then continues for as long as the console runs."""
@@ -26,7 +27,7 @@ _PROGRESS = "Progress of restores", change_path("/topics", "restores")
 
 def _restore_path(topic: str, at: datetime, *, is_deleted: bool) -> str:
     """Returns the URL of the form that restores a topic."""
-    values = {"topic": short(topic), "at": time_text(at), "as": None if is_deleted else f"{short(topic)}-restored"}
+    values = {"topic": short(topic), "at": time_text(at), "as": None if is_deleted else restored_name(short(topic))}
     return f"{change_path('/topics', 'restore')}?{urlencode({name: value for name, value in values.items() if value})}"
 
 
