@@ -30,6 +30,7 @@ FILES = {
         "deploy/*",
         "console/test_in_a_browser.py",
         "pipelines/sinks/test_full_sinks.py",
+        "pipelines/mirror/test_changed_sources.py",
         "pipelines/mirror/test_giving_way.py",
         "pipelines/mirror/test_m*",
         "pipelines/mirror/test_selection.py",

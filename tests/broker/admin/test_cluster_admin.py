@@ -127,7 +127,8 @@ async def test_a_topic_is_deleted_by_any_broker_though_others_serve_its_shards(c
     assert (response.shards, response.messages) == (12, MESSAGES * 3)
     left = await cluster.store.range(KEYSPACE.root)
     kinds = {item.key.removeprefix(KEYSPACE.root).split("/")[0] for item in left.items}
-    assert kinds <= {"ids", "balancing", "brokers", "bookies", "cookies", "elections", "instance", "isolation", "level"}
+    of_servers = {"brokers", "bookies", "cookies", "elections"}
+    assert kinds <= of_servers | {"ids", "balancing", "instance", "isolation", "level", "undo"}
     assert [len(broker.served) for broker in topic.brokers.values()] == [0, 0, 0]
 
 
