@@ -98,7 +98,7 @@ class Gateways:
     def interrupt(self) -> None:
         """Makes the gateway end the request that another thread is waiting for, and fails all later requests.
 
-        Only the sending side is closed. A response that is under way still arrives, so its messages can be released.
+        Only the sending side is closed. A response that is in flight still arrives, so its messages can be released.
         """
         self._is_interrupted = True
         if self._latest is not None:

@@ -87,7 +87,7 @@ def _confirmed(state: PipelineState, sink: str) -> int:
 
 
 class TableWatch:
-    """Judges what the writer of one sink finds in its table. Only `expect` reads the state.
+    """Interprets what the writer of one sink finds in its table. Only `expect` reads the state.
 
     Attributes:
         must_exist: Whether the table is lost if the next write finds it missing, and a rebuild can fill it.
