@@ -106,7 +106,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the data on bookie {{ $labels.bookie }} is deleted entries"
-          description: The bookie should keep its garbage below a fifth of its live data. Check its free disk space and its log.
+          description: Garbage should stay below a fifth of the live data. Check the free disk space and the log.
       - alert: MagnetarCollectionAborted
         expr: increase(magnetar_bookie_aborted_collections_total[1h]) > 3
         labels: {severity: warning}

@@ -433,10 +433,10 @@ class BatchBody:
         self,
         data: bytes | memoryview,
         header: BatchHeader | None = None,
+        may_be_chunk: bool = False,
         *,
         selection: bytes = selection.ALL,
         max_body_bytes: int = BODY_BYTES_MAX,
-        may_be_chunk: bool = False,
     ) -> None:
         """Validates the body and locates its columns, decompressing it if necessary.
 

@@ -159,7 +159,7 @@ async def test_tombstones_and_redriven_dead_letters_pass(client):
 
 async def test_a_batch_is_decoded_once_for_all_filters(broker, client, monkeypatch):
     decoded, body = [], filtering.BatchBody
-    monkeypatch.setattr(filtering, "BatchBody", lambda *args, **options: decoded.append(1) or body(*args, **options))
+    monkeypatch.setattr(filtering, "BatchBody", lambda *arguments: decoded.append(1) or body(*arguments))
     for name in "abc":
         await client.admin.subscriptions.create(TOPIC, name, where={"type": name})
     async with client.producer(TOPIC) as producer:

@@ -125,7 +125,7 @@ def _masks(
 ) -> dict[Filter, bytes]:
     """Returns for each filter one byte per message, which is 0 if it is rejected. Returns {} if all pass."""
     try:
-        body = BatchBody(batch.data, parse_header(batch.data, check=False), may_be_chunk=True)
+        body = BatchBody(batch.data, parse_header(batch.data, check=False), True)  # It may be a chunk.
         if len(body) != batch.count or (passes_republished and only_subscription(batch.data, batch.count)):
             return {}
         encoded = body.encoded_properties or [b""] * batch.count
