@@ -235,6 +235,15 @@ async def test_a_purge_leaves_no_deleted_byte_in_tables_blobs_or_reused_logs(sto
     assert [await is_whole(store, *ledger) for ledger in ((2, 400, 16_000), (4, 1000), (5, 20))] == [True] * 3
 
 
+async def test_a_rewrite_starts_no_flush_for_which_the_disk_has_no_room(stores):
+    store = await stores()
+    await write(store, [1], range(100))
+    await delete(store, [1])
+    await write(store, [2], range(600))
+    assert not await store.rewrite(RewriteGoal(0, room_bytes=0))
+    assert await store.rewrite(RewriteGoal(0, room_bytes=300_000))
+
+
 async def test_a_purge_without_room_says_so(stores):
     store = await stores()
     await write(store, [1, 2], range(100))

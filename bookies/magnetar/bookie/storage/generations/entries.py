@@ -136,6 +136,11 @@ class GenerationEntries:
         return family_of(self._current)
 
     @property
+    def unflushed_bytes(self) -> int:
+        """About what ending the current generation would write."""
+        return self._filled_bytes
+
+    @property
     def has_open_runs(self) -> bool:
         return bool(self._open.ledgers)
 

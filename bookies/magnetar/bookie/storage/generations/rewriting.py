@@ -33,6 +33,8 @@ from magnetar.bookie.storage.generations.runs import family_of
 
 RELEASED_RUNS_MAX = 2048
 """A group releases at most this many runs, because adds wait for it."""
+SMALL_FLUSH_BYTES = 256 << 10
+"""A flush of this size is risked even without room, because the rewrite may be the only way to free space."""
 TOMBSTONES_PER_WRITE = 2048
 """Writing a batch blocks the interpreter, for a few milliseconds at this size."""
 
@@ -104,7 +106,14 @@ class Rewriter:
         return True
 
     def plan(self, goal: RewriteGoal) -> list[Step]:
-        return plan(self._extents(), goal, self._entries.generation_bytes, self._is_stuck)
+        """Leaves out the active family if the disk has no room for the flush with which its steps begin."""
+        entries = self._entries
+        can_flush = entries.unflushed_bytes <= 2 * goal.room_bytes + SMALL_FLUSH_BYTES
+
+        def is_excluded(extent: Extent) -> bool:
+            return self._is_stuck(extent) or (not can_flush and family_of(extent.first) == entries.active)
+
+        return plan(self._extents(), goal, entries.generation_bytes, is_excluded)
 
     def garbage_bytes(self, until_us: int) -> int:
         """Returns the garbage in the extents that already had some at that time, and are not stuck."""
