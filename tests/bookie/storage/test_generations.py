@@ -289,6 +289,7 @@ async def test_a_damaged_index_never_makes_an_entry_absent(stores, tmp_path):
             store = await RocksEntryStore.open(tmp_path / "damaged", 16 << 20)
         except StoreDamaged:
             continue
+        assert 0 not in (await store.sizes(range(1, 101))).values()
         states = await store.load(range(1, 101))
         for ledger_id, state in states.items():
             assert state.tail_damage or state.last_entry == 18

@@ -238,7 +238,7 @@ class EntryStore(Protocol):
         ...
 
     async def sizes(self, ledger_ids: Sequence[int]) -> dict[int, int]:
-        """Returns about how many bytes each ledger takes. The size is 0 if the ledger is absent or unreadable."""
+        """Returns about how many bytes each ledger takes. The size of an unreadable ledger is at least 1."""
         ...
 
     @property

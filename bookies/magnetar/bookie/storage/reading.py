@@ -7,7 +7,6 @@ copy in a generation is the newer one.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from typing import Any
 
 from magnetar.bookie.storage.commits import GroupWriter, ledger_key
@@ -64,10 +63,12 @@ class StoreReader:
         sizes = dict.fromkeys(ledger_ids, 0)
         generations = self._writer.generations
         for ledger_id in ledger_ids:
-            with suppress(Exception):  # rocksdict raises a bare Exception for damage.
+            try:
                 sizes[ledger_id] = generations.size_bytes(ledger_id) if generations else 0
                 if (last := self._ledger_order.last_entry(ledger_id)) is not None:
                     sizes[ledger_id] += self._envelope(ledger_id, last).length
+            except Exception:  # rocksdict raises a bare Exception for damage.
+                sizes[ledger_id] = max(1, sizes[ledger_id])  # An erasure must not take the ledger for an empty one.
         return sizes
 
     def _mark(self, ledger_id: int) -> LedgerMark | Damaged | None:
