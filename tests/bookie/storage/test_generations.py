@@ -25,10 +25,12 @@ from magnetar.bookie.storage.entry_store import (
     StoreFailed,
     StoreStalled,
 )
+from magnetar.bookie.storage.families import full_memtables
 from magnetar.bookie.storage.generations import extents, keys, rewriting
 from magnetar.bookie.storage.rocksdb import RocksEntryStore
 from magnetar.wire.envelope import encode
 from testing.crash_copy import crash_copy
+from testing.log_world import until
 from testing.rocks_store import NO_GARBAGE, commit, files_with, flush_family, rewrite
 
 MARK = LedgerMark(b"token", 1, stored=True)
@@ -107,6 +109,18 @@ async def test_entries_that_fill_the_blocks_of_a_memtable_badly_do_not_split_a_g
     store._writer.flush_all()
     numbers = [number for first, last in generations_of_tables(store) for number in range(first, last + 1)]
     assert len(numbers) == len(set(numbers)) > 2
+
+
+async def test_the_size_of_the_log_stays_limited_although_rocksdb_never_has_to_flush_for_it(stores, tmp_path):
+    """RocksDB would sometimes choose the family with the current generation."""
+    store = await stores()
+    for first in range(0, 300, 20):
+        await write(store, range(1, 101), range(first, first + 20))
+        await until(lambda: not any(map(full_memtables, store._writer._small_families())))
+    await stores(None)
+    assert '"flush_reason": "WAL Full"' not in (tmp_path / "store/rocksdb/LOG").read_text()
+    assert '"flush_reason": "Manual Flush"' in (tmp_path / "store/rocksdb/LOG").read_text()
+    assert sum(log.stat().st_size for log in (tmp_path / "store/rocksdb").glob("*.log")) < 20_000_000
 
 
 def generations_of_tables(store):

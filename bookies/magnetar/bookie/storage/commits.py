@@ -23,6 +23,7 @@ from magnetar.bookie.storage.generations.entries import GenerationEntries, creat
 from magnetar.bookie.storage.generations.index import Change
 from magnetar.bookie.storage.io_priority import FULL_MEMTABLES_MAX, Flushes
 from magnetar.bookie.storage.ledger_order import LedgerOrderEntries
+from magnetar.bookie.storage.options import MEMTABLES_MAX
 from magnetar.bookie.storage.side_file import SideFile
 
 SMALL_GROUP_ITEMS = 16
@@ -64,6 +65,8 @@ class GroupWriter:
         self._db = database.db
         self._side_file = side_file
         self._generation_bytes = generation_bytes
+        self._logged_bytes = 0
+        """The size of the generations that have ended since the last flush of the small families was started."""
         self._ledgers_handle = database.db.get_column_family_handle("ledgers")
         self._meta_handle = database.db.get_column_family_handle("meta")
         self._commit_times = CommitTimes()
@@ -131,15 +134,22 @@ class GroupWriter:
 
     def flush_small_families(self) -> None:
         """Flushes all families except those with generations."""
-        flush(*(self._database.families[name] for name in ("meta", "entries", "ledgers")))
-        if self.generations is not None:
-            flush(self.generations.index.family)
+        flush(*self._small_families())
+
+    def _small_families(self) -> list[Any]:
+        families = [self._database.families[name] for name in ("meta", "entries", "ledgers")]
+        return families if self.generations is None else [*families, self.generations.index.family]
 
     def _end_generation(self, *, changes_family: bool = False) -> None:
         assert self.generations is not None
         self._adjust_flushes()  # This may wait for a flush, and one with idle priority may never finish.
+        self._logged_bytes += self.generations.unflushed_bytes
         try:
             self.generations.end_generation(changes_family=changes_family)
+            if self._logged_bytes >= MEMTABLES_MAX * self._generation_bytes:
+                self._logged_bytes = 0
+                for family in self._small_families():
+                    family.flush(False)
         except Exception as error:
             raise StoreFailed(f"a flush failed: error=`{error}`") from error
 

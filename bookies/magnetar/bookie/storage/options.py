@@ -12,10 +12,16 @@ import rocksdict
 from magnetar.bookie.storage.generations.keys import ENTRY_FAMILIES, INDEX_FAMILY
 
 WAL_BYTES_MAX = 256 << 20
-"""The maximum size of the write-ahead log, which is also limited to the size of four memtables.
+"""The usual maximum size of the write-ahead log, which is also limited to the size of four memtables.
 
-The small column families are rarely flushed, so they keep old log files alive. Those files are then deleted all at once
+The small column families keep old log files alive until they are flushed. Those files are then deleted all at once
 while adds wait, and the limit keeps that wait short.
+"""
+WAL_ALLOWANCE = 2
+"""RocksDB itself flushes the families in the oldest log only when the log has grown by this factor.
+
+The store flushes the small families earlier. If RocksDB chose the families, it would sometimes flush a part of a
+generation. The two tables of that generation would overlap, and be rewritten together with their neighbours.
 """
 LOGS_RECYCLED_MAX = 4
 """The number of write-ahead log files kept for reuse, each as large as a memtable.
@@ -118,7 +124,7 @@ def database_options(path: Path, wal_dir: Path, memory_bytes: int) -> Any:
     options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.point_in_time())
     options.set_recycle_log_file_num(LOGS_RECYCLED_MAX)
     options.set_paranoid_checks(True)
-    options.set_max_total_wal_size(_wal_bytes(memory_bytes))
+    options.set_max_total_wal_size(WAL_ALLOWANCE * _wal_bytes(memory_bytes))
     options.set_db_write_buffer_size(memory_bytes // 2)
     options.set_max_background_jobs(BACKGROUND_JOBS)
     options.set_max_open_files(OPEN_FILES_MAX)
