@@ -31,7 +31,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from operator import itemgetter
+from typing import NamedTuple, TypeGuard
 
 from magnetar.bookie.storage.entry_store import ITEM_OVERHEAD_BYTES, Damaged, GroupWrites, LedgerMark, LedgerStatus
 from magnetar.ledger.transport.bookie_rpc import (
@@ -40,6 +41,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,
+    Copies,
     EntryOutcome,
     EntryReply,
     LacResult,
@@ -409,6 +411,10 @@ def unknown_lac(message: str) -> LacResult:
     return LacResult(EntryOutcome.UNKNOWN, message=message)
 
 
+def all_present(values: Sequence[bytes | Damaged | None]) -> TypeGuard[Sequence[bytes]]:
+    return set(map(type, values)) == {bytes}
+
+
 def admit_read(
     token: bytes,
     values: Sequence[bytes | Damaged | None],
@@ -422,6 +428,8 @@ def admit_read(
         return unknown_read("the token does not match the ledger's token")
     if conditions.collecting:
         return unknown_read(BEING_COLLECTED)
+    if all_present(values):
+        return ReadResult(Copies(values))
     reason = _why_unknown(mark, conditions)
     absent = _UNKNOWN if reason else _PROVABLY_NOT
     responses: list[EntryReply] = []
@@ -440,6 +448,8 @@ def admit_read(
 
 def headers_of(result: ReadResult) -> ReadResult:
     """Returns the result with each envelope reduced to its header."""
+    if isinstance(result.responses, Copies):
+        return ReadResult(Copies(list(map(itemgetter(slice(HEADER_SIZE)), result.entries))), result.message)
     responses = tuple(
         response if response.entry is None else EntryReply(response.outcome, response.entry[:HEADER_SIZE])
         for response in result.responses

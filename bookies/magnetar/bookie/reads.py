@@ -15,11 +15,20 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from magnetar.bookie.admission import ReadConditions, admit_lac_read, admit_read, headers_of, unknown_read, verified
+from magnetar.bookie.admission import (
+    ReadConditions,
+    admit_lac_read,
+    admit_read,
+    all_present,
+    headers_of,
+    unknown_read,
+    verified,
+)
 from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.metrics import BookieMetrics
-from magnetar.bookie.storage.entry_store import Damaged, EntryQuery, EntryRead, EntryStore
+from magnetar.bookie.storage.entry_store import Damaged, EntryQuery, EntryRead, EntryStore, Value
 from magnetar.ledger.transport.bookie_rpc import EntryOutcome, LacQuery, LacResult, ReadGroup, ReadResult
+from magnetar.wire.envelope import count_intact
 
 TRIPS_MAX = 2
 TRIP_BYTES_MAX = 2 << 20
@@ -44,6 +53,13 @@ def _query(group: ReadGroup) -> EntryQuery:
     """
     max_bytes = min(max(group.max_bytes, 1), READ_BYTES_MAX)
     return EntryQuery(group.ledger_id, group.first_entry, group.last_entry, max_bytes, not group.headers_only)
+
+
+def _all_verified(values: Sequence[Value], ledger_id: int, first_entry: int) -> Sequence[Value]:
+    """Returns the values with Damaged in place of each invalid envelope."""
+    intact = count_intact(values, ledger_id, first_entry) if all_present(values) else 0
+    rest = enumerate(values[intact:], first_entry + intact)
+    return [*values[:intact], *(verified(value, ledger_id, entry_id) for entry_id, value in rest)]
 
 
 class Reads:
@@ -134,16 +150,18 @@ class Reads:
         conditions = ReadConditions(conditions.incomplete, before.collecting or conditions.collecting)
         remembered = self._commits.remembered(group.ledger_id)
         mark = read.mark if remembered is None else remembered.mark
-        values = [verified(value, group.ledger_id, group.first_entry + n) for n, value in enumerate(read.values)]
+        values = _all_verified(read.values, group.ledger_id, group.first_entry)
         result = admit_read(group.token, values, mark, conditions)
         self._count(group, values, result)
         return headers_of(result) if group.headers_only else result
 
     def _count(self, group: ReadGroup, values: Sequence[bytes | Damaged | None], result: ReadResult) -> None:
         metrics = self._metrics
-        sizes = [len(response.entry) for response in result.responses if response.entry is not None]
-        metrics.read_entries.inc(len(sizes))
-        metrics.read_bytes.inc(sum(sizes))
+        entries = result.entries
+        metrics.read_entries.inc(len(entries))
+        metrics.read_bytes.inc(sum(map(len, entries)))
+        if len(entries) == len(result.responses):
+            return
         damaged = [(n, value) for n, value in enumerate(values, group.first_entry) if isinstance(value, Damaged)]
         if damaged:
             entry_id, first = damaged[0]

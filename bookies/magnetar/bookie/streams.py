@@ -102,7 +102,7 @@ class ReadExchange:
         return RESPONSE_BYTES + (min(whole, HEADER_SIZE * ENTRIES_PER_READ_MAX) if item.headers_only else whole)
 
     def frame_bytes(self, result: ReadResult) -> int:
-        return sum(ITEM_OVERHEAD_BYTES + len(response.entry or b"") for response in result.responses)
+        return ITEM_OVERHEAD_BYTES * len(result.responses) + sum(map(len, result.entries))
 
     def frame(self, results: Sequence[tuple[int, ReadResult]]) -> bytes:
         return frame_of_items([encode_read_result(*result) for result in results])

@@ -22,7 +22,7 @@ from math import inf
 from magnetar.ledger.effects import AskEntries, Found, NotFound, ReadEffect, Wake
 from magnetar.ledger.fragments import fragment_of
 from magnetar.ledger.quorum import Quorum
-from magnetar.ledger.transport.bookie_rpc import EntryOutcome, EntryReply, ReadGroup
+from magnetar.ledger.transport.bookie_rpc import EntryOutcome, EntryReply, ReadGroup, leading_entries
 from magnetar.metadata.model.records import VACANT, LedgerRecord
 
 SLOW_S = 5.0
@@ -160,12 +160,7 @@ class ReaderCore:
         bookie = self._asked.pop(sequence, None)
         if bookie is None or self.done:
             return []
-        entries: list[bytes] = []
-        for response in responses:
-            if response.outcome is not EntryOutcome.HAVE or response.entry is None:
-                break
-            entries.append(response.entry)
-        if entries:
+        if entries := leading_entries(responses):
             return self._found(bookie, tuple(entries), now)
         outcome = responses[0].outcome if responses else EntryOutcome.UNKNOWN
         self._responses[bookie] = f"{outcome.name} {message}".rstrip()

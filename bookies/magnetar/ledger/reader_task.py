@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import inf
 
@@ -12,7 +12,7 @@ from magnetar.ledger.effects import AskEntries, Found, NotFound, ReadEffect, Rep
 from magnetar.ledger.errors import EntryMissing, EntryUnavailable
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.ledger.reader import ReaderCore, ReadLimits, ReplicaOrder, SlowBookies
-from magnetar.ledger.transport.bookie_rpc import Bookies, EntryOutcome, EntryReply, ReadResult
+from magnetar.ledger.transport.bookie_rpc import Bookies, EntryOutcome, EntryReply, ReadResult, leading_entries
 from magnetar.metadata.model.records import LedgerRecord, LedgerState
 from magnetar.wire import envelope
 
@@ -74,7 +74,11 @@ class ReaderTask:
         self._record = record
 
     async def read(self, first: int, last: int, max_bytes: int = READ_BYTES_MAX) -> list[Entry]:
-        """Returns a non-empty prefix of the entries first..last (inclusive).
+        """Like `read_envelopes`, but parses the envelopes."""
+        return list(map(entry_of, await self.read_envelopes(first, last, max_bytes)))
+
+    async def read_envelopes(self, first: int, last: int, max_bytes: int = READ_BYTES_MAX) -> Sequence[bytes]:
+        """Returns the verified envelopes of a non-empty prefix of the entries first..last (inclusive).
 
         Raises:
             ValueError: Entry `first` is not confirmed.
@@ -94,7 +98,7 @@ class ReaderTask:
         if isinstance(outcome, Found):
             if self._rack and outcome.bookie not in self._order.near:
                 self._metrics.other_rack_read_bytes.inc(sum(map(len, outcome.entries)))
-            return [_entry(entry_id, data) for entry_id, data in enumerate(outcome.entries, first)]
+            return outcome.entries
         self._metrics.failed_reads.inc()
         kind = EntryMissing if outcome.proven else EntryUnavailable
         raise kind(self._record.ledger_id, first, outcome.responses)
@@ -143,23 +147,22 @@ class ReaderTask:
             effects += core.on_response(ask.sequence, responses, message, now)
         return effects
 
-    def _verified(self, ask: AskEntries, result: ReadResult) -> tuple[list[EntryReply], str]:
-        """Returns the replies up to and including the first one that is not a verified copy, and the error message."""
-        responses: list[EntryReply] = []
-        for entry_id, response in enumerate(result.responses, ask.group.first_entry):
-            if response.outcome is EntryOutcome.HAVE:
-                try:
-                    envelope.verify(response.entry or b"", ask.group.ledger_id, entry_id)
-                except envelope.DamagedEnvelope as damage:
-                    detail = f"ledger=`{ask.group.ledger_id}` entry=`{entry_id}` damage=`{damage}`"
-                    log_report(Report(ReportKind.DAMAGED_ENTRY, ask.bookie, detail), self._metrics)
-                    responses.append(EntryReply(EntryOutcome.UNKNOWN))
-                    return responses, f"damaged: {damage}"
-            responses.append(response)
-            if response.outcome is not EntryOutcome.HAVE:
-                break
-        return responses, result.message
+    def _verified(self, ask: AskEntries, result: ReadResult) -> tuple[Sequence[EntryReply], str]:
+        """Returns the replies before the first damaged copy, and the error message."""
+        ledger_id, first = ask.group.ledger_id, ask.group.first_entry
+        entries = leading_entries(result.responses)
+        intact = envelope.count_intact(entries, ledger_id, first)
+        try:
+            if intact < len(entries):
+                envelope.verify(entries[intact], ledger_id, first + intact)
+        except envelope.DamagedEnvelope as damage:
+            detail = f"ledger=`{ledger_id}` entry=`{first + intact}` damage=`{damage}`"
+            log_report(Report(ReportKind.DAMAGED_ENTRY, ask.bookie, detail), self._metrics)
+            return (*result.responses[:intact], EntryReply(EntryOutcome.UNKNOWN)), f"damaged: {damage}"
+        return result.responses, result.message
 
 
-def _entry(entry_id: int, data: bytes) -> Entry:
-    return Entry(entry_id, envelope.payload(data), envelope.peek(data).lac, data)
+def entry_of(data: bytes) -> Entry:
+    """Parses a verified envelope."""
+    header = envelope.peek(data)
+    return Entry(header.entry_id, envelope.payload(data), header.lac, data)

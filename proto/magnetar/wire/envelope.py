@@ -12,6 +12,9 @@ other values are rejected.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
+from itertools import count, repeat
+from operator import eq, itemgetter
 from typing import NamedTuple
 
 from fastcrc import crc32
@@ -22,6 +25,12 @@ VERSION = 1
 _FIELDS = struct.Struct(">BBHQQqQ")
 _CHECKSUM = struct.Struct(">I")
 _HEADER = struct.Struct(">BBHQQqQI")
+_IDENTITY = struct.Struct(">IQQ16xI")
+"""The version with the flags and the reserved bytes, the ledger id, the entry id and the checksum."""
+_FIELDS_OF = itemgetter(slice(_FIELDS.size))
+_PAYLOAD_OF = itemgetter(slice(HEADER_SIZE, None))
+_COPIED_BYTES_MAX = 4096
+"""Up to this size, copying a payload is faster than creating a view of it."""
 
 
 class DamagedEnvelope(ValueError):
@@ -71,6 +80,26 @@ def verify(data: bytes | memoryview, ledger_id: int | None = None, entry_id: int
             f"the envelope belongs to another entry (wanted=`{entry_id}` found=`{envelope.entry_id}`)"
         )
     return envelope
+
+
+def count_intact(envelopes: Sequence[bytes], ledger_id: int, first_entry: int) -> int:
+    """Verifies consecutive entries like `verify`, and returns how many of them precede the first damaged one.
+
+    If all are intact, no Python code runs for each entry.
+    """
+    sizes = list(map(len, envelopes))
+    if sizes and min(sizes) >= HEADER_SIZE:
+        payloads = map(_PAYLOAD_OF, envelopes if max(sizes) <= _COPIED_BYTES_MAX else map(memoryview, envelopes))
+        checksums = map(crc32.iscsi, payloads, map(crc32.iscsi, map(_FIELDS_OF, envelopes)))
+        expected = zip(repeat(VERSION << 24), repeat(ledger_id), count(first_entry), checksums)
+        if all(map(eq, map(_IDENTITY.unpack_from, envelopes), expected)):
+            return len(envelopes)
+    for intact, data in enumerate(envelopes):
+        try:
+            verify(data, ledger_id, first_entry + intact)
+        except DamagedEnvelope:
+            return intact
+    return len(envelopes)
 
 
 def payload(data: bytes | memoryview) -> memoryview:

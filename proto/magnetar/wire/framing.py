@@ -10,7 +10,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 Pieces = list[bytes | memoryview]
@@ -25,6 +25,14 @@ def bytes_fields(number: int, values: Iterable[bytes | memoryview]) -> Pieces:
     pieces: Pieces = []
     for value in values:
         pieces += (tag, _varint(len(value)), value)
+    return pieces
+
+
+def many_bytes_fields(number: int, values: Sequence[bytes | memoryview]) -> Pieces:
+    """Like `bytes_fields`, but faster for many values, because no Python code runs for each."""
+    pieces: Pieces = [_varint(number << 3 | _LENGTH_DELIMITED)] * (3 * len(values))
+    pieces[1::3] = map(_varint, map(len, values))
+    pieces[2::3] = values
     return pieces
 
 

@@ -6,7 +6,10 @@ copy in a generation is the newer one.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate
+from operator import length_hint
 from typing import Any
 
 from magnetar.bookie.storage.commits import GroupWriter, ledger_key
@@ -97,11 +100,13 @@ class StoreReader:
         while (start := query.first + len(values)) < end:
             # The size of the first entry is not known yet, so it is treated as large.
             skips_checksum = query.caller_verifies and size_bytes >= len(values) * ENTRY_BYTES_MIN
-            for value in self._values(query.ledger_id, start, min(end, start + chunk) - 1, skips_checksum):
-                size_bytes += len(value) if isinstance(value, bytes) else 0
-                if values and size_bytes > query.max_bytes:
-                    return values
-                values.append(value)
+            found = self._values(query.ledger_id, start, min(end, start + chunk) - 1, skips_checksum)
+            # The length hint of an absent or damaged entry is 0.
+            totals = list(accumulate(map(length_hint, found), initial=size_bytes))
+            size_bytes = totals[-1]
+            if size_bytes > query.max_bytes:
+                return values + found[: max(bisect_right(totals, query.max_bytes) - 1, 0 if values else 1)]
+            values += found
             fitting = (query.max_bytes - size_bytes) * len(values) // size_bytes if size_bytes else CHUNK_ENTRIES_MAX
             chunk = max(1, min(fitting, chunk * CHUNK_GROWTH, CHUNK_ENTRIES_MAX))
         return values

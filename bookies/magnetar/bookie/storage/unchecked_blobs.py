@@ -20,8 +20,10 @@ from typing import Any
 
 import rocksdict
 
-ENTRY_BYTES_MIN = 32 << 10
-"""For smaller entries, the seek costs about as much as the checksum that it saves."""
+from magnetar.bookie.storage.options import BLOB_BYTES_MIN
+
+ENTRY_BYTES_MIN = BLOB_BYTES_MIN
+"""Smaller entries are not blobs. Even for the smallest blob, the seek costs less than the checksum that it saves."""
 
 _BEFORE_ALL_ENTRIES = bytes(16)
 

@@ -11,10 +11,11 @@ Entries are sent as envelopes. An envelope is an entry with its header and check
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from itertools import repeat
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, overload
 
 from magnetar.metadata.model.records import BookieRegistration
 
@@ -104,6 +105,51 @@ class EntryReply:
     entry: bytes | None = None
 
 
+class Copies(Sequence[EntryReply]):
+    """Replies that are all HAVE. They equal a tuple of the same replies, but are created only on access."""
+
+    __slots__ = ("entries",)
+
+    def __init__(self, entries: Sequence[bytes]) -> None:
+        self.entries = entries
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    def __iter__(self) -> Iterator[EntryReply]:
+        return map(EntryReply, repeat(EntryOutcome.HAVE), self.entries)
+
+    @overload
+    def __getitem__(self, at: int) -> EntryReply: ...
+
+    @overload
+    def __getitem__(self, at: slice) -> Copies: ...
+
+    def __getitem__(self, at: int | slice) -> EntryReply | Copies:
+        return Copies(self.entries[at]) if isinstance(at, slice) else EntryReply(EntryOutcome.HAVE, self.entries[at])
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Copies | tuple) and tuple(self) == tuple(other)
+
+    def __hash__(self) -> int:
+        return hash(tuple(self))
+
+    def __repr__(self) -> str:
+        return repr(tuple(self))
+
+
+def leading_entries(responses: Sequence[EntryReply]) -> Sequence[bytes]:
+    """Returns the entries of the replies before the first one that is not HAVE. They are not verified."""
+    if isinstance(responses, Copies):
+        return responses.entries
+    entries: list[bytes] = []
+    for response in responses:
+        if response.outcome is not EntryOutcome.HAVE or response.entry is None:
+            break
+        entries.append(response.entry)
+    return entries
+
+
 @dataclass(frozen=True, slots=True)
 class ReadResult:
     """The replies for a non-empty prefix of the requested entries, starting at first_entry.
@@ -112,8 +158,15 @@ class ReadResult:
     envelopes.
     """
 
-    responses: tuple[EntryReply, ...]
+    responses: Sequence[EntryReply]
     message: str = ""
+
+    @property
+    def entries(self) -> Sequence[bytes]:
+        """The entries of all replies that are HAVE, including those after a gap."""
+        if isinstance(self.responses, Copies):
+            return self.responses.entries
+        return [response.entry for response in self.responses if response.entry is not None]
 
 
 @dataclass(frozen=True, slots=True)

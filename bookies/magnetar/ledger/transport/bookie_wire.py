@@ -15,6 +15,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,
+    Copies,
     EntryOutcome,
     EntryReply,
     LacQuery,
@@ -23,7 +24,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     ReadResult,
 )
 from magnetar.v1 import bookie_pb2 as pb
-from magnetar.wire.framing import Pieces, bytes_fields, message_field
+from magnetar.wire.framing import Pieces, bytes_fields, many_bytes_fields, message_field
 
 PROTOCOL_MIN = 2
 PROTOCOL_MAX = 2
@@ -45,6 +46,7 @@ _READ_ENTRIES_FIELD = 3
 
 _STATUSES: Mapping[int, AddStatus] = {status.value: status for status in AddStatus if status is not AddStatus.NO_ANSWER}
 _OUTCOMES: Mapping[int, EntryOutcome] = {outcome.value: outcome for outcome in EntryOutcome}
+_HAVE: int = EntryOutcome.HAVE.value
 
 
 class UnexpectedFrame(ValueError):
@@ -57,7 +59,7 @@ class UnexpectedResponse(ValueError):
 
 def frame_of_items(items: Sequence[Pieces]) -> bytes:
     """Returns a request or response frame containing the items, which were encoded by functions of this module."""
-    return b"".join([piece for item in items for piece in message_field(_ITEMS_FIELD, item)])
+    return b"".join(chain.from_iterable([message_field(_ITEMS_FIELD, item) for item in items]))
 
 
 def frame_bytes_of(group: AddGroup) -> int:
@@ -184,13 +186,12 @@ def read_from_message(message: pb.ReadGroup) -> ReadGroup:
 
 
 def encode_read_result(request_id: int, result: ReadResult) -> Pieces:
-    rest = pb.ReadResult(
-        request_id=request_id,
-        outcomes=[response.outcome.value for response in result.responses],  # type: ignore[misc]
-        message=result.message,
-    )
-    entries = [response.entry for response in result.responses if response.entry is not None]
-    return [rest.SerializeToString(), *bytes_fields(_READ_ENTRIES_FIELD, entries)]
+    entries = result.entries
+    outcomes = [_HAVE] * len(entries)
+    if len(entries) != len(result.responses):
+        outcomes = [response.outcome.value for response in result.responses]
+    rest = pb.ReadResult(request_id=request_id, outcomes=outcomes, message=result.message)  # type: ignore[arg-type]
+    return [rest.SerializeToString(), *many_bytes_fields(_READ_ENTRIES_FIELD, entries)]
 
 
 def read_results_from_frame(frame: pb.ReadEntriesResponse) -> Iterator[tuple[int, ReadResult]]:
@@ -204,6 +205,8 @@ def read_results_from_frame(frame: pb.ReadEntriesResponse) -> Iterator[tuple[int
 
 def read_result_from_message(message: pb.ReadResult) -> ReadResult:
     """Decodes a read result. Raises UnexpectedResponse unless it has outcomes and exactly one entry per HAVE."""
+    if message.entries and message.outcomes[:] == [_HAVE] * len(message.entries):
+        return ReadResult(Copies(message.entries[:]), message.message)
     outcomes = [_OUTCOMES.get(outcome, EntryOutcome.UNKNOWN) for outcome in message.outcomes]
     if not outcomes or outcomes.count(EntryOutcome.HAVE) != len(message.entries):
         raise UnexpectedResponse(

@@ -19,7 +19,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import groupby
+from itertools import groupby, repeat
 from typing import Any
 
 from magnetar.bookie.storage.entry_store import Damaged, GroupWrites, Value
@@ -247,16 +247,25 @@ class GenerationEntries:
             runs = self._runs(ledger_id, first, last)
         except Exception as error:  # rocksdict raises a bare Exception for damage.
             return [Damaged(f"the index cannot be read: error=`{error}`")] * len(values)
-        located: dict[int, int] = {}
+        located: tuple[dict[int, int], dict[int, int]] = {}, {}
         for run in runs:
-            located.update(dict.fromkeys(range(max(first, run.first), min(last, run.last) + 1), run.generation))
-        pack = ENTRY_KEY.pack
-        for family in {family_of(run.generation) for run in runs}:
-            entry_ids = [entry_id for entry_id, generation in located.items() if generation // FAMILY_BIT == family]
-            wanted = [pack(located[entry_id], ledger_id, entry_id) for entry_id in entry_ids]
+            entry_ids = range(max(first, run.first), min(last, run.last) + 1)
+            located[family_of(run.generation)].update(zip(entry_ids, repeat(run.generation)))
+            if other := located[1 - family_of(run.generation)]:
+                for entry_id in other.keys() & entry_ids:
+                    del other[entry_id]
+        for family, generations in enumerate(located):
+            if not generations:
+                continue
+            wanted = list(map(ENTRY_KEY.pack, generations.values(), repeat(ledger_id), generations))
             unchecked = self._unchecked[family].get(wanted) if skips_checksum else None
-            for entry_id, value in zip(entry_ids, unchecked or get(self.families[family], wanted), strict=True):
-                values[entry_id - first] = _MISSING if value is None else value
+            found: Sequence[Value] = unchecked or get(self.families[family], wanted)
+            if None in found:
+                found = [_MISSING if value is None else value for value in found]
+            if list(generations) == list(range(first, last + 1)):
+                return list(found)
+            for entry_id, value in zip(generations, found, strict=True):
+                values[entry_id - first] = value
         return values
 
     def _runs(self, ledger_id: int, first: int, last: int) -> Sequence[Run]:
