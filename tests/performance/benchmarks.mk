@@ -100,6 +100,9 @@ bench-jobs: $(VENV)/.dev ## Compare the CPU time and latency of single jobs with
 bench-steady: $(VENV)/.dev ## Compare latency, CPU time and memory at a fixed rate with Kafka, which is downloaded; OPTIONS=--help lists the options
 	$(BIN)/python tests/performance/peers/steady.py --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
 
+bench-replacement: $(VENV)/.dev etcd ## Compare the replacement of a storage node with Kafka, which is downloaded; OPTIONS=--help lists the options
+	$(BIN)/python tests/performance/peers/replacement.py --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
+
 bench-scaling: $(VENV)/.dev ## Measure the throughput of 3, 6 and 9 bookies that each have the same limited disk bandwidth
 	$(BIN)/python tests/performance/scaling.py --data-dir $(or $(DATA_DIR),.)
 
