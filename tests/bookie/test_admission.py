@@ -27,7 +27,7 @@ from magnetar.bookie.handlers import check_add
 from magnetar.bookie.storage.entry_store import Damaged, LedgerMark, LedgerStatus
 from magnetar.ledger.transport.bookie_rpc import AddResult, AddStatus, EntryOutcome
 from magnetar.metadata.model.records import NO_ENTRY
-from magnetar.wire.envelope import DamagedEnvelope, encode
+from magnetar.wire.envelope import DamagedEnvelope, encode, verify
 
 TOKEN = b"token-0000000007"
 OPEN = LedgerMark(TOKEN, 3, stored=True)
@@ -281,3 +281,19 @@ def test_entries_that_could_not_be_read_again_are_refused_before_they_are_queued
         with pytest.raises(DamagedEnvelope):
             check_add(bad)
     assert isinstance(check_add(good), Add)
+
+
+@pytest.mark.parametrize("at", [0, 4, 9])
+def test_a_long_run_is_checked_as_strictly_as_single_entries(writer: Any, at: int) -> None:
+    good = writer(7).add(*range(5, 15))
+    assert check_add(good).envelopes == [verify(entry) for entry in good.entries]
+    entry, entry_id = good.entries[at], 5 + at
+    flipped = [entry[:n] + bytes([entry[n] ^ 1]) + entry[n + 1 :] for n in range(len(entry))]
+    invalid = [encode(7, entry_id, lac, 1, b"") for lac in (-2, entry_id)]
+    for bad in (*flipped, *invalid, entry[:39], encode(8, entry_id, 0, 1, b""), good.entries[at - 1 if at else 1]):
+        with pytest.raises(DamagedEnvelope):
+            check_add(good._replace(entries=(*good.entries[:at], bad, *good.entries[at + 1 :])))
+    with pytest.raises(DamagedEnvelope):
+        check_add(good._replace(entries=tuple(encode(7, (1 << 63) - 9 + n, 0, 1, b"") for n in range(10))))
+    with_gap = good._replace(entries=good.entries[:at] + good.entries[at + 1 :])
+    assert check_add(with_gap).envelopes == [verify(entry) for entry in with_gap.entries]

@@ -29,7 +29,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from typing import NamedTuple, TypeGuard
@@ -157,6 +157,8 @@ def needed_lookups(items: Sequence[Item], states: Mapping[int, LedgerStatus]) ->
     for item in items:
         if isinstance(item, Add):
             _, last_entry, _, tail_damage = states[item.ledger_id]
+            if item.envelopes[0].entry_id > last_entry and not tail_damage:
+                continue
             for ledger_id, entry_id, _, _ in item.envelopes:
                 if entry_id <= last_entry or tail_damage:
                     keys.append((ledger_id, entry_id))
@@ -244,13 +246,14 @@ class _Admission:
         rejection = self._check_add(group, ledger.mark)
         if rejection is not None:
             return rejection
+        if add.envelopes[0].entry_id > ledger.last_entry and not ledger.tail_damage:
+            self._accept(group, ledger, zip(add.envelopes, group.entries, strict=True))
+            return STORED
         fresh: list[tuple[Envelope, bytes]] = []
         healed: tuple[tuple[int, int], ...] = ()
         for envelope, data in zip(add.envelopes, group.entries, strict=True):
-            if envelope.entry_id > ledger.last_entry and not ledger.tail_damage:
-                fresh.append((envelope, data))
-                continue
-            known = self._known(ledger, envelope)
+            is_new = envelope.entry_id > ledger.last_entry and not ledger.tail_damage
+            known = None if is_new else self._known(ledger, envelope)
             if known is None:
                 fresh.append((envelope, data))
             elif isinstance(known, Damaged) and group.recovery:
@@ -264,7 +267,7 @@ class _Admission:
         self._result.writes.healed += healed
         return STORED
 
-    def _accept(self, group: AddGroup, ledger: _Ledger, fresh: list[tuple[Envelope, bytes]]) -> None:
+    def _accept(self, group: AddGroup, ledger: _Ledger, fresh: Iterable[tuple[Envelope, bytes]]) -> None:
         mark = ledger.mark
         assert not isinstance(mark, Damaged)
         if mark is None:

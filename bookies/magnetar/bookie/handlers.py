@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
+from itertools import count
+from operator import attrgetter, lt
 from typing import Any, TypeVar
 
 import structlog
@@ -29,12 +31,14 @@ from magnetar.ledger.transport.bookie_rpc import (
 from magnetar.ledger.transport.probe import NO_LEDGER, REACHED_BY
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.runtime.tasks import TaskSet
-from magnetar.wire.envelope import DamagedEnvelope, Envelope, verify
+from magnetar.wire.envelope import DamagedEnvelope, Envelope, count_intact, peek, peek_intact, verify
 
 GROUP_ENTRY_BYTES_MAX = 8 << 20
 TOKEN_BYTES_MAX = 64
 ID_MAX = (1 << 63) - 1
 """The highest ledger or entry id. Ledger ids start at 1, because the store uses id 0 for its own counters."""
+RUN_ENTRIES_MIN = 4
+"""From this number of entries on, verifying them together is faster."""
 COPY_WAIT_S = 0.5
 CALLS_MAX = 4096
 """The maximum number of concurrent fencing reads and queries for the last add confirmed (LAC)."""
@@ -217,6 +221,24 @@ def check_add(group: AddGroup) -> Add:
         raise DamagedEnvelope(f"a group must contain at least one entry and at most 8 MiB: bytes=`{size_bytes}`")
     if not 0 < len(group.token) <= TOKEN_BYTES_MAX:
         raise DamagedEnvelope(f"the ledger's token is missing or too long: bytes=`{len(group.token)}`")
+    envelopes = _run_of(group) or _verified_one_by_one(group)
+    return Add(group.ledger_id, group, envelopes, size_bytes + ITEM_OVERHEAD_BYTES * len(envelopes))
+
+
+def _run_of(group: AddGroup) -> list[Envelope] | None:
+    """Returns the headers if the group is a long run of valid, consecutive entries, as the chunks of a copy are."""
+    entries = group.entries
+    if len(entries) < RUN_ENTRIES_MIN:
+        return None
+    first = peek(entries[0]).entry_id
+    if first + len(entries) - 1 > ID_MAX or count_intact(entries, group.ledger_id, first) < len(entries):
+        return None
+    envelopes = peek_intact(entries)
+    lacs = list(map(attrgetter("lac"), envelopes))
+    return envelopes if min(lacs) >= -1 and all(map(lt, lacs, count(first))) else None
+
+
+def _verified_one_by_one(group: AddGroup) -> list[Envelope]:
     envelopes: list[Envelope] = []
     previous = -1
     for data in group.entries:
@@ -230,4 +252,4 @@ def check_add(group: AddGroup) -> Add:
             )
         previous = entry_id
         envelopes.append(envelope)
-    return Add(group.ledger_id, group, envelopes, size_bytes + ITEM_OVERHEAD_BYTES * len(envelopes))
+    return envelopes

@@ -27,15 +27,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from operator import attrgetter, countOf, eq, itemgetter
 
 from magnetar.ledger.quorum import Quorum
-from magnetar.ledger.transport.bookie_rpc import EntryOutcome, EntryReply
+from magnetar.ledger.transport.bookie_rpc import EntryOutcome, EntryReply, leading_entries
 from magnetar.metadata.model.records import NO_ENTRY, VACANT, CopyTask, LedgerRecord
 from magnetar.metadata.txns.copies import fragments_to_fill
-from magnetar.wire.envelope import HEADER_SIZE, DamagedEnvelope, peek, verify
+from magnetar.wire.envelope import HEADER_SIZE, DamagedEnvelope, count_intact, peek
 
 NO_SOURCE = "no other bookie could send an entry"
 """The prefix of a stalled copy's message when no source has an entry. The entries that the target lacks may be lost."""
+
+_HEADER_OF = itemgetter(slice(HEADER_SIZE))
 
 
 class CopyStalled(Exception):
@@ -119,6 +122,8 @@ def first_group(ledger_id: int, first: int, responses: Sequence[EntryReply]) -> 
         headers.append(header)
     if headers:
         return HeldEntries(tuple(headers))
+    if countOf(map(attrgetter("entry"), responses), None) == len(responses):
+        return Lacking(max(1, len(responses)))
     lacking = 0
     for entry_id, response in enumerate(responses, first):
         if _header(ledger_id, entry_id, response) is not None:
@@ -140,16 +145,14 @@ def _header(ledger_id: int, entry_id: int, response: EntryReply) -> bytes | None
 
 def verified_prefix(ledger_id: int, first: int, responses: Sequence[EntryReply]) -> tuple[bytes, ...]:
     """Returns the leading entries that are complete and pass verification."""
-    entries: list[bytes] = []
-    for entry_id, response in enumerate(responses, first):
-        if response.outcome is not EntryOutcome.HAVE or response.entry is None:
-            break
-        try:
-            verify(response.entry, ledger_id, entry_id)
-        except DamagedEnvelope:
-            break
-        entries.append(response.entry)
-    return tuple(entries)
+    entries = leading_entries(responses)
+    return tuple(entries[: count_intact(entries, ledger_id, first)])
+
+
+def matches_headers(entries: Sequence[bytes], responses: Sequence[EntryReply]) -> bool:
+    """Returns whether there are responses, and all of them are the headers of the leading entries."""
+    headers = leading_entries(responses)
+    return 0 < len(responses) == len(headers) <= len(entries) and all(map(eq, headers, map(_HEADER_OF, entries)))
 
 
 def first_difference(expected: Sequence[bytes], found: Sequence[bytes]) -> int | None:

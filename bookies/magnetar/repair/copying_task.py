@@ -1,15 +1,19 @@
-"""Makes the copy that `copying.py` describes: reads, adds and compares entries within the rate limit."""
+"""Makes the copy that `copying.py` describes: reads, adds and compares entries within the rate limit.
+
+Three chunks are in progress at once: one is fetched, the one before it is stored, and the one before that is read back.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from typing import NamedTuple
 
 import structlog
 
-from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddStatus, BookieRpc, Bookies, ReadGroup, ReadResult
 from magnetar.metadata.model.records import CopyTask, LedgerRecord
+from magnetar.repair.chunk_writer import ChunkWriter
 from magnetar.repair.copying import (
     NO_SOURCE,
     CopyStalled,
@@ -18,6 +22,7 @@ from magnetar.repair.copying import (
     Run,
     first_difference,
     first_group,
+    matches_headers,
     runs_of,
     verified_prefix,
 )
@@ -31,16 +36,25 @@ Larger chunks would delay producers longer.
 """
 COMPARED_BYTES = 1 << 20
 """The total size of the entries whose headers are read in one request."""
+LOOKAHEAD_READS = 16
+"""The target is asked this often in a row which entries it lacks, so that few chunks end before they are full."""
 
 log = structlog.get_logger("magnetar.repair")
+
+
+class _Chunk(NamedTuple):
+    """Verified entries with consecutive ids. `is_last` is true if the copy needs no further entries."""
+
+    first: int
+    entries: tuple[bytes, ...]
+    is_last: bool
 
 
 class CopyingTask:
     """Makes one copy of a ledger. Call `run` only once.
 
     Args:
-        chunk_lock: Held while a chunk is added. With two concurrent chunks, producers would wait behind both.
-        priority: Gives each chunk its turn. The wait for the rate limit is not part of the turn.
+        writer: Adds the chunks of all copies to the target.
         rate: Returns the rate limit in bytes per second.
         pace: Called with the number of entries and bytes just copied. It returns when more may be copied.
         is_needed: Returns False if the task was deleted or assigned to another bookie, which stops the copy.
@@ -52,8 +66,7 @@ class CopyingTask:
         task: CopyTask,
         target: BookieRpc,
         bookies: Bookies,
-        chunk_lock: asyncio.Lock,
-        priority: Priority,
+        writer: ChunkWriter,
         rate: Callable[[], float],
         pace: Callable[[int, int], Awaitable[None]],
         is_needed: Callable[[], bool],
@@ -62,31 +75,65 @@ class CopyingTask:
         self._task = task
         self._target = target
         self._bookies = bookies
-        self._chunk_lock = chunk_lock
-        self._priority = priority
+        self._writer = writer
         self._rate = rate
         self._pace = pace
         self._is_needed = is_needed
 
     async def run(self) -> None:
         """Returns once the target has a verified copy of every entry that it must store. Raises CopyStalled."""
-        for run in runs_of(self._record, self._task):
-            following = run.first
-            while following <= run.last:
-                following += await self._advance(run, following)
+        chunks = self._chunks()
+        fetching: asyncio.Future[_Chunk | None] | None = None
+        verifying: asyncio.Future[None] | None = None
+        try:
+            chunk = await anext(chunks, None)
+            while chunk is not None:
+                fetching = None if chunk.is_last else asyncio.create_task(_next(chunks))
+                await self._store(chunk)
+                if verifying is not None:
+                    await verifying
+                verifying = asyncio.create_task(self._verify(chunk.first, chunk.entries))
+                await self._pace(len(chunk.entries), sum(map(len, chunk.entries)))
+                chunk = None if fetching is None else await fetching
+            if verifying is not None:
+                await verifying
+        finally:
+            pending = [task for task in (fetching, verifying) if task is not None]
+            for task in pending:
+                task.cancel()
+            await asyncio.gather(*pending, return_exceptions=True)
+            await chunks.aclose()
 
-    async def _advance(self, run: Run, first: int) -> int:
-        """Compares or copies the next entries, and returns how many entries were verified."""
-        self._check_needed()
-        group = await self._headers_at_target(first, run.last)
-        if isinstance(group, HeldEntries):
-            await self._compare(run, first, group.headers)
-            return len(group.headers)
-        last = min(run.last, first + group.entries - 1)
-        following = first
-        while following <= last:
-            following += await self._copy(run, following, last)
-        return following - first
+    async def _chunks(self) -> AsyncGenerator[_Chunk]:
+        """Fetches the entries that the target lacks, and compares those that it has."""
+        runs = runs_of(self._record, self._task)
+        following = next(runs, None)
+        while (run := following) is not None:
+            following, first = next(runs, None), run.first
+            while first <= run.last:
+                self._check_needed()
+                group = await self._look_ahead(first, run.last)
+                if isinstance(group, HeldEntries):
+                    await self._compare(run, first, group.headers)
+                    first += len(group.headers)
+                    continue
+                last = min(run.last, first + group.entries - 1)
+                while first <= last:
+                    entries = await self._fetch(run, first, last)
+                    yield _Chunk(first, entries, following is None and first + len(entries) > run.last)
+                    first += len(entries)
+
+    async def _look_ahead(self, first: int, last: int) -> HeldEntries | Lacking:
+        """Returns the leading entries that the target has, or the number of leading entries that it lacks."""
+        lacking = 0
+        for _ in range(LOOKAHEAD_READS):
+            group = await self._headers_at_target(first + lacking, last)
+            if isinstance(group, HeldEntries):
+                return Lacking(lacking) if lacking else group
+            lacking += group.entries
+            if first + lacking > last:
+                break
+        return Lacking(lacking)
 
     def _check_needed(self) -> None:
         if not self._is_needed():
@@ -140,28 +187,21 @@ class CopyingTask:
         rotation = self._record.ledger_id % max(1, len(sources))
         return sorted((*sources[rotation:], *sources[:rotation]), key=lambda bookie: bookie not in living)
 
-    async def _copy(self, run: Run, first: int, last: int) -> int:
-        async with self._priority.turn():
-            entries = await self._fetch(run, first, last)
-            async with self._chunk_lock:
-                self._check_needed()
-                await self._store(first, entries)
-            await self._verify(first, entries)
-        await self._pace(len(entries), sum(map(len, entries)))
-        return len(entries)
+    def _chunk_bytes(self) -> int:
+        return max(CHUNK_BYTES_MIN, round(min(self._rate() * CHUNK_S, CHUNK_BYTES_MAX)))
 
-    async def _store(self, first: int, entries: tuple[bytes, ...]) -> None:
+    async def _store(self, chunk: _Chunk) -> None:
+        self._check_needed()
         record = self._record
-        group = AddGroup(record.ledger_id, record.epoch, record.token, entries, recovery=True)
-        result = await self._target.add(group)
+        group = AddGroup(record.ledger_id, record.epoch, record.token, chunk.entries, recovery=True)
+        result = await self._writer.add(self._target, group, self._chunk_bytes())
         if result.status is not AddStatus.OK:
             raise CopyStalled(f"the target refused an entry: {result.status.name} {result.message}".rstrip())
 
     async def _fetch(self, run: Run, first: int, last: int) -> tuple[bytes, ...]:
         responses: dict[str, str] = {}
-        chunk_bytes = max(CHUNK_BYTES_MIN, min(round(self._rate() * CHUNK_S), CHUNK_BYTES_MAX))
         for source in self._order(run.sources):
-            result = await self._bookies.rpc(source).read(self._read(first, last, chunk_bytes))
+            result = await self._bookies.rpc(source).read(self._read(first, last, self._chunk_bytes()))
             entries = verified_prefix(self._record.ledger_id, first, result.responses)
             if entries:
                 return entries
@@ -172,11 +212,20 @@ class CopyingTask:
     async def _verify(self, first: int, entries: Sequence[bytes]) -> None:
         verified = 0
         while verified < len(entries):
-            group = await self._headers_at_target(first + verified, first + len(entries) - 1)
+            read = self._read(first + verified, first + len(entries) - 1, COMPARED_BYTES, headers_only=True)
+            responses = (await self._target.read(read)).responses
+            if matches_headers(entries[verified:], responses):
+                verified += len(responses)
+                continue
+            group = first_group(self._record.ledger_id, first + verified, responses)
             if not isinstance(group, HeldEntries):
                 raise CopyStalled(f"cannot read a copied entry back from the target bookie: entry=`{first + verified}`")
             self._check_equal(first + verified, entries[verified:], group.headers, self._task.target)
             verified += len(group.headers)
+
+
+async def _next(chunks: AsyncIterator[_Chunk]) -> _Chunk | None:
+    return await anext(chunks, None)
 
 
 def _describe(result: ReadResult) -> str:

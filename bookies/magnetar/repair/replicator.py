@@ -47,6 +47,7 @@ from magnetar.metadata.txns import copies
 from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, StoredTask
 from magnetar.metadata.watch_prefix import Follower
 from magnetar.node.wording import number_of
+from magnetar.repair.chunk_writer import ChunkWriter
 from magnetar.repair.copy_queue import RETRY_FIRST_S, CopyQueue, Key
 from magnetar.repair.copying import CopyStalled, runs_of
 from magnetar.repair.copying_task import CopyingTask
@@ -103,7 +104,6 @@ class Replicator:
     ) -> None:
         self._reachability = reachability
         self._room = room
-        self._priority = priority or Priority()
         self._expected: dict[Key, int] = {}
         """The bytes that each running copy has yet to store."""
         self._bookie_id = bookie_id
@@ -124,7 +124,7 @@ class Replicator:
         self._running: dict[Key, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
         self._is_following = False
-        self._chunk_lock = asyncio.Lock()
+        self._writer = ChunkWriter(priority or Priority())
         self._throttle = Throttle(self.settings.bytes_per_s, 0.0)
         self._operation_rates = OperationRates()
         self.supervisor = Supervisor(log)
@@ -459,9 +459,7 @@ class Replicator:
             current = self._tasks.get(key)
             return current is not None and current.target == self._bookie_id
 
-        return CopyingTask(
-            ledger.record, task, self._target, self._bookies, self._chunk_lock, self._priority, rate, pace, is_needed
-        )
+        return CopyingTask(ledger.record, task, self._target, self._bookies, self._writer, rate, pace, is_needed)
 
     async def _wait_for_rate(self, task: CopyTask) -> None:
         pause_s = self._throttle_of(task).wait_s(self._now())

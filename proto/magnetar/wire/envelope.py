@@ -25,6 +25,7 @@ VERSION = 1
 _FIELDS = struct.Struct(">BBHQQqQ")
 _CHECKSUM = struct.Struct(">I")
 _HEADER = struct.Struct(">BBHQQqQI")
+_ENVELOPE = struct.Struct(">4xQQqQ")
 _IDENTITY = struct.Struct(">IQQ16xI")
 """The version with the flags and the reserved bytes, the ledger id, the entry id and the checksum."""
 _FIELDS_OF = itemgetter(slice(_FIELDS.size))
@@ -100,6 +101,11 @@ def count_intact(envelopes: Sequence[bytes], ledger_id: int, first_entry: int) -
         except DamagedEnvelope:
             return intact
     return len(envelopes)
+
+
+def peek_intact(envelopes: Sequence[bytes]) -> list[Envelope]:
+    """Returns the headers of envelopes that have been verified. No Python code runs for each entry."""
+    return list(map(tuple.__new__, repeat(Envelope), map(_ENVELOPE.unpack_from, envelopes)))
 
 
 def payload(data: bytes | memoryview) -> memoryview:
