@@ -13,6 +13,8 @@ import pytest
 
 from magnetar.broker_api.groups import group_of, subscription_of
 from magnetar.client import EARLIEST, LATEST, Client
+from magnetar.kafka.groups.coordinator import SHARDS
+from magnetar.kafka.groups.mirror import GroupMirror
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.cluster import backup
@@ -157,6 +159,35 @@ async def test_the_status_counts_a_commit_that_is_not_mirrored_yet(
     monkeypatch.setattr("magnetar.kafka.groups.mirror.COLLECT_S", 3600.0)
     await east.commit(5)
     assert not (await east.geo.status(NAMESPACE)).is_caught_up
+
+
+async def test_the_status_is_unknown_until_a_new_coordinator_has_looked_for_commits(
+    regions: Regions, sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    east, west = sides
+    may_review, review = asyncio.Event(), GroupMirror.review
+
+    async def held_review(mirror: GroupMirror, **options: bool) -> None:
+        await may_review.wait()
+        await review(mirror, **options)
+
+    await east.commit(6)
+    await east.settle()
+    with monkeypatch.context() as patch:
+        patch.setattr("magnetar.kafka.groups.mirror.COLLECT_S", 3600.0)
+        await east.commit(12)
+        await regions.east.kill(killed := regions.east.broker)
+    await regions.east.end_session(killed)
+    monkeypatch.setattr(GroupMirror, "review", held_review)
+    await regions.east.start_broker("broker1", kafka_listen="127.0.0.1:0")
+    east = Side(regions.east, await regions.east.client())
+    assert len(await east.stored()) == 13
+    status = await east.geo.status(NAMESPACE)
+    assert (status.is_caught_up, status.outgoing.backlog.unknown_shards) == (False, SHARDS)
+    may_review.set()
+    await east.geo.wait(NAMESPACE, timeout=PATIENCE_S)
+    await fail_over(regions, west)
+    assert await west.committed() == 12
 
 
 async def test_a_commit_beyond_the_end_acknowledges_no_later_message(

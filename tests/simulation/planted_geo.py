@@ -20,6 +20,7 @@ from magnetar.broker.geo.links.receiver import Receiver
 from magnetar.broker.geo.topic_subscriptions import TopicSubscriptions
 from magnetar.catalog.geo_topics import topic_origin
 from magnetar.catalog.shadow_records import ShadowRecords
+from magnetar.kafka.server import KafkaServer
 from magnetar.metadata.model.records import Anchor, ShardState
 from magnetar.metadata.store import Delete
 from magnetar.placement.resharding import reshard
@@ -183,6 +184,13 @@ def switch_does_not_wait() -> None:
     Draining._catch_up = planted
 
 
+def status_trusts_a_new_coordinator() -> None:
+    async def planted(_: KafkaServer) -> None:
+        return None
+
+    KafkaServer.review = planted
+
+
 PLANTS: dict[str, Callable[[], None]] = {
     "echo to the origin": echo_to_the_origin,
     "frontier expires": frontier_expires,
@@ -202,4 +210,5 @@ PLANTS: dict[str, Callable[[], None]] = {
     "subscription of the standby is ignored": subscription_of_the_standby_is_ignored,
     "notify before storing": notify_before_storing,
     "switch does not wait": switch_does_not_wait,
+    "status trusts a new coordinator": status_trusts_a_new_coordinator,
 }

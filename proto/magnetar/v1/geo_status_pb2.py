@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cmagnetar/v1/geo_status.proto\x12\x0bmagnetar.v1\"w\n\nGeoBacklog\x12\x10\n\x08messages\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\r\n\x05lag_s\x18\x03 \x01(\x01\x12\x0c\n\x04\x61\x63ks\x18\x04 \x01(\x04\x12\x16\n\x0eunknown_shards\x18\x05 \x01(\r\x12\x13\n\x0b\x64\x65\x66initions\x18\x06 \x01(\r\"\x83\x01\n\x0eGeoTopicStatus\x12\r\n\x05topic\x18\x01 \x01(\t\x12(\n\x07\x62\x61\x63klog\x18\x02 \x01(\x0b\x32\x17.magnetar.v1.GeoBacklog\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12\x12\n\nis_stopped\x18\x04 \x01(\x08\x12\x13\n\x0bunprotected\x18\x05 \x03(\t\"\x9d\x01\n\x0cGeoDirection\x12(\n\x07\x62\x61\x63klog\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.GeoBacklog\x12\x13\n\x0btopic_count\x18\x02 \x01(\r\x12+\n\x06topics\x18\x03 \x03(\x0b\x32\x1b.magnetar.v1.GeoTopicStatus\x12\x11\n\tis_paused\x18\x04 \x01(\x08\x12\x0e\n\x05pairs\x18\xdc\x01 \x01(\x0c\"%\n\x10ReportGeoRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\"\x89\x02\n\x11ReportGeoResponse\x12:\n\x06shards\x18\x01 \x03(\x0b\x32*.magnetar.v1.ReportGeoResponse.ShardsEntry\x12<\n\x07\x63ommits\x18\x02 \x03(\x0b\x32+.magnetar.v1.ReportGeoResponse.CommitsEntry\x1aJ\n\x0bShardsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12*\n\x05value\x18\x02 \x01(\x0b\x32\x1b.magnetar.v1.GeoShardStatus:\x02\x38\x01\x1a.\n\x0c\x43ommitsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"_\n\x0eGeoShardStatus\x12(\n\x07\x62\x61\x63klog\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.GeoBacklog\x12\x0f\n\x07problem\x18\x02 \x01(\t\x12\x12\n\nis_stopped\x18\x03 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cmagnetar/v1/geo_status.proto\x12\x0bmagnetar.v1\"w\n\nGeoBacklog\x12\x10\n\x08messages\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\r\n\x05lag_s\x18\x03 \x01(\x01\x12\x0c\n\x04\x61\x63ks\x18\x04 \x01(\x04\x12\x16\n\x0eunknown_shards\x18\x05 \x01(\r\x12\x13\n\x0b\x64\x65\x66initions\x18\x06 \x01(\r\"\x83\x01\n\x0eGeoTopicStatus\x12\r\n\x05topic\x18\x01 \x01(\t\x12(\n\x07\x62\x61\x63klog\x18\x02 \x01(\x0b\x32\x17.magnetar.v1.GeoBacklog\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12\x12\n\nis_stopped\x18\x04 \x01(\x08\x12\x13\n\x0bunprotected\x18\x05 \x03(\t\"\x9d\x01\n\x0cGeoDirection\x12(\n\x07\x62\x61\x63klog\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.GeoBacklog\x12\x13\n\x0btopic_count\x18\x02 \x01(\r\x12+\n\x06topics\x18\x03 \x03(\x0b\x32\x1b.magnetar.v1.GeoTopicStatus\x12\x11\n\tis_paused\x18\x04 \x01(\x08\x12\x0e\n\x05pairs\x18\xdc\x01 \x01(\x0c\">\n\x10ReportGeoRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x17\n\x0ereviews_groups\x18\xa4\x03 \x01(\x08\"\xb9\x02\n\x11ReportGeoResponse\x12:\n\x06shards\x18\x01 \x03(\x0b\x32*.magnetar.v1.ReportGeoResponse.ShardsEntry\x12<\n\x07\x63ommits\x18\x02 \x03(\x0b\x32+.magnetar.v1.ReportGeoResponse.CommitsEntry\x12.\n\x08reviewed\x18\xa4\x03 \x01(\x0b\x32\x1b.magnetar.v1.ReviewedGroups\x1aJ\n\x0bShardsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12*\n\x05value\x18\x02 \x01(\x0b\x32\x1b.magnetar.v1.GeoShardStatus:\x02\x38\x01\x1a.\n\x0c\x43ommitsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"#\n\x0eReviewedGroups\x12\x11\n\tshard_ids\x18\x01 \x03(\x04\"_\n\x0eGeoShardStatus\x12(\n\x07\x62\x61\x63klog\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.GeoBacklog\x12\x0f\n\x07problem\x18\x02 \x01(\t\x12\x12\n\nis_stopped\x18\x03 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,13 +42,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GEODIRECTION']._serialized_start=301
   _globals['_GEODIRECTION']._serialized_end=458
   _globals['_REPORTGEOREQUEST']._serialized_start=460
-  _globals['_REPORTGEOREQUEST']._serialized_end=497
-  _globals['_REPORTGEORESPONSE']._serialized_start=500
-  _globals['_REPORTGEORESPONSE']._serialized_end=765
-  _globals['_REPORTGEORESPONSE_SHARDSENTRY']._serialized_start=643
-  _globals['_REPORTGEORESPONSE_SHARDSENTRY']._serialized_end=717
-  _globals['_REPORTGEORESPONSE_COMMITSENTRY']._serialized_start=719
-  _globals['_REPORTGEORESPONSE_COMMITSENTRY']._serialized_end=765
-  _globals['_GEOSHARDSTATUS']._serialized_start=767
-  _globals['_GEOSHARDSTATUS']._serialized_end=862
+  _globals['_REPORTGEOREQUEST']._serialized_end=522
+  _globals['_REPORTGEORESPONSE']._serialized_start=525
+  _globals['_REPORTGEORESPONSE']._serialized_end=838
+  _globals['_REPORTGEORESPONSE_SHARDSENTRY']._serialized_start=716
+  _globals['_REPORTGEORESPONSE_SHARDSENTRY']._serialized_end=790
+  _globals['_REPORTGEORESPONSE_COMMITSENTRY']._serialized_start=792
+  _globals['_REPORTGEORESPONSE_COMMITSENTRY']._serialized_end=838
+  _globals['_REVIEWEDGROUPS']._serialized_start=840
+  _globals['_REVIEWEDGROUPS']._serialized_end=875
+  _globals['_GEOSHARDSTATUS']._serialized_start=877
+  _globals['_GEOSHARDSTATUS']._serialized_end=972
 # @@protoc_insertion_point(module_scope)

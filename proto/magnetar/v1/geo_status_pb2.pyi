@@ -51,13 +51,15 @@ class GeoDirection(_message.Message):
     def __init__(self, backlog: _Optional[_Union[GeoBacklog, _Mapping]] = ..., topic_count: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[GeoTopicStatus, _Mapping]]] = ..., is_paused: bool = ..., pairs: _Optional[bytes] = ...) -> None: ...
 
 class ReportGeoRequest(_message.Message):
-    __slots__ = ("namespace",)
+    __slots__ = ("namespace", "reviews_groups")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    REVIEWS_GROUPS_FIELD_NUMBER: _ClassVar[int]
     namespace: str
-    def __init__(self, namespace: _Optional[str] = ...) -> None: ...
+    reviews_groups: bool
+    def __init__(self, namespace: _Optional[str] = ..., reviews_groups: bool = ...) -> None: ...
 
 class ReportGeoResponse(_message.Message):
-    __slots__ = ("shards", "commits")
+    __slots__ = ("shards", "commits", "reviewed")
     class ShardsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -74,9 +76,17 @@ class ReportGeoResponse(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     COMMITS_FIELD_NUMBER: _ClassVar[int]
+    REVIEWED_FIELD_NUMBER: _ClassVar[int]
     shards: _containers.MessageMap[int, GeoShardStatus]
     commits: _containers.ScalarMap[str, int]
-    def __init__(self, shards: _Optional[_Mapping[int, GeoShardStatus]] = ..., commits: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    reviewed: ReviewedGroups
+    def __init__(self, shards: _Optional[_Mapping[int, GeoShardStatus]] = ..., commits: _Optional[_Mapping[str, int]] = ..., reviewed: _Optional[_Union[ReviewedGroups, _Mapping]] = ...) -> None: ...
+
+class ReviewedGroups(_message.Message):
+    __slots__ = ("shard_ids",)
+    SHARD_IDS_FIELD_NUMBER: _ClassVar[int]
+    shard_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, shard_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class GeoShardStatus(_message.Message):
     __slots__ = ("backlog", "problem", "is_stopped")

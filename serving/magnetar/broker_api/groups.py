@@ -43,6 +43,13 @@ class GroupHooks:
     async def drain(self, shard_id: int) -> None:
         """Stops the commits in a shard of groups, and mirrors the earlier ones, before a switch to the peer."""
 
+    async def review(self) -> Sequence[int] | None:
+        """Looks for commits that are not mirrored, and returns the shards of groups that `unmirrored` now covers.
+
+        None means that this broker mirrors no commits.
+        """
+        return None
+
     def unmirrored(self) -> Iterable[str]:
         """Yields a topic for each group whose last commit in it is not mirrored yet."""
         return ()

@@ -215,6 +215,9 @@ class KafkaServer(GroupHooks):
     async def drain(self, shard_id: int) -> None:
         await self._failover.drain(shard_id)
 
+    async def review(self) -> Sequence[int]:
+        return await self._failover.review_for_status()
+
     def unmirrored(self) -> Iterable[str]:
         return self._failover.unmirrored()
 

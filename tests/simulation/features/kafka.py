@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
@@ -49,15 +50,21 @@ class Connection(RawKafkaClient):
         self._writer.close()
 
 
+def serve_kafka(sites: Iterable[Site]) -> dict[str, SimulatedPort]:
+    """Makes the brokers serve Kafka clients. The result gets the port of each broker that starts."""
+    ports: dict[str, SimulatedPort] = {}
+    server.ClientPort = partial(SimulatedPort, ports)
+    for site in sites:
+        site.world.protocols.append(partial(server.KafkaServer, keyspace=site.world.keyspace))
+    return ports
+
+
 class Kafka(TopicFeature):
     name = "kafka"
     needs_retention = needs_partitions = True
 
     def attach(self) -> None:
-        self.ports: dict[str, SimulatedPort] = {}
-        server.ClientPort = partial(SimulatedPort, self.ports)
-        for site in self.run.sites:
-            site.world.protocols.append(partial(server.KafkaServer, keyspace=site.world.keyspace))
+        self.ports = serve_kafka(self.run.sites)
         self.shared.groups.append(GROUP)
 
     def actors(self, site: Site) -> list[Life]:

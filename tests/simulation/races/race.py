@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from simulation.client_port import SimulatedPort
 from simulation.engine import Simulation
 from simulation.geo_sites import Sites
 from simulation.loop import PROCESS
@@ -36,6 +37,7 @@ BROKEN_S = 16.0
 class Race:
     def __init__(self, run: Simulation) -> None:
         self.world, self.site, self.fail = run.world, run.site, run.fail
+        self.kafka_ports: dict[str, SimulatedPort] = {}
         if run.world.shape.has_peer:
             self.sites = Sites(run)
 

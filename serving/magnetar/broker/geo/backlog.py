@@ -53,6 +53,16 @@ def closed_shard(
     return pb.GeoShardStatus(backlog=backlog)
 
 
+def unreviewed_count(group_shards: Iterable[int], reports: Sequence[pb.ReportGeoResponse]) -> int:
+    """Counts the shards of Kafka groups whose commits no broker has accounted for.
+
+    A broker that cannot tell may own any of them. Counting them would then make `geo wait` fail for as long as it runs.
+    """
+    if not all(report.HasField("reviewed") for report in reports):
+        return 0
+    return len(set(group_shards).difference(*(report.reviewed.shard_ids for report in reports)))
+
+
 def total(backlogs: Iterable[pb.GeoBacklog]) -> pb.GeoBacklog:
     found = pb.GeoBacklog()
     for one in backlogs:

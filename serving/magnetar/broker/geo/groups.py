@@ -53,9 +53,12 @@ class GroupCursors:
 
         The namespace's record must already say that a switch is in progress. Raises RpcError or MetadataError.
         """
+        await bounded_map(self._drain_shard, await self.shard_ids(namespace))
+
+    async def shard_ids(self, namespace: str) -> list[int]:
+        """Returns the shards that store the namespace's groups. Raises RpcError or MetadataError."""
         stored = await self._topics.find(KAFKA_GROUPS) if namespace == self._namespace else None
-        if stored is not None:
-            await bounded_map(self._drain_shard, [shard.shard_id for shard in stored.record.shards])
+        return [] if stored is None else [shard.shard_id for shard in stored.record.shards]
 
     async def _drain_shard(self, shard_id: int) -> None:
         request = pb.DrainGroupsRequest(topic=KAFKA_GROUPS)

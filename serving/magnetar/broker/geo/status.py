@@ -144,11 +144,12 @@ class GeoStatus:
 
     async def _outgoing(self, record: GeoNamespace, count: int) -> pb.GeoDirection:
         namespace, policies = record.namespace, await self._topics.policies.over(f"{record.namespace}/")
-        request = pb.ReportGeoRequest(namespace=namespace)
-        reports = await self._parts.reports.collect(
-            "ReportGeo", request, partial(self._report, namespace), service=GEO_ADMIN_SERVICE
-        )
-        received = [report for report in reports.values() if not isinstance(report, RpcError)]
+        group_shards = await self._parts.groups.shard_ids(namespace) if record.is_primary else []
+        received, is_complete = await self._collect(namespace, reviews_groups=bool(group_shards))
+        unreviewed = backlog.unreviewed_count(group_shards, received)
+        if group_shards and is_complete and not unreviewed and not any(report.commits for report in received):
+            # A commit may have left its coordinator after the owner of its partition had reported.
+            received, is_complete = await self._collect(namespace)
         open_shards = {shard_id: status for report in received for shard_id, status in report.shards.items()}
         topics = [
             topic
@@ -157,15 +158,27 @@ class GeoStatus:
         ]
         unknown: list[admin_pb2.DescribeShardRequest] = []
         found = await bounded_map(partial(self._topic, open_shards, unknown, record), topics)
-        if unknown and len(received) == len(reports):
+        if unknown and is_complete:
             await self._open(unknown[:OPENED_MAX])
         for topic, one in zip(topics, found, strict=True):
             commits = sum(report.commits.get(one.topic, 0) for report in received)
             # The primary does not apply what the standby acknowledged before a failover: it delivers it again.
             one.backlog.acks = one.backlog.acks + commits if record.is_primary or cancellations.are_final(topic) else 0
         direction = backlog.direction_of(record, found, min(count, TOPICS_MAX))
+        direction.backlog.unknown_shards += unreviewed
         direction.pairs = backlog.pairs_digest(await self._topics.geo.instance(), topics)
         return direction
+
+    async def _collect(
+        self, namespace: str, *, reviews_groups: bool = False
+    ) -> tuple[list[pb.ReportGeoResponse], bool]:
+        """Returns the reports of the brokers, and whether all of them have reported."""
+        request = pb.ReportGeoRequest(namespace=namespace, reviews_groups=reviews_groups)
+        reports = await self._parts.reports.collect(
+            "ReportGeo", request, partial(self._report, request), service=GEO_ADMIN_SERVICE
+        )
+        received = [report for report in reports.values() if not isinstance(report, RpcError)]
+        return received, len(received) == len(reports)
 
     async def _open(self, shards: Sequence[admin_pb2.DescribeShardRequest]) -> None:
         """Has the owners open shards that their records do not describe, so that the next status knows them."""
@@ -218,11 +231,14 @@ class GeoStatus:
 
     @rpc("ReportGeo", needs=Rule.BROKERS, changes=Changes.NOTHING)
     async def _report_to_broker(self, request: pb.ReportGeoRequest, _context: Context) -> pb.ReportGeoResponse:
-        return await self._report(request.namespace)
+        return await self._report(request)
 
-    async def _report(self, namespace: str) -> pb.ReportGeoResponse:
-        shards, now_us, commits = {}, self._parts.now_us(), Counter(self._parts.groups.hooks.unmirrored())
-        for shard in [shard for shard in self._parts.served if namespace_of(shard.topic) == namespace]:
+    async def _report(self, request: pb.ReportGeoRequest) -> pb.ReportGeoResponse:
+        hooks = self._parts.groups.hooks
+        group_shards = await hooks.review() if request.reviews_groups else None
+        reviewed = None if group_shards is None else pb.ReviewedGroups(shard_ids=group_shards)
+        shards, now_us, commits = {}, self._parts.now_us(), Counter(hooks.unmirrored())
+        for shard in [shard for shard in self._parts.served if namespace_of(shard.topic) == request.namespace]:
             if shard.released.is_set():
                 continue
             link, acks = self._parts.senders.status(shard), self._parts.subscriptions.status(shard)
@@ -233,7 +249,7 @@ class GeoStatus:
             shards[shard.shard_id] = pb.GeoShardStatus(backlog=left, problem=problem, is_stopped=link.is_stopped)
             if len(shards) % REPORTED_AT_ONCE == 0:
                 await asyncio.sleep(0)
-        return pb.ReportGeoResponse(shards=shards, commits=commits)
+        return pb.ReportGeoResponse(shards=shards, commits=commits, reviewed=reviewed)
 
     # --- health ---
 

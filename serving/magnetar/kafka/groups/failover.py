@@ -32,6 +32,9 @@ from magnetar.wire.names import is_name
 REVIEW_S = 10.0
 """The interval at which the primary looks for offsets that it has not mirrored, such as those of idle groups."""
 
+STATUS_S = 0.5
+"""How long a status waits for a review. The groups that have had none in this term are then reported as unknown."""
+
 ADOPT_S = 5.0
 """How long a request waits for a group's offsets in a new term."""
 
@@ -211,6 +214,17 @@ class GroupFailover:
             except RpcError as refused:
                 if refused.reason not in gone:
                     raise
+
+    async def review_for_status(self) -> list[int]:
+        """Reviews the groups of this broker, and returns the shards whose commits are mirrored or in `unmirrored`."""
+        try:
+            async with asyncio.timeout(STATUS_S):
+                for groups in await self._coordinator.all_here():
+                    await (await self._mirror(groups)).review(skips_running=True)
+        except Exception as error:
+            if not isinstance(error, TimeoutError) and rpc_error_of(error) is None:
+                raise
+        return [groups.shard.shard_id for groups, mirror in self._mirrors.items() if mirror.is_reviewed]
 
     def unmirrored(self) -> list[str]:
         return [topic for mirror in self._mirrors.values() for _, topic in mirror.unmirrored()]

@@ -72,6 +72,7 @@ class GroupMirror:
         self._locks: WeakValueDictionary[Key, asyncio.Lock] = WeakValueDictionary()
         self._task: asyncio.Task[None] | None = None
         self._has_warned = False
+        self._reviewed_term = 0
         groups.on_offset = self._offset_changed
 
     def stop(self) -> None:
@@ -153,19 +154,33 @@ class GroupMirror:
 
     # --- mirroring ---
 
-    async def review(self) -> None:
-        """Mirrors all offsets that are not known to be mirrored in this term, or whose policy has changed."""
+    async def review(self, *, skips_running: bool = False) -> None:
+        """Mirrors all offsets that are not known to be mirrored in this term, or whose policy has changed.
+
+        Args:
+            skips_running: Whether to leave out the offsets that are being mirrored. Frequent reviews would otherwise
+                start each step again before it has finished.
+        """
         primary = self._primary()
         if primary is None:
             return
         async for group, known in in_slices(list(self._groups.groups.items())):
             for topic in sorted({offset.topic for offset in known.offsets.values()}):
                 record = await self._find(topic)
+                if skips_running and (group, topic) in self._mirroring:
+                    continue
                 if record is not None and not known.offsets.keys().isdisjoint(partition_shards(record)):
                     term, subscription = self._mirrored.get((group, topic), (0, None))
                     if (term, subscription is not None) != (primary.term, self.replicates(record, group)):
                         self._mirrored.pop((group, topic), None)
                         self._mark((group, topic), partition_shards(record))
+        self._reviewed_term = primary.term
+
+    @property
+    def is_reviewed(self) -> bool:
+        """Whether `unmirrored` includes the commits that a former coordinator has left."""
+        primary = self._primary()
+        return primary is not None and primary.term == self._reviewed_term
 
     def replicates(self, topic: TopicRecord, group: str) -> bool:
         """Returns whether the group fails over in this topic."""
