@@ -54,9 +54,27 @@ def test_the_printed_line_undoes_a_command(cluster, mistake):
     assert "reaches back" in cluster.call("cluster", "health").out
 
 
-def test_the_printed_line_undoes_a_first_subscription_that_skips_messages(cluster):
-    cluster.call("produce", "unread", "-m", "one", "-m", "two")
-    created = cluster.call("subscriptions", "create", "unread", "look", "--from", "latest")
+def test_json_output_has_the_line_on_standard_error(cluster):
+    cluster.call("topics", "create", "scripted")
+    cluster.call("subscriptions", "create", "scripted", "s")
+    cluster.call("produce", "scripted", "-m", "one", "-m", "two")
+    for mistake in (
+        "subscriptions skip scripted s --count 1",
+        "subscriptions set-filter scripted s --where a=b --allow-drop",
+        "subscriptions seek scripted s --to latest",
+        "subscriptions delete scripted s",
+        "topics delete scripted",
+    ):
+        ran = cluster.call(*mistake.split(), "--output", "json")
+        assert json.loads(ran.out)["dry_run"] is False
+        assert ran.err.startswith("to undo this, run: magnetar topics restore scripted --at "), mistake
+
+
+@pytest.mark.parametrize("mistake", ["subscriptions create {} look", "consume {} --subscription look --no-wait"])
+def test_the_printed_line_undoes_a_first_subscription_that_skips_messages(cluster, mistake):
+    topic = f"unread-{mistake.split()[0]}"
+    cluster.call("produce", topic, "-m", "one", "-m", "two")
+    created = cluster.call(*mistake.format(topic).split(), "--from", "latest")
     undo = created.err.partition("to undo this, run: magnetar ")[2].splitlines()[0].split()
     restored = json.loads(cluster.call(*undo, "--output", "json").out)
     assert (restored["messages"], restored["subscriptions"]) == (2, [])

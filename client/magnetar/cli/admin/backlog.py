@@ -146,7 +146,7 @@ def skip(
         raise CommandFailed("select the messages with exactly one of --count, --until and --id", EXIT_USAGE)
     time = None if until is None else _parse_time(until)
 
-    undo = UndoHint(topic_to_restore(topic, subscription), output, dry_run)
+    undo = UndoHint(topic_to_restore(topic, subscription), dry_run)
 
     async def body(client: Client) -> int:
         from magnetar.client import MessageId
@@ -162,8 +162,8 @@ def skip(
         emit_json({"topic": topic, "subscription": subscription, "messages": messages, "dry_run": dry_run})
     else:
         note(f"{'would skip' if dry_run else 'skipped'} {number_of(messages, 'message')} of {subscription}")
-        if messages:
-            undo.show()
+    if messages:
+        undo.show()
 
 
 def _parse_time(text: str) -> datetime:

@@ -45,7 +45,7 @@ def compact(
     """Compacts the current messages of a compacted topic now."""
     if requested and not (yes or dry_run):
         fail("--requested deletes all but the last message of each key: confirm it with --yes", EXIT_USAGE)
-    undo = UndoHint(topic, output, dry_run)
+    undo = UndoHint(topic, dry_run)
 
     async def body(client: Client) -> CompactionProgress:
         await undo.prepare(client)

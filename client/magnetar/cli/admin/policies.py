@@ -119,7 +119,7 @@ def of_topic(
     async def change(client: Client) -> PolicyDescription:
         if not is_confirmed and changes_cleanup(values, changes["unset"]):
             await _check_empty(client, topic, values["cleanup"] or "delete")
-        return await _change(client, "topic", topic, changes, output)
+        return await _change(client, "topic", topic, changes)
 
     _run(change, dry_run, output, server, timeout)
 
@@ -148,7 +148,7 @@ def of_namespace(
 ) -> None:
     """Shows or changes a namespace's policy. Its topics inherit the values that they do not set."""
     changes = _changes(values, unset, dry_run)
-    _run(lambda client: _change(client, "namespace", namespace, changes, output), dry_run, output, server, timeout)
+    _run(lambda client: _change(client, "namespace", namespace, changes), dry_run, output, server, timeout)
 
 
 @_with_values
@@ -162,14 +162,14 @@ def of_cluster(
 ) -> None:
     """Shows or changes the cluster's policy. Namespaces and topics inherit the values that they do not set."""
     changes = _changes(values, unset, dry_run)
-    _run(lambda client: _change(client, "cluster", "", changes, output), dry_run, output, server, timeout)
+    _run(lambda client: _change(client, "cluster", "", changes), dry_run, output, server, timeout)
 
 
 def _changes(values: dict[str, Any], unset: list[Any] | None, dry_run: bool) -> dict[str, Any]:
     return {**values, "unset": [field.name for field in unset or ()], "dry_run": dry_run}
 
 
-async def _change(client: Client, scope: str, name: str, changes: dict[str, Any], output: Output) -> PolicyDescription:
+async def _change(client: Client, scope: str, name: str, changes: dict[str, Any]) -> PolicyDescription:
     """Makes the changes, if there are any, and warns if they can drop messages."""
     calls: dict[str, Callable[..., Awaitable[PolicyDescription]]] = {
         "topic": partial(client.admin.topics.policy, name),
@@ -179,7 +179,7 @@ async def _change(client: Client, scope: str, name: str, changes: dict[str, Any]
     if not any(POLICIES[key].keeps for key in POLICIES if changes[key] is not None or key in changes["unset"]):
         return await calls[scope](**changes)
     before = await calls[scope]()
-    undo = UndoHint(name if scope == "topic" else None, output, changes["dry_run"])
+    undo = UndoHint(name if scope == "topic" else None, changes["dry_run"])
     await undo.prepare(client)
     after = await calls[scope](**changes)
     if await warn_of_policy(client, scope, name, before, after) and after.erase_deleted == "off":

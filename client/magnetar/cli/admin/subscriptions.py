@@ -61,7 +61,7 @@ def create(
 ) -> None:
     """Creates a subscription, so that the topic retains messages for consumers that have not started yet."""
     position, conditions = parse_position(start, message_ids=False), parse_where(where)
-    undo = UndoHint(topic, output, dry_run)
+    undo = UndoHint(topic, dry_run)
 
     async def body(client: Client) -> None:
         from magnetar.client._core.names import checked_name
@@ -80,7 +80,7 @@ def create(
         emit_json({"topic": topic, "subscription": subscription, "type": type, "dry_run": dry_run})
     else:
         note(f"subscription {subscription} of {topic} {'would be' if dry_run else 'is'} created")
-        undo.show()
+    undo.show()
 
 
 @app.command("list")
@@ -180,7 +180,7 @@ def seek(
     """Moves a subscription to a position in every shard. A message id moves it only in that message's shard."""
     position = parse_position(to, message_ids=True)
 
-    undo = UndoHint(topic, output, dry_run)
+    undo = UndoHint(topic, dry_run)
 
     async def body(client: Client) -> Sequence[CursorDescription]:
         await undo.prepare(client)
@@ -193,7 +193,7 @@ def seek(
         for cursor in cursors:
             verb = "would move to" if dry_run else "is at"
             note(f"shard {cursor.shard} {verb} offset {cursor.floor:,} of {cursor.end_offset:,}")
-        undo.show()
+    undo.show()
 
 
 @app.command("set-filter")
@@ -218,7 +218,7 @@ def set_filter(
         raise typer.BadParameter("give either --where or --remove")
     after = dict(parse_where(where)) or None
 
-    undo = UndoHint(topic, output, dry_run or not allow_drop)
+    undo = UndoHint(topic, dry_run or not allow_drop)
 
     async def body(client: Client) -> Mapping[str, tuple[str, ...]] | None:
         await undo.prepare(client)
@@ -235,6 +235,7 @@ def set_filter(
         old, new = (filter_text(filter_of(one)) for one in (before, after))
         verb = "would change" if dry_run else "has changed"
         note(f"the filter of subscription {subscription} of {topic} {verb} from {old} to {new}")
+    if filter_of(before) != filter_of(after):
         undo.show()
 
 
@@ -250,7 +251,7 @@ def delete(
     """Deletes a subscription. Other subscriptions of the topic keep their messages."""
     from magnetar.client.errors import MagnetarError
 
-    undo = UndoHint(topic, output, dry_run)
+    undo = UndoHint(topic, dry_run)
 
     async def body(client: Client) -> tuple[SubscriptionDeletion, bool]:
         await undo.prepare(client)
@@ -274,7 +275,7 @@ def delete(
                 f"{topic} has no other subscription: its messages stay for the retention time, 7 days by default; "
                 f"`magnetar topics delete {topic}` deletes them at once"
             )
-        undo.show()
+    undo.show()
 
 
 @app.command()

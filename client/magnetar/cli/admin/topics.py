@@ -263,7 +263,7 @@ def delete(
 ) -> None:
     """Deletes a topic with all its messages and subscriptions. On a terminal, asks first if it has messages."""
 
-    undo = UndoHint(topic, output, dry_run)
+    undo = UndoHint(topic, dry_run)
 
     async def preview(client: Client) -> TopicDeletion | None:
         from magnetar.client import TopicNotFound
@@ -290,7 +290,7 @@ def delete(
             f"{deleted.topic} {'would be' if dry_run else 'is'} deleted: {_count(deleted.shards, 'shard')}, "
             f"{_count(deleted.messages, 'message')}, {human_bytes(deleted.bytes)}"
         )
-        undo.show(is_deleted=True)
+    undo.show(is_deleted=True)
 
 
 def _confirm_deletion(topic: str, planned: TopicDeletion) -> None:

@@ -29,6 +29,7 @@ from magnetar.cli.framework.command import (
 from magnetar.cli.framework.drop_warnings import warn_of_first_subscription
 from magnetar.cli.framework.output import note
 from magnetar.cli.framework.position import parse_position, parse_where
+from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.cli.framework.waiting import explaining_reads
 from magnetar.wire.topic_patterns import is_pattern
 
@@ -129,8 +130,10 @@ async def _report_what_exists(client: Client, options: PrintOptions, *, from_giv
                 f"`magnetar subscriptions seek {options.topic} {options.subscription} --to earliest` moves it to the "
                 "first message"
             )
-        if may_create:
-            await warn_of_first_subscription(client, options.topic, options.start, options.where)
+        if may_create and await warn_of_first_subscription(client, options.topic, options.start, options.where):
+            undo = UndoHint(options.topic, dry_run=False)
+            await undo.prepare(client)
+            undo.show()  # The command may run until it is killed, so the line cannot wait for its end.
         return
     except TopicNotFound as unknown:
         meant = re.search(r"did you mean .*?\?", str(unknown))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from magnetar.cli.framework.command import Output
 from magnetar.cli.framework.output import note
 from magnetar.text.undo import undo_command
 
@@ -15,11 +14,14 @@ if TYPE_CHECKING:
 
 
 class UndoHint:
-    """Call `prepare` before the change, and `show` after it. Without a topic, the change concerns several topics."""
+    """Call `prepare` before the change, and `show` after it. Without a topic, the change concerns several topics.
 
-    def __init__(self, topic: str | None, output: Output, dry_run: bool) -> None:
+    The line goes to standard error, so that it suits every output format.
+    """
+
+    def __init__(self, topic: str | None, dry_run: bool) -> None:
         self._topic = topic
-        self._is_wanted = output is Output.table and not dry_run
+        self._is_wanted = not dry_run
         self._at: datetime | None = None
 
     async def prepare(self, client: Client) -> None:

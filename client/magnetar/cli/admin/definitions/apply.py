@@ -70,7 +70,7 @@ def apply(
     if plan.changes and not dry_run:
         if plan.drops_messages and not yes:
             _confirm(plan, can_ask=file != "-" and output is Output.table)
-        undo = UndoHint(None, output, not plan.drops_messages)
+        undo = UndoHint(None, not plan.drops_messages)
         with showing_warnings(), showing_progress("applying") as show:
 
             async def body(client: Client) -> None:
