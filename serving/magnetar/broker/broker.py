@@ -514,7 +514,7 @@ class Broker:
         return BrokerApi(
             lookup=lookup,
             publishing=publishing,
-            consuming=Consuming(lookup, self.accounts, self.features),
+            consuming=Consuming(lookup, self.topics, self.accounts, self.features),
             transactions=self.transactions,
             groups=GroupServices(
                 self.group_reports.measure,

@@ -3,6 +3,8 @@
 Lookup, permissions, admission, subscribing and reading are behind `BrokerApi`, so their rules exist once. Framing,
 sequence numbering and error codes stay with each protocol. A protocol describes a producer, a consumer or an admin
 operation with the request of the native protocol, and translates the `RpcError` that it gets.
+
+A protocol uses the shards that it gets here directly, through the modules that `.importlinter` lists.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ class Administration:
 
 @dataclass(frozen=True, slots=True)
 class BrokerApi:
-    """All that a wire protocol may use of its broker."""
+    """The services that a wire protocol gets from its broker."""
 
     lookup: Lookup
     publishing: Publishing

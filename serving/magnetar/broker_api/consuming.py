@@ -12,9 +12,10 @@ from typing import Protocol
 from magnetar.broker_api.lookup import Client, Lookup
 from magnetar.catalog.errors import checked_name, subscription_not_found, topic_name
 from magnetar.catalog.subscription_records import requested_filter
+from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.levels import GEO, KAFKA_KEY_SLOTS, LEASES, LIMITS
-from magnetar.metadata.model.records import SubscriptionType
+from magnetar.metadata.model.records import Anchor, SubscriptionType
 from magnetar.metadata.txns.subscriptions import is_from_before_restore
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import invalid_argument, unavailable
@@ -99,10 +100,21 @@ class ShardConsumer:
 
 
 class Consuming:
-    """Opens consumers and readers. In both methods, `knows` has the features that the client supports."""
+    """Opens consumers and readers. The argument `knows` has the features that the client supports."""
 
-    def __init__(self, lookup: Lookup, accounts: Accounts, features: Container[str]) -> None:
-        self._lookup, self._accounts, self._features = lookup, accounts, features
+    def __init__(self, lookup: Lookup, topics: TopicCatalog, accounts: Accounts, features: Container[str]) -> None:
+        self._lookup, self._topics, self._accounts, self._features = lookup, topics, accounts, features
+
+    async def create_initial(self, client: Client, topic: str, shard_id: int, name: str) -> None:
+        """Creates a subscription without a consumer, so that the topic retains a producer's messages. Raises RpcError.
+
+        The subscription starts at the earliest message. An existing one stays as it is.
+        """
+        client.check(Rule.CONSUME, Resource(topic, name))
+        shard = await self._lookup.shard(topic, shard_id)
+        if name not in shard.log.cursors:
+            await self._topics.subscriptions.open(topic, name, SubscriptionType.UNDECIDED, Anchor.EARLIEST)
+            await shard.subscription_changed(name)
 
     async def subscribe(
         self,

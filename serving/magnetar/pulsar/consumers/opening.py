@@ -6,8 +6,7 @@ from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.consuming import ShardConsumer
 from magnetar.metadata.model.codec import start_position_to_message
 from magnetar.metadata.model.levels import LEASES
-from magnetar.metadata.model.records import Anchor, AtOffset, AtTime, StartPosition, SubscriptionType
-from magnetar.node.authorization import Resource, Rule
+from magnetar.metadata.model.records import Anchor, AtOffset, AtTime, StartPosition
 from magnetar.pulsar import ids
 from magnetar.pulsar.consumers.bookmarks import Bookmark
 from magnetar.pulsar.consumers.port import PulsarPort
@@ -76,15 +75,6 @@ async def _probe_holder(shard: ServedShard, name: str, client: PulsarClient) -> 
     holder = next(iter(shard.subscriptions[name].ports), None) if name in shard.subscriptions else None
     if isinstance(holder, PulsarPort) and holder.type == pb.Subscribe.EXCLUSIVE and holder.connection is not client:
         await holder.connection.probe()
-
-
-async def create_initial(broker: BrokerApi, client: PulsarClient, shard: ServedShard, name: str) -> None:
-    """Creates the subscription that a producer of dead letters asks for, so that the topic retains them."""
-    name = native_name("subscription", name)
-    client.check(Rule.CONSUME, Resource(shard.topic, name))
-    if name not in shard.log.cursors and Name(shard.topic).is_persistent:
-        await broker.topics.subscriptions.open(shard.topic, name, SubscriptionType.UNDECIDED, Anchor.EARLIEST)
-        await shard.subscription_changed(name)
 
 
 async def open_reader(

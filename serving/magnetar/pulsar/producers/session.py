@@ -17,13 +17,13 @@ from magnetar.broker_api.api import BrokerApi
 from magnetar.metadata.model.levels import PULSAR_EXTRAS
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import RpcError, unavailable
-from magnetar.pulsar.consumers.opening import create_initial
 from magnetar.pulsar.producers.access import AccessModes
 from magnetar.pulsar.producers.chunks import HeldBytes
 from magnetar.pulsar.producers.producer import Producer, table_id
 from magnetar.pulsar.protocol.client import Handlers, PulsarClient
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
 from magnetar.pulsar.protocol.frames import WrongChecksum, frame, parse_content
+from magnetar.pulsar.protocol.names import Name, native_name
 from magnetar.pulsar.schemas.service import Schemas
 from magnetar.pulsar.topics import Partition, Topics
 from magnetar.pulsar.translation.inward import MESSAGES_MAX, NO_ENCRYPTION, translate
@@ -75,8 +75,9 @@ class Producers:
         schema = request.schema if request.HasField("schema") else None
         version = await self._schemas.for_producer(client, partition.record, schema)
         if request.initial_subscription:
-            shard = await self.broker.lookup.shard(topic, partition.shard_id)
-            await create_initial(self.broker, client, shard, request.initial_subscription)
+            name = native_name("subscription", request.initial_subscription)
+            if Name(topic).is_persistent:
+                await self.broker.consuming.create_initial(client, topic, partition.shard_id, name)
         native = broker_pb2.OpenProducer(topic=topic, shard_id=partition.shard_id, producer_id=table_id(request.name))
         return partition, await self.broker.publishing.prepare(client, native), version
 
