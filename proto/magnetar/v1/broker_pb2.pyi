@@ -397,7 +397,7 @@ class ConsumeRequest(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., open: _Optional[_Iterable[_Union[OpenSubscription, _Mapping]]] = ..., open_readers: _Optional[_Iterable[_Union[OpenReader, _Mapping]]] = ..., credits: _Optional[_Iterable[_Union[Credit, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., seeks: _Optional[_Iterable[_Union[Seek, _Mapping]]] = ..., close: _Optional[_Iterable[_Union[CloseConsumer, _Mapping]]] = ..., leases: _Optional[_Iterable[_Union[LeaseRequest, _Mapping]]] = ...) -> None: ...
 
 class OpenSubscription(_message.Message):
-    __slots__ = ("handle", "topic", "shard_id", "subscription", "type", "key_ordered", "start", "consumer", "held", "followed", "nacked", "stands_by", "subscription_id", "positions", "release_timeout_ms", "started_us", "local", "dead_letter_topic", "inherits_key_order", "takes_leases", "must_exist", "where")
+    __slots__ = ("handle", "topic", "shard_id", "subscription", "type", "key_ordered", "start", "consumer", "held", "followed", "nacked", "stands_by", "subscription_id", "positions", "release_timeout_ms", "started_us", "local", "dead_letter_topic", "inherits_key_order", "takes_leases", "must_exist", "where", "consumer_count")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -420,6 +420,7 @@ class OpenSubscription(_message.Message):
     TAKES_LEASES_FIELD_NUMBER: _ClassVar[int]
     MUST_EXIST_FIELD_NUMBER: _ClassVar[int]
     WHERE_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_COUNT_FIELD_NUMBER: _ClassVar[int]
     handle: int
     topic: str
     shard_id: int
@@ -442,7 +443,8 @@ class OpenSubscription(_message.Message):
     takes_leases: bool
     must_exist: bool
     where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
-    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., key_ordered: bool = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., consumer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., followed: _Optional[int] = ..., nacked: _Optional[_Iterable[_Union[ReturnedMessages, _Mapping]]] = ..., stands_by: bool = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., release_timeout_ms: _Optional[int] = ..., started_us: _Optional[int] = ..., local: bool = ..., dead_letter_topic: _Optional[str] = ..., inherits_key_order: bool = ..., takes_leases: bool = ..., must_exist: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ...) -> None: ...
+    consumer_count: int
+    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., key_ordered: bool = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., consumer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., followed: _Optional[int] = ..., nacked: _Optional[_Iterable[_Union[ReturnedMessages, _Mapping]]] = ..., stands_by: bool = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., release_timeout_ms: _Optional[int] = ..., started_us: _Optional[int] = ..., local: bool = ..., dead_letter_topic: _Optional[str] = ..., inherits_key_order: bool = ..., takes_leases: bool = ..., must_exist: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., consumer_count: _Optional[int] = ...) -> None: ...
 
 class ReturnedMessages(_message.Message):
     __slots__ = ("ranges", "delay_ms", "uncounted", "keyless")
@@ -683,13 +685,14 @@ class ConsumerError(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class ConsumerNotice(_message.Message):
-    __slots__ = ("handle", "active", "caught_up_to", "end_of_shard", "sought", "release_within_ms", "seeks", "positions", "acknowledged")
+    __slots__ = ("handle", "active", "caught_up_to", "end_of_shard", "sought", "release_within_ms", "consumer_count", "seeks", "positions", "acknowledged")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_TO_FIELD_NUMBER: _ClassVar[int]
     END_OF_SHARD_FIELD_NUMBER: _ClassVar[int]
     SOUGHT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_WITHIN_MS_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_COUNT_FIELD_NUMBER: _ClassVar[int]
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
@@ -699,7 +702,8 @@ class ConsumerNotice(_message.Message):
     end_of_shard: int
     sought: int
     release_within_ms: int
+    consumer_count: int
     seeks: int
     positions: int
     acknowledged: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
-    def __init__(self, handle: _Optional[int] = ..., active: bool = ..., caught_up_to: _Optional[int] = ..., end_of_shard: _Optional[int] = ..., sought: _Optional[int] = ..., release_within_ms: _Optional[int] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., acknowledged: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
+    def __init__(self, handle: _Optional[int] = ..., active: bool = ..., caught_up_to: _Optional[int] = ..., end_of_shard: _Optional[int] = ..., sought: _Optional[int] = ..., release_within_ms: _Optional[int] = ..., consumer_count: _Optional[int] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., acknowledged: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...

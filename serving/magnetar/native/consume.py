@@ -174,6 +174,9 @@ class OpenConsumer:
         acknowledged = [common_pb2.Range(start=start, end=end) for start, end in ranges]
         self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, acknowledged=acknowledged))
 
+    def counted(self, consumers: int) -> None:
+        self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, consumer_count=consumers))
+
     def caught_up(self, offset: int) -> None:
         self._session.outbox.caught_up(self.handle, offset)
 
@@ -522,7 +525,12 @@ class ConsumeSession:
         consumer.release_timeout_ms, consumer.started_us = request.release_timeout_ms, request.started_us
         consumer.takes_leases = request.takes_leases
         consumer.reads = Resource(topic_name(request.topic), checked_name("subscription", request.subscription))
-        consumer.opened(await self._broker.consuming.subscribe(self._stream, request, consumer, self._features))
+        source = await self._broker.consuming.subscribe(self._stream, request, consumer, self._features)
+        consumer.opened(source)
+        queue = None if source is None else source.subscription
+        if request.HasField("consumer_count") and isinstance(queue, QueueSubscription) and queue.is_attached(consumer):
+            is_same = request.subscription_id == queue.subscription_id
+            queue.share_count(consumer, request.consumer_count if is_same else 0, consumer.counted)
 
     async def _open_reader(self, consumer: OpenConsumer, request: broker_pb2.OpenReader) -> None:
         consumer.reads = Resource(topic_name(request.topic))

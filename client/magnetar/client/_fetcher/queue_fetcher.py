@@ -60,6 +60,8 @@ class QueueFetcher(SubscriptionFetcher):
         self._named_asked = False
         self._kept_back = 0
         self._is_key_ordered = False
+        self._consumer_count = 0
+        """How many consumers the shard's owner last reported. Its successor waits only for that many."""
 
     # --- calls from the application ---
 
@@ -234,6 +236,7 @@ class QueueFetcher(SubscriptionFetcher):
     def _request_open(self, request: broker_pb2.ConsumeRequest, number: int) -> int:
         super()._request_open(request, number)
         opening = request.open[-1]
+        opening.consumer_count = self._consumer_count
         opening.dead_letter_topic = "" if self.letters is None else self.letters.topic
         capacity = add_ranges(opening.held, self._progress.held(), HELD_MESSAGES_MAX)
         now_s = self._loop.time()
@@ -286,7 +289,7 @@ class QueueFetcher(SubscriptionFetcher):
     # --- responses ---
 
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
-        generation = self.generation
+        generation, self._consumer_count = self.generation, 0
         self._is_key_ordered = opened.key_ordered if self._core.inherits_key_order else self._core.key_ordered
         if self._is_key_ordered:
             self._core.keep_key_order()
@@ -297,6 +300,8 @@ class QueueFetcher(SubscriptionFetcher):
     def noticed(self, notice: broker_pb2.ConsumerNotice) -> None:
         if notice.acknowledged:
             self._drop_buffered((one.start, one.end) for one in notice.acknowledged)
+        elif notice.HasField("consumer_count"):
+            self._consumer_count = notice.consumer_count
         super().noticed(notice)
 
     def _drop_buffered(self, ranges: Iterable[OffsetRange]) -> None:

@@ -3,6 +3,12 @@
 When a shard moves to another broker, the new owner does not know which messages consumers still hold until they
 reconnect. During this period a queue delivers nothing, because the messages that those consumers hold must not go to
 other consumers. For a stream, the shard is reserved for the consumer that was active.
+
+The period is only a limit. A queue ends it as soon as one of these is true:
+
+- All consumers that the former owner named in a hand-off have attached.
+- As many consumers have returned as they say there were (`consumer_count.py`).
+- Every message that the former owner may have delivered is acknowledged, or held by a consumer that has returned.
 """
 
 from __future__ import annotations

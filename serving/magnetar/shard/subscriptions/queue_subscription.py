@@ -24,6 +24,7 @@ from magnetar.shard.dispatch.offset_set import indices
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.redelivery import NackedMessages, RedeliveryQueue, ReturnCause
 from magnetar.shard.dispatch.slot_assignment import CONSUMERS_MAX
+from magnetar.shard.subscriptions.consumer_count import UNKNOWN, ConsumerCount
 from magnetar.shard.subscriptions.holds import queue_conflict
 from magnetar.shard.subscriptions.subscription import (
     CONSUMERS_PER_SUBSCRIPTION_MAX,
@@ -56,6 +57,7 @@ class QueueSubscription(Subscription):
     Attributes:
         excuses: Whether the cluster's feature level allows excused deliveries to be stored.
         may_spread_keys: Returns whether the level allows the keys of Kafka records to be shared out among consumers.
+        former_end: The offset below which the former owner may have delivered messages, or None if it is not known.
     """
 
     type = SubscriptionType.QUEUE
@@ -77,6 +79,8 @@ class QueueSubscription(Subscription):
         self._record: SubscriptionRecord | None = None
         """The record with the newest stored key order, or None if no order was ever stored."""
         self.excuses = False
+        self.former_end: int | None = None
+        self._count = ConsumerCount()
         self.may_spread_keys: Callable[[], bool] = lambda: False
         self._returned = RedeliveryQueue(
             shard_log,
@@ -141,10 +145,32 @@ class QueueSubscription(Subscription):
         self._core.pause(consumer, port.full)
         self._grace.arrived(port.name)
         self._grace.begin()
+        self._review_grace()
+        self._announce_count()
         self._start_delivering()
         if self._on_consumed is not None and self._keeps_order:
             self._on_consumed()
         return self._finish_attach()
+
+    def share_count(self, port: ConsumerPort, former_count: int, listener: Callable[[int], None]) -> None:
+        """Takes a consumer's report and tells it later counts (`consumer_count.py`). Call this right after `attach`."""
+        if self.in_grace_period and self._count.returned(port.name, former_count):
+            self._grace.end()
+        self._count.listen(port, listener)
+
+    def _announce_count(self) -> None:
+        # During the grace period, consumers that hold messages may still be missing.
+        self._count.announce(UNKNOWN if self.in_grace_period else len(self._ports) + len(self._lost))
+
+    def _grace_changed(self) -> None:
+        super()._grace_changed()
+        self._announce_count()
+
+    def _review_grace(self) -> None:
+        # Nothing is delivered during the period, so all pending messages are ones that consumers have reported.
+        end = self.former_end
+        if self.in_grace_period and end is not None and self._cursor.backlog(end) <= self._core.unacked:
+            self._grace.end()
 
     def _admit(self, key_ordered: bool) -> None:
         """Prepares the dispatcher for another consumer with this order. Raises RpcError(CONSUMER_BUSY)."""
@@ -171,6 +197,7 @@ class QueueSubscription(Subscription):
 
     def _detached(self, port: ConsumerPort, consumer: int, taken: Sequence[Range] | None) -> None:
         self._adaptable.discard(port)
+        self._count.forget(port)
         if port.takes_leases:
             self._remove(consumer, ())
         elif taken is None and port.name and self._core.consumers[consumer].pending:
@@ -189,6 +216,7 @@ class QueueSubscription(Subscription):
                 self._returned.add(self._core, consumer, NackedMessages(taken), ReturnCause.CLOSE)
         self._core.detach(consumer)
         self._returned.end_delays()
+        self._announce_count()
 
     def _give_up(self, name: str) -> None:
         """Removes a disconnected consumer that has not reconnected."""
@@ -204,6 +232,7 @@ class QueueSubscription(Subscription):
     def close(self, refused: RpcError) -> None:
         self._returned.stop()
         self._adaptable.clear()
+        self._count.forget_all()
         lost, self._lost = self._lost, {}
         for one in lost.values():
             one.timer.cancel()

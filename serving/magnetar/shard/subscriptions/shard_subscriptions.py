@@ -61,7 +61,7 @@ from magnetar.wire.filters import Filter
 from magnetar.wire.names import LINK, is_hidden
 
 RECONNECT_GRACE_S = 1.0
-"""How long a shard's queues wait for the former owner's consumers after this broker opens the shard."""
+"""How long a shard's queues wait at most for the former owner's consumers after this broker opens the shard."""
 
 UNUSED_AFTER_S = 60.0
 """How long after a shard is opened its subscriptions are protected from expiry.
@@ -130,6 +130,7 @@ class SubscribedShard:
         self._now_us = now_us
         self._has_session = has_session
         self._former_cursors = set(shard_log.cursors)
+        self._former_end = shard_log.end_offset
         self._expected: Consumers | None = None
         # Held while a subscription's record is read and its cursor is created or dropped. Without the lock, a
         # subscription that is deleted between the two steps would keep a cursor, and a subscription that is created
@@ -820,7 +821,9 @@ class SubscribedShard:
     def _new_subscription(self, record: SubscriptionRecord) -> Subscription:
         name, grace_ends_at = record.name, self.grace_ends_at if record.name in self._former_cursors else 0.0
         if record.type is SubscriptionType.QUEUE:
-            return QueueSubscription(self.log, name, record.subscription_id, grace_ends_at, self._metrics.returned.add)
+            queue = QueueSubscription(self.log, name, record.subscription_id, grace_ends_at, self._metrics.returned.add)
+            queue.former_end = self.log.end_offset if name in self._stopped else self._former_end
+            return queue
         stream = StreamSubscription(self.log, name, record.subscription_id, grace_ends_at)
         stream.share(self._topics, self._metrics.assignment_moves.inc)
         return stream

@@ -373,6 +373,8 @@ class Subscription(ABC):
             self._consumed_to = floor
         consumer = None if port is None else self._ids.get(port)
         self._core.acked(consumer, [(0, floor), *ranges] if floor else ranges)
+        if self._task.suspended:
+            self._review_grace()
         self._task.wake()
         self._notice_consumed()
         return durable
@@ -525,6 +527,10 @@ class Subscription(ABC):
     def _add_seeks(self, seeks: int) -> None:
         self._seeks += seeks
         self._update_suspended()
+
+    def _review_grace(self) -> None:
+        """Ends a queue's grace period if no missing consumer can hold a message."""
+        return
 
     def _grace_changed(self) -> None:
         if not self.in_grace_period:
