@@ -6,6 +6,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import TypeVar
+from weakref import WeakKeyDictionary
 
 import grpc
 import grpc.aio
@@ -28,6 +29,12 @@ PEERS_MAX = 64
 
 CLOSE_S = 1.0
 """Grace period for in-flight calls on a connection that is evicted."""
+
+REFUSED_S = 0.25
+"""A channel that has been refused for this long is replaced at its next use.
+
+gRPC would fail calls until its next attempt to reconnect, up to a second after the broker is back.
+"""
 
 ResponseT = TypeVar("ResponseT", bound=Message)
 
@@ -56,6 +63,7 @@ class Peers:
         self._connect = connect
         self._route = route
         self._channels: OrderedDict[str, Channel] = OrderedDict()
+        self._refused_at: WeakKeyDictionary[Channel, float] = WeakKeyDictionary()
 
     async def call(
         self, address: str, method: str, request: Message, response: type[ResponseT], timeout_s: float = CALL_S
@@ -68,9 +76,13 @@ class Peers:
         channel = await self._channel(address)
         try:
             data: bytes = await channel.unary_unary(method)(request.SerializeToString(), timeout=timeout_s)
+            self._refused_at.pop(channel, None)
             return response.FromString(data)
         except grpc.aio.AioRpcError as error:
-            raise _refused(address, error) from None
+            refused = _refused(address, error)
+            if isinstance(refused, NoResponse) and refused.is_refused:
+                self._refused_at.setdefault(channel, asyncio.get_running_loop().time())
+            raise refused from None
         except DecodeError:
             raise unavailable(
                 f"the response of another broker is damaged: check its version (broker=`{address}`)"
@@ -99,6 +111,9 @@ class Peers:
 
     async def _channel(self, registered: str) -> Channel:
         address = self._route(registered)
+        known, now_s = self._channels.get(address), asyncio.get_running_loop().time()
+        if known is not None and now_s - self._refused_at.get(known, now_s) > REFUSED_S:
+            await self._channels.pop(address).close(CLOSE_S)
         while address not in self._channels:
             self._channels[address] = self._connect(address)
             if len(self._channels) > PEERS_MAX:

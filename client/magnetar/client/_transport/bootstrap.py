@@ -68,6 +68,12 @@ class Brokers:
                 if len(self._learned) > KNOWN_BROKERS_MAX:
                     del self._learned[next(iter(self._learned))]
 
+    def registered(self, addresses: Iterable[str]) -> None:
+        """Records that these brokers have just joined the cluster, possibly after a restart."""
+        if isinstance(self._rpc, GrpcRpc):
+            for address in addresses:
+                self._rpc.end_backoff(address)
+
     def known(self) -> list[str]:
         """Returns the broker that responded last, then the configured brokers, then the learned brokers."""
         return list(dict.fromkeys((self._preferred, *self._servers, *reversed(self._learned))))

@@ -118,6 +118,10 @@ class LayoutFeed:
         self.is_supported = True
         self.received_at = -math.inf
         """When the main stream or the spare stream last had a response."""
+        self.connected_at = -math.inf
+        """When a broker last responded after the client had no stream that worked."""
+        self._listed: frozenset[str] = frozenset()
+        self._responding: _Stream | None = None
         self._brokers = brokers
         self._pushed = pushed
         self._supported = supported
@@ -168,7 +172,7 @@ class LayoutFeed:
         self._spare_delays.reset()
         for stream in filter(None, (self._main, self._spare)):
             stream.task.cancel()
-        self._main = self._spare = None
+        self._main = self._spare = self._responding = None
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -232,6 +236,11 @@ class LayoutFeed:
     def _receive(self, main: _Stream, response: broker_pb2.FollowLayoutsResponse) -> None:
         self._tried = {main.address}
         self._brokers.learn(response.brokers)
+        if main is not self._responding:
+            self._responding, self.connected_at = main, self.received_at
+        listed, before = frozenset(response.brokers), self._listed
+        self._listed = listed
+        self._brokers.registered(listed - before)
         self._set_supported(True)
         for topic in filter(self._topics.__contains__, response.missing):
             self._topics[topic] = False
@@ -247,6 +256,7 @@ class LayoutFeed:
         if asyncio.get_running_loop().time() - main.began >= STEADY_S:
             self._delays.reset()
         if spare is not None:
+            self._responding = spare if spare.last is not None else None
             self._become_main(spare)
         elif main.is_unsupported:
             self._set_supported(False)

@@ -298,6 +298,11 @@ class Layouts:
         source = self._feed.source(topic)
         return PushedLayout(self._pushed[topic], source) if source else None
 
+    @property
+    def connected_at(self) -> float:
+        """When a broker last began to push layouts after none did."""
+        return self._feed.connected_at
+
     def is_push_faster(self, topic: str) -> bool:
         """Returns whether a lookup would have to queue while pushes are arriving, as after the failure of a broker."""
         is_pushing = asyncio.get_running_loop().time() - self._feed.received_at < PUSHING_S

@@ -12,6 +12,7 @@ the link retries indefinitely. Timeouts do not end the link either: if work is p
 
 When a broker fails, thousands of links lose their handles at once. While layouts are pushed, these links wait for the
 new owner to be announced, and look it up only now and then. Their timeouts restart while the others are recovering.
+If no broker could be reached, they stop waiting as soon as one pushes layouts again.
 Producers that have nothing to send reconnect at random times over a longer period, or with their next message.
 
 A new layout (the list of a topic's shards and their owners) may name a different owner. A link that is not open, or
@@ -160,6 +161,8 @@ class ShardLink(ABC, Generic[StreamT]):
         self._is_owner_changed = False
         self._waiter: asyncio.Future[None] | None = None
         """What the link awaits while it connects or pauses. Tasks for that would double the cost of a failover."""
+        self._unreached_at = math.inf
+        """When the last attempt failed to reach a broker, while the link pauses after it."""
         self._hint: asyncio.Task[None] | None = None
         self._needed: asyncio.Event | None = None
         """Exists while an idle link delays its reconnection, and ends that delay."""
@@ -263,6 +266,7 @@ class ShardLink(ABC, Generic[StreamT]):
     async def _attempt(self) -> BrokerError:
         """Opens the handle on the owner, waits until the handle ends, and returns the reason."""
         self._attempts += 1
+        self._unreached_at = math.inf
         try:
             address = self._connecting_to = self._owner or await self._resolve()
             self._owner = ""
@@ -270,6 +274,8 @@ class ShardLink(ABC, Generic[StreamT]):
             stream = self._cluster.streams.ready_at(address) or await self._connect(address)
             self._number = self._open(stream)
         except BrokerError as error:
+            if error.reason == UNAVAILABLE:
+                self._unreached_at = self._loop.time()
             if self._connecting_to and error.reason == UNAVAILABLE and self._cluster.layouts.pushed(self.topic):
                 error = error.copy()
                 error.retry_after_s = PUSH_WAIT_S * (1 + random.random())
@@ -335,6 +341,8 @@ class ShardLink(ABC, Generic[StreamT]):
 
     def _layout_changed(self, layout: Layout) -> None:
         """Reacts to a layout that names a different owner than the previous layout did."""
+        if self._unreached_at < self._cluster.layouts.connected_at:
+            self._end_wait()  # A restarted broker may have the same address as before.
         location = layout.shard(self.shard_id)
         if location is None or location.owner == self._known_owner:
             return

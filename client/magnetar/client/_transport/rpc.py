@@ -38,7 +38,7 @@ PROBE_S = 2.0
 """The timeout for probing whether a server is a broker."""
 
 REPLACED_CHANNELS_MAX = 256
-"""How many channels with replaced certificates are remembered for closing. Older ones disconnect when they are idle."""
+"""How many replaced channels are remembered for closing. Older ones disconnect when they are idle."""
 
 HUNG_UP = ("socket closed", "handshake failed", "reset by peer", "verification check failed")
 """Phrases in gRPC errors for a connection that closed before use, which happens if only one side uses TLS."""
@@ -176,6 +176,12 @@ class GrpcRpc:
             lambda metadata: self._channel(address).unary_stream(method)(request, metadata=metadata),
             self._credentials.token,
         )
+
+    def end_backoff(self, address: str) -> None:
+        """Makes the next call connect at once. gRPC would fail calls until its own next attempt to reconnect."""
+        channel = self._channels.get(address)
+        if isinstance(channel, grpc.aio.Channel) and channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            self._replaced.append(self._channels.pop(address))
 
     async def close(self) -> None:
         self._is_closed = True
