@@ -68,7 +68,8 @@ class Placement:
     ) -> None:
         self._ownership, self._served, self._tasks = ownership, served, tasks.group()
         broker_id, records = settings.id, ClusterRecords(store, keyspace)
-        self.takeovers = Takeovers(ownership, served, idle_shards, metrics, rng, tasks)
+        opens = partial(_has_partitions, topics) if settings.kafka_listen else None
+        self.takeovers = Takeovers(ownership, served, idle_shards, metrics, rng, tasks, opens)
         take_over, served.take_claim = self.takeovers.begin, self.takeovers.take_claim
         self.expected_shards = ExpectedShards(broker_id, ownership, view, served, topics, peers, metrics)
         self.hand_off_task = hand_offs = HandOffTask(
@@ -133,3 +134,15 @@ class Placement:
         except RpcError as error:
             log.warning("shard was not handed off", shard=shard.shard_id, problem=error.message)
         return shard.released.is_set()
+
+
+async def _has_partitions(topics: TopicCatalog, topic: str) -> bool:
+    """Returns whether Kafka clients may use the topic. Raises MetadataUnavailable.
+
+    Their producers have at most five requests in flight, often for one partition each, and a connection's requests are
+    handled in order. If each shard were opened at its first request, the shards would be opened one after the other.
+    """
+    try:
+        return bool((await topics.get(topic)).partitions)
+    except RpcError:
+        return False  # The topic is being deleted.

@@ -490,3 +490,24 @@ async def test_pipelined_requests_let_other_work_run_between_them():
         writer.write(b"".join(map(described, range(500))))
         assert [(await response(reader))[0] for _ in range(500)] == list(range(500))
     assert seen[0] <= PIPELINED_PER_ITERATION + 1
+
+
+async def test_requests_for_the_ends_of_epochs_overlap_and_end_with_their_connection() -> None:
+    waiting: list[asyncio.Future[dict[str, Any]]] = []
+
+    async def ends(_request: object) -> dict[str, Any]:
+        waiting.append(asyncio.get_running_loop().create_future())
+        return await waiting[-1]
+
+    key = ApiKey.OFFSET_FOR_LEADER_EPOCH
+    body = b"".join(encode_request(key, 2, {"topics": []}))
+    with capture_logs() as logs:
+        async with served({key: ends}) as (reader, writer):
+            writer.write(b"".join(request(key, 2, number, body) for number in range(3)))
+            await eventually(lambda: len(waiting) == 3)
+            for number in (1, 0):
+                waiting[number].set_result({"topics": []})
+            assert [(await response(reader))[0] for _ in range(2)] == [0, 1]
+            writer.close()
+            await eventually(waiting[2].cancelled)
+    assert not [line for line in logs if line["log_level"] == "error"]

@@ -1,7 +1,7 @@
 """One connection from a Kafka client. Requests are started in arrival order, and responses are sent in that order.
 
 1. One task handles the requests sequentially. If a handler defers its response, the next request is handled in the
-   meantime.
+   meantime. Short requests of the OVERLAPPING APIs are handled concurrently.
 2. A response is sent once all earlier responses have been sent. While the client is not reading, no further requests
    are handled.
 3. A malformed request closes the connection, because the bytes after it cannot be interpreted.
@@ -76,6 +76,12 @@ notice that a client has stopped reading, and would keep building responses for 
 """
 JOINED_BUFFERS_MAX = 256
 """Responses that complete together are sent in one write, which takes no more of them once it has this many buffers."""
+OVERLAPPING = frozenset({ApiKey.OFFSET_FOR_LEADER_EPOCH})
+"""APIs that change nothing, and for which librdkafka sends one request per partition after a broker has failed.
+
+Each request waits for its shard to be recovered. If they were handled in turn, so would the recoveries be.
+"""
+OVERLAPPING_BYTES_MAX = 1024
 BEFORE_LOGIN = frozenset({ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE})
 
 Written: TypeAlias = list[Any]
@@ -265,6 +271,10 @@ class ConnectionProtocol(ClientConnection):
         if self._login_deadline is not None:
             self._login_deadline.cancel()
         self._request_queue.close()
+        for header, response in self._responses:
+            if header.key in OVERLAPPING:
+                response.cancel()
+        self._responses.clear()
         self._connections.discard(self)
         self._authorizer.streams.discard(self)
         self._connection.end()
@@ -316,7 +326,9 @@ class ConnectionProtocol(ClientConnection):
         self._metrics.requests[header.key].inc()
         response: Any
         is_large = frame.size_bytes > SMALL_BYTES
-        if not is_large or header.key in MAY_WAIT:
+        if header.key in OVERLAPPING and frame.size_bytes <= OVERLAPPING_BYTES_MAX:
+            response = asyncio.ensure_future(handler(self._request(header, read_body(frame, header), False)))
+        elif not is_large or header.key in MAY_WAIT:
             if is_large and (header.key != ApiKey.PRODUCE or frame.size_bytes > MAY_WAIT_BYTES_MAX):
                 # Decode in a thread, because the request may name a very large number of partitions.
                 body = await asyncio.to_thread(read_body, frame, header)

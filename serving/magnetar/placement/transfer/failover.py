@@ -8,7 +8,7 @@ handed off to this broker, and shards that this broker claimed but did not finis
    when their owner disappeared. If any record in a transaction has changed since it was read, each shard in that
    transaction is claimed individually.
 3. Recover and close the shards with open ledgers in the same order, a limited number at a time. Shards without open
-   ledgers become idle immediately.
+   ledgers become idle immediately. A shard for which `opens` is true is opened instead of closed.
 
 Client requests do not wait for any of this: a requested shard is opened at once, and is skipped here. Its opening uses
 the claim of step 2 if there is one. If a request and a takeover claim the same shard concurrently, only one of the two
@@ -28,13 +28,14 @@ import asyncio
 import itertools
 import random
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 
 import structlog
 
 from magnetar.catalog.errors import rpc_error_of
-from magnetar.metadata.cluster.shards import ShardMetadata, ShardSnapshot
+from magnetar.metadata.cluster.shards import ShardMetadata, ShardNotFound, ShardSnapshot
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import MANY_OPENINGS, ServedShards
@@ -66,7 +67,11 @@ log = structlog.get_logger("magnetar.takeovers")
 
 
 class Takeovers:
-    """Claims and recovers shards in the background, and leaves them idle."""
+    """Claims and recovers shards in the background, and leaves them idle.
+
+    Args:
+        opens: Returns whether the shards of a topic that were in use should be opened without waiting for requests.
+    """
 
     def __init__(
         self,
@@ -76,7 +81,9 @@ class Takeovers:
         metrics: BrokerMetrics,
         rng: random.Random,
         supervisor: Supervisor,
+        opens: Callable[[str], Awaitable[bool]] | None = None,
     ) -> None:
+        self._opens = opens
         self._supervisor = supervisor
         self._ownership = ownership
         self._served = served
@@ -87,6 +94,9 @@ class Takeovers:
         self._round: dict[int, None] = {}
         self._claimed: dict[int, ShardMetadata] = {}
         self._recovering: dict[int, asyncio.Task[None]] = {}
+        self._unused_claims: dict[int, ShardMetadata] = {}
+        """The claims of the shards in `_recovering` whose recovery has not begun."""
+        self._own_openings = 0
         self._attempts: Counter[int] = Counter()
         self._rounds: asyncio.Task[None] | None = None
         self._idle = asyncio.Event()
@@ -111,7 +121,7 @@ class Takeovers:
         claimed = self._claimed.pop(shard_id, None)
         if claimed is not None:
             self._advance()
-        return claimed
+        return claimed or self._unused_claims.pop(shard_id, None)
 
     async def idle(self) -> None:
         """Waits until every takeover has succeeded or been abandoned."""
@@ -133,7 +143,8 @@ class Takeovers:
             self._rounds.add_done_callback(self._rounds_ended)
         while self._claimed and len(self._recovering) < RECOVERIES_MAX:
             shard_id = next(iter(self._claimed))
-            task = asyncio.create_task(self._recover(self._claimed.pop(shard_id)), name=f"recover shard {shard_id}")
+            shard = self._unused_claims[shard_id] = self._claimed.pop(shard_id)
+            task = asyncio.create_task(self._recover(shard), name=f"recover shard {shard_id}")
             self._recovering[shard_id] = task
             task.add_done_callback(partial(self._recovered, shard_id))
         if len(self):
@@ -149,6 +160,7 @@ class Takeovers:
 
     def _recovered(self, shard_id: int, _task: asyncio.Task[None]) -> None:
         del self._recovering[shard_id]
+        self._unused_claims.pop(shard_id, None)
         self._advance()
 
     # --- claiming ---
@@ -187,7 +199,7 @@ class Takeovers:
 
     async def _yield_to_requests(self, longer_s: float = 0.0) -> None:
         until_s = self._yields_until_s
-        while self._served.opening_count >= MANY_OPENINGS:
+        while self._served.opening_count - self._own_openings >= MANY_OPENINGS:
             extended_s = min(self._served.last_opened_at + YIELD_S_MAX, until_s + longer_s)
             if asyncio.get_running_loop().time() >= max(until_s, extended_s):
                 return
@@ -234,11 +246,11 @@ class Takeovers:
     # --- recovering ---
 
     async def _recover(self, shard: ShardMetadata) -> None:
-        await self._yield_to_requests(RECOVERY_YIELD_S_MAX)
-        if not self._served.is_closed(shard.shard_id):
-            return  # A client has requested the shard meanwhile, and opening it recovers it.
         try:
-            await shield(self._idle_shards.recover(shard))
+            if self._opens is not None and await self._opens(shard.record.topic):
+                await self._open(shard.shard_id)
+            else:
+                await self._close(shard)
             self._supervisor.forget((self, "recover shards"))
         except Exception as error:
             if again := self._to_retry([shard.shard_id], error, "recover shards"):
@@ -246,6 +258,21 @@ class Takeovers:
                     ExponentialBackoff(self._rng.random).next_s() * (1 << self._attempts[shard.shard_id])
                 )
                 self._waiting.update(again)
+
+    async def _open(self, shard_id: int) -> None:
+        if shard_id in self._unused_claims:
+            self._own_openings += 1
+            try:
+                with suppress(ShardNotFound):
+                    await self._served.open(shard_id, may_wait=True)
+            finally:
+                self._own_openings -= 1
+
+    async def _close(self, shard: ShardMetadata) -> None:
+        await self._yield_to_requests(RECOVERY_YIELD_S_MAX)
+        # If a client has requested the shard meanwhile, opening it recovers it.
+        if self._unused_claims.pop(shard.shard_id, None) is not None and self._served.is_closed(shard.shard_id):
+            await shield(self._idle_shards.recover(shard))
 
     def _to_retry(self, shards: Sequence[int], error: Exception, name: str) -> dict[int, None]:
         """Returns the failed shards that have attempts left."""
