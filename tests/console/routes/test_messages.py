@@ -7,6 +7,7 @@ import base64
 import csv
 import json
 import re
+from html import unescape
 
 import httpx
 import pytest
@@ -129,6 +130,26 @@ async def test_a_search_by_key_text_place_or_time(browser: httpx.AsyncClient, cl
     assert "has no shard 999" in await text_of(browser, MESSAGES, **{"from": "999:1"})
     assert "does not exist" in await text_of(browser, "/topics/a/b/c/messages")
     assert await client.admin.topics.list() == ["public/default/orders"]
+
+
+async def test_a_search_by_fields_and_properties_continues_after_its_limit(
+    browser: httpx.AsyncClient, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(search_task, "MESSAGES_MAX", 50)
+    async with client.producer("orders") as producer:
+        payloads = [b'{"user": {"id": %d}}' % (number % 3) for number in range(120)]
+        ids = await producer.send_many(payloads, properties=[{"type": str(number % 5)} for number in range(120)])
+        await producer.send(b"not JSON", properties={"type": "0"})
+    query = {"fields": "user.id=1", "properties": "type=0 type=4"}
+    pages = [await browser.get(MESSAGES, params=query)]
+    while link := re.search(r'href="([^"]*)">Search older', pages[-1].text):
+        pages.append(await browser.get(unescape(link[1])))
+    wanted = [str(id) for number, id in enumerate(ids) if number % 3 == 1 and number % 5 in (0, 4)]
+    assert [id for page in pages for id in ids_on(page)] == wanted[::-1]
+    assert ["Some messages were left out" in page.text for page in pages] == [True, False, False]
+    download = await browser.get(f"{MESSAGES}/download", params={**query, "from": str(ids[100])})
+    assert [json.loads(line)["id"] for line in download.text.splitlines()] == wanted[-3:]
+    assert "must be NAME=VALUE" in await text_of(browser, MESSAGES, fields="user.id")
 
 
 async def test_a_message_is_found_by_its_id(browser: httpx.AsyncClient, client: Client) -> None:

@@ -7,7 +7,7 @@ import codecs
 import enum
 import itertools
 import os
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -75,6 +75,9 @@ AtOption = Annotated[
 MessageOption = Annotated[
     list[str] | None, typer.Option("--message", "-m", help="Send this text instead of reading a file. Repeatable.")
 ]
+PropertyOption = Annotated[
+    list[str] | None, typer.Option(metavar="NAME=VALUE", help="Give every message this property. Repeatable.")
+]
 DeleteOption = Annotated[
     list[str] | None, typer.Option("--delete", metavar="KEY", help="Send a tombstone for this key instead. Repeatable.")
 ]
@@ -93,6 +96,7 @@ def produce(
     file: FilesArgument = None,
     message: MessageOption = None,
     key: Annotated[str | None, typer.Option("--key", "-k", help="The key of --message.")] = None,
+    property: PropertyOption = None,
     delete: DeleteOption = None,
     key_column: Annotated[str | None, typer.Option(help="Column (csv) or field (jsonl) with the key.")] = None,
     format: FormatOption = Format.lines,
@@ -113,9 +117,9 @@ def produce(
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Sends each line, CSV row or JSON object as one message, and waits until all of them are stored."""
-    due, files = _due_time(at, after), file or ["-"]
+    due, files, properties = _due_time(at, after), file or ["-"], _properties(property)
     if delete:
-        others = message, files != ["-"], key is not None, key_column, count, due, idempotency_key
+        others = message, files != ["-"], key is not None, key_column, count, due, idempotency_key, properties
         return _delete(topic, delete, others, output, server, timeout, dry_run=dry_run)
     _check_usage(files, message, key, key_column, format, sent_as, delimiter, header, schema)
     reading = Reading(format, key_column, sent_as, _codec(encoding), _separator(delimiter), header)
@@ -136,7 +140,7 @@ def produce(
             if not schema:
                 await warn_if_schema_is_unused(client, topic, first[0][0])
             async with producer:
-                await _send(producer, first, groups, stored.add, due, idempotency_key, reused.append)
+                await _send(producer, first, groups, stored.add, due, idempotency_key, reused.append, properties)
 
     async def check(groups: AsyncIterator[Group]) -> None:
         _check_destination(topic, due, idempotency_key)
@@ -182,8 +186,8 @@ def _delete(
     """Sends tombstones. `others` has the values of the options that --delete excludes."""
     if any(others):
         raise CommandFailed(
-            "--delete cannot be combined with a file, --message, --key, --key-column, --count, --at, --after or "
-            "--idempotency-key",
+            "--delete cannot be combined with a file, --message, --key, --key-column, --count, --at, --after, "
+            "--property or --idempotency-key",
             EXIT_USAGE,
         )
 
@@ -258,6 +262,19 @@ def _check_usage(
         raise CommandFailed("--as, --delimiter and --header need --format csv", EXIT_USAGE)
 
 
+def _properties(assignments: list[str] | None) -> dict[str, str] | None:
+    """Parses the values of --property. Raises CommandFailed."""
+    if not assignments:
+        return None
+    from magnetar.client._producer.validation import checked_properties
+    from magnetar.text.properties import parse_properties
+
+    try:
+        return checked_properties(parse_properties(assignments))
+    except ValueError as error:
+        raise CommandFailed(f"'--property': {error}", EXIT_USAGE) from None
+
+
 def _codec(encoding: str | None) -> str | None:
     """Returns Python's name for a text encoding. Raises CommandFailed if the encoding is unknown."""
     if encoding is None:
@@ -291,6 +308,7 @@ async def _send(
     due: datetime | None = None,
     idempotency_key: str | None = None,
     on_reused: Callable[[int], None] = lambda messages: None,
+    properties: Mapping[str, str] | None = None,
 ) -> None:
     """Sends the groups in order, several at a time.
 
@@ -308,11 +326,14 @@ async def _send(
         before: asyncio.Task[None] | None, payloads: list[bytes], keys: list[bytes | None] | None
     ) -> None:
         if due is None and idempotency_key is None:
-            await producer.send_many(payloads, keys=keys)
+            await producer.send_many(payloads, keys=keys, properties=properties)
         else:
             rows = zip(payloads, keys or [None] * len(payloads), own_keys, strict=False)
             ids = await asyncio.gather(
-                *(producer.send(payload, key=key, deliver_at=due, idempotency_key=own) for payload, key, own in rows)
+                *(
+                    producer.send(payload, key=key, properties=properties, deliver_at=due, idempotency_key=own)
+                    for payload, key, own in rows
+                )
             )
             if reused := sum(id.payload_differs for id in ids):
                 on_reused(reused)

@@ -9,13 +9,11 @@ from typing import Any
 from magnetar.client import Client, CutDescription
 from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
 from magnetar.console.actions.policy import policy_change
+from magnetar.console.actions.publishing import publish_change
 from magnetar.console.actions.undo import undoable
 from magnetar.console.widgets.form import FormField, Values
-from magnetar.console.widgets.page import Cell, Section, command, message_path, number, short, topic_path
+from magnetar.console.widgets.page import Cell, Section, command, number, short, topic_path
 from magnetar.text.format import human_bytes, number_of
-
-PUBLISHED_BY = {"published-by": "console"}
-"""Properties of a test message."""
 
 REDRIVEN_MAX = 10_000
 """Maximum number of dead letters that are republished while the page waits."""
@@ -58,13 +56,7 @@ class _TopicActions:
 
     def changes(self) -> Changes:
         return {
-            "publish": PageChange(
-                f"Publish a test message to {self._name}",
-                self.publish,
-                self._back,
-                [FormField("key", "key", hint="optional"), FormField("payload", "message", kind="lines")],
-                previews_first=True,
-            ),
+            "publish": publish_change(self._client, self._topic, self._back),
             "split": PageChange(
                 f"Split a shard of {self._name}",
                 self.split,
@@ -102,24 +94,6 @@ class _TopicActions:
                 typed=self._name,
             ),
         }
-
-    async def publish(self, values: Values, dry_run: bool) -> Outcome:
-        payload, key = values.get("payload", "").replace("\r\n", "\n"), values.get("key") or None
-        receivers = await self._client.admin.subscriptions.list(self._topic)
-        if dry_run:
-            rows = [(Cell(one.subscription), number(one.consumers)) for one in receivers]
-            none = "The topic has no subscriptions, so the message will be stored but not delivered."
-            getting = Section(
-                "Subscriptions that will receive the message", ("subscription", "connected consumers"), rows, none
-            )
-            size = human_bytes(len(payload.encode()))
-            text = f"A message of {size} would be published to {self._name}"
-            return Outcome(
-                text if payload else f"The message would be published to {self._name}", "Publish message", [getting]
-            )
-        async with self._client.producer(self._topic, create=False) as producer:
-            id = await producer.send(payload.encode(), key=key, properties=PUBLISHED_BY)
-        return Outcome(f"Message {id} was published to {self._name}", link=(f"Message {id}", message_path(id)))
 
     async def split(self, values: Values, dry_run: bool) -> Outcome:
         shard, parts, key = whole_number(values, "shard"), whole_number(values, "parts") or 2, values.get("key") or None

@@ -20,6 +20,7 @@ from typing import NamedTuple, TypeAlias
 
 from magnetar.client import MessageId, ShardDescription, TopicDescription
 from magnetar.console.data.decoding import SHOWN_BYTES_MAX
+from magnetar.wire import filters
 from magnetar.wire.slots import slot_of
 
 SHOWN_MAX = 50
@@ -180,13 +181,25 @@ def message_bytes(shard: ShardDescription) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """The key that a message must have and the text that its payload must contain. An empty value matches anything."""
+    """What a message must have. An empty value matches anything.
+
+    Attributes:
+        contains: Text in the payload.
+        properties: Conditions on the properties (`conditions.py`).
+        fields: Conditions on the fields of the decoded payload. `matches` does not check them.
+    """
 
     key: str = ""
     contains: str = ""
+    properties: filters.Filter = ()
+    fields: filters.Filter = ()
 
-    def matches(self, key: str | bytes | None, payload: bytes) -> bool:
-        return (not self.key or key == self.key) and self.contains.encode(errors="replace") in payload
+    def matches(self, key: str | bytes | None, payload: bytes, properties: Mapping[str, str] | None = None) -> bool:
+        return (
+            (not self.key or key == self.key)
+            and self.contains.encode(errors="replace") in payload
+            and filters.matches(self.properties, properties)
+        )
 
 
 def beginning(payload: bytes) -> bytes:

@@ -27,6 +27,7 @@ from magnetar.client import (
     Schema,
     TopicDescription,
 )
+from magnetar.console.data.conditions import has_fields
 from magnetar.console.data.schema_decoding import registered_value
 from magnetar.console.data.search import (
     DOWNLOADED_MAX,
@@ -71,16 +72,23 @@ class _TooLarge(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The outcome of a search. `problem` says why it stopped before reaching the end or finding enough matches."""
+    """The outcome of a search.
+
+    Attributes:
+        problem: Why the search stopped before reaching the end or finding enough matches.
+        has_undecoded: Whether it left out a message because it could not read the message's fields.
+    """
 
     search: Search
     problem: str = ""
+    has_undecoded: bool = False
 
 
 @dataclass(slots=True)
 class _Budget:
     messages: int
     bytes: int
+    has_undecoded: bool = False
 
 
 class Searches:
@@ -167,7 +175,7 @@ class Searches:
                 search = search.after(windows, found)
             if not problem and (budget.messages <= 0 or budget.bytes <= 0):
                 problem = f"a search is limited to {MESSAGES_MAX:,} messages or {BYTES_MAX >> 20} MiB"
-        return Result(search.shown(), "" if search.is_over else problem)
+        return Result(search.shown(), "" if search.is_over else problem, budget.has_undecoded)
 
     async def _windows(
         self, topic: str, windows: Left, filter: Filter, budget: _Budget, keep: Callable[[Message], FoundMessage]
@@ -201,7 +209,7 @@ class Searches:
                 size_bytes += len(message.payload)
                 if size_bytes > WINDOW_BYTES_MAX and window.messages > 1:
                     raise _TooLarge
-                if filter.matches(message.key, message.payload):
+                if await _matches(filter, message, budget):
                     found.append(keep(message))
                     budget.bytes -= len(found[-1].line)
                 if offset == window.end - 1:
@@ -225,6 +233,19 @@ class Searches:
         return self._client.reader(
             topic, start=first, stop=LATEST, shards=(shard,), prefetch=count, schema=Schema.any()
         )
+
+
+async def _matches(filter: Filter, message: Message, budget: _Budget) -> bool:
+    if not filter.matches(message.key, message.payload, message.properties if filter.properties else None):
+        return False
+    if not filter.fields:
+        return True
+    if message.deleted:
+        return False
+    await asyncio.sleep(0)  # Decoding a whole window at once would delay other pages, and the time limit.
+    found = has_fields(filter.fields, registered_value(message) or message.payload)
+    budget.has_undecoded |= found is None
+    return bool(found)
 
 
 async def _all(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:

@@ -20,6 +20,7 @@ from magnetar.client import (
     NotAuthorized,
     SchemaMismatch,
 )
+from magnetar.console.data.conditions import parse_conditions
 from magnetar.console.data.downloads import file
 from magnetar.console.data.query_cache import SEARCHES_AT_ONCE
 from magnetar.console.data.schema_decoding import avro_value, registered_value
@@ -32,6 +33,7 @@ from magnetar.console.widgets.page import Page, Remark, remark
 from magnetar.text.position import message_id, parse_position
 
 _BUSY = f"{SEARCHES_AT_ONCE} searches are already running: try again in a few seconds"
+_UNDECODED = "Some messages were left out, because they are not JSON and no stored schema decodes them"
 _SILENT = f"The cluster did not respond within {SEARCH_S:g} s"
 
 
@@ -57,13 +59,15 @@ class MessagePages:
             result, stored = await self._search(topic, values)
         except (ValueError, TooBusy, TimeoutError, MagnetarError) as error:
             return messages_page(topic, values, None, remarks=[_problem(error)])
+        warnings = [f"The search is not complete: {result.problem}"] * bool(result.problem)
+        warnings += [_UNDECODED] * result.has_undecoded
         return messages_page(
             topic,
             values,
             result.search,
             stored=stored,
             took_s=time.monotonic() - began,
-            remarks=[remark("warn", f"The search is not complete: {result.problem}")] if result.problem else [],
+            remarks=[remark("warn", text) for text in warnings],
         )
 
     async def download(self, request: Request) -> Response:
@@ -85,7 +89,9 @@ class MessagePages:
     async def _search(self, topic: str, values: Values, *, is_download: bool = False) -> tuple[Result, int]:
         """Returns the search result and the message count of the searched shards. Raises like `Searches.run`."""
         start = _start(values.get("from") or "latest")
-        found, shard = Filter(values.get("key", ""), values.get("contains", "")), _shard(values.get("shard", ""))
+        conditions = (parse_conditions(values.get(name, "")) for name in ("properties", "fields"))
+        found = Filter(values.get("key", ""), values.get("contains", ""), *conditions)
+        shard = _shard(values.get("shard", ""))
         described = await self._client.admin.topics.describe(topic, open_only=True)
         result = await self._searches.run(
             described, start, values.get("rest", ""), found, shard, is_download=is_download
