@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import shutil
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import count
+from itertools import count, product
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.schema_registry import SchemaRegistryClient
+from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
+from confluent_kafka.serialization import MessageField, SerializationContext
 
 from magnetar.client import ClusterHealth, HealthIncident
 from magnetar.client import connect as connect_async
@@ -17,7 +23,8 @@ from magnetar.client.sync import connect
 from magnetar.console.server import ConsoleServer
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun
-from testing.forked_standalone import standalone
+from testing.forked_server import ForkedServer
+from testing.forked_standalone import standalone_addresses
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
@@ -33,6 +40,7 @@ PAGES = (
     BILLING,
     f"{TOPIC}/messages",
     f"{TOPIC}/change/split",
+    f"{TOPIC}/change/publish",
     f"{BILLING}/change/delete",
     "/storage",
     "/topics/public/default/large",
@@ -54,8 +62,9 @@ async def reject_payments(address: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def server() -> Iterator[str]:
-    with standalone() as address:
+def addresses() -> Iterator[dict[str, str]]:
+    with standalone_addresses("--kafka-port", 0) as found:
+        address = found["server"]
         with connect(address) as client:
             client.admin.topics.create("orders", shards=4)
             client.admin.subscriptions.create("orders", "billing", type="queue")
@@ -65,7 +74,12 @@ def server() -> Iterator[str]:
                 producer.send(b"{}")
         with ThreadPoolExecutor() as thread:  # Playwright may already be running an event loop in this thread.
             thread.submit(asyncio.run, reject_payments(address)).result()
-        yield address
+        yield found
+
+
+@pytest.fixture(scope="module")
+def server(addresses: dict[str, str]) -> str:
+    return addresses["server"]
 
 
 @pytest.fixture(scope="module")
@@ -182,6 +196,123 @@ def test_a_message_is_published_and_skipped_with_the_keyboard_alone(
     page.keyboard.press("Enter")
     page.get_by_role("button", name="Skip 1 message", disabled=False).press("Enter")
     page.get_by_text("billing has skipped 1 message").wait_for()
+    page.close()
+    assert complaints == []
+
+
+def kafka_consumer(addresses: dict[str, str], group: str) -> Consumer:
+    settings = {"group.id": group, "enable.auto.commit": False, "auto.offset.reset": "earliest"}
+    return Consumer({"bootstrap.servers": addresses["kafka"], **settings})
+
+
+def run_shown_command(server: str, words: str) -> None:
+    with ForkedServer([*shlex.split(words)[1:], "--server", server], stderr=subprocess.PIPE, text=True) as ran:
+        _, errors = ran.communicate(timeout=PATIENCE_MS / 1000)
+        assert ran.returncode == 0, errors
+
+
+def test_the_offsets_of_a_kafka_consumer_are_reset_once_it_has_stopped(
+    addresses: dict[str, str], console: str, chromium: Browser, complaints: list[str]
+) -> None:
+    patience_s, noon_ms = PATIENCE_MS / 1000, 1_767_268_800_000  # 2026-01-01 12:00 UTC
+    with connect(addresses["server"]) as client:
+        client.admin.topics.create("clicks", partitions=2)
+    producer = Producer({"bootstrap.servers": addresses["kafka"]})
+    for partition, offset in product(range(2), range(10)):
+        producer.produce("clicks", b"x", partition=partition, timestamp=noon_ms + 60_000 * (offset - partition))
+    assert producer.flush(patience_s) == 0
+    member, observer = kafka_consumer(addresses, "stats"), kafka_consumer(addresses, "stats")
+    member.subscribe(["clicks"])
+    assert len(member.consume(20, patience_s)) == 20
+    member.commit(asynchronous=False)
+
+    def partitions(offset: int = -1) -> list[TopicPartition]:
+        return [TopicPartition("clicks", one, offset) for one in range(2)]
+
+    def committed() -> list[int]:
+        return [one.offset for one in observer.committed(partitions(), patience_s)]
+
+    def preview(to: str, value: str = "", partitions: str = "") -> None:
+        page.goto(f"{console}/topics/public/default/clicks/subscriptions/stats")
+        page.get_by_role("link", name="Reset offsets").click()
+        page.get_by_label("reset to").select_option(to)
+        page.get_by_role("textbox", name="time, offset or shift").fill(value)
+        page.get_by_role("textbox", name="partitions").fill(partitions)
+        with page.expect_navigation():
+            page.get_by_role("button", name="Preview").click()
+
+    page, apply = open_page(chromium, complaints), {"role": "button", "name": "Reset offsets"}
+    preview("earliest")
+    page.get_by_text("it has 1 member: stop its consumers first").wait_for()
+    assert page.get_by_role(**apply).count() == 0
+    member.close()
+    at_time = [one.offset for one in observer.offsets_for_times(partitions(noon_ms + 180_000), patience_s)]
+    assert at_time == [3, 4]
+    for form, offsets in [
+        (("earliest",), [0, 0]),
+        (("latest", "", "1"), [0, 10]),
+        (("a time", "2026-01-01 12:03"), at_time),
+        (("a time", "2026-01-01 12:09"), [9, 10]),
+        (("an offset", "7", "0"), [7, 10]),
+    ]:
+        before = committed()
+        preview(*form)
+        assert committed() == before
+        page.get_by_role(**apply).click()
+        page.get_by_text("The offsets of stats were reset").wait_for()
+        assert committed() == offsets, form
+    preview("a shift", "-2")
+    assert page.locator("td[data-column='new offset']").all_inner_texts() == ["5", "8"]
+    run_shown_command(addresses["server"], page.locator(".terminal code").inner_text())
+    observer.subscribe(["clicks"])
+    resumed = sorted((one.partition(), one.offset()) for one in observer.consume(7, patience_s))
+    observer.close()
+    page.close()
+    assert (resumed, complaints) == ([(0, 5), (0, 6), (0, 7), (0, 8), (0, 9), (1, 8), (1, 9)], [])
+
+
+def test_messages_with_headers_and_a_schema_are_exchanged_with_kafka_clients(
+    addresses: dict[str, str], console: str, chromium: Browser, complaints: list[str]
+) -> None:
+    patience_s, path = PATIENCE_MS / 1000, f"{console}/topics/public/default/invoices"
+    registry = SchemaRegistryClient({"url": addresses["http"]})
+    context = SerializationContext("invoices", MessageField.VALUE)
+    serialize = AvroSerializer(registry, '{"type": "record", "name": "A", "fields": [{"name": "n", "type": "int"}]}')
+    with connect(addresses["server"]) as client:
+        client.admin.topics.create("invoices", partitions=1)
+    producer = Producer({"bootstrap.servers": addresses["kafka"]})
+    for number, kind in product(range(2), ("paid", "not paid")):
+        producer.produce("invoices", serialize({"n": number}, context), f"{kind} {number}", headers={"type": kind})
+    assert producer.flush(patience_s) == 0
+
+    page = open_page(chromium, complaints)
+    page.goto(f"{path}/change/publish")
+    page.get_by_role("textbox", name="key").fill("typed")
+    page.get_by_role("combobox", name="schema").select_option("the topic's schema")
+    page.get_by_role("textbox", name="message", exact=True).fill('{"n": 1}')
+    page.get_by_role("textbox", name="properties").fill("type=not paid\nnote=<b>é</b>")
+    page.get_by_role("button", name="Preview").click()
+    page.get_by_text("with version 1 of its AVRO schema").wait_for()
+    words = page.locator(".terminal code").inner_text()
+    page.get_by_role("button", name="Publish message").click()
+    page.get_by_text("was published to invoices").wait_for()
+    run_shown_command(addresses["server"], words)
+    consumer = kafka_consumer(addresses, "reader")
+    consumer.assign([TopicPartition("invoices", 0, 4)])
+    deserialize = AvroDeserializer(registry)
+    found = [
+        (one.key(), deserialize(one.value(), context), dict(one.headers())) for one in consumer.consume(2, patience_s)
+    ]
+    consumer.close()
+    headers = {"published-by": b"console", "type": b"not paid", "note": "<b>é</b>".encode()}
+    assert found == [(b"typed", {"n": 1}, headers)] * 2
+
+    page.goto(f"{path}/messages")
+    page.get_by_role("textbox", name="fields").fill("n=1")
+    page.get_by_role("textbox", name="properties").fill('type="not paid"')
+    with page.expect_navigation():
+        page.keyboard.press("Enter")
+    assert page.locator("td[data-column=key]").all_inner_texts() == ["typed", "typed", "not paid 1"]
     page.close()
     assert complaints == []
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from magnetar.broker_api.groups import group_of, subscription_of
-from magnetar.client import EARLIEST, LATEST, Client
+from magnetar.client import EARLIEST, LATEST, Client, NotPrimary
 from magnetar.kafka.groups.coordinator import SHARDS
 from magnetar.kafka.groups.mirror import GroupMirror
 from magnetar.kafka.protocol.apis import ApiKey
@@ -150,6 +150,19 @@ async def test_a_reset_is_copied_even_if_the_coordinator_fails_right_after_it(
     await east.settle()
     await fail_over(regions, west)
     assert await west.committed() == 6
+
+
+async def test_the_admin_api_resets_offsets_only_at_the_primary(sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    await east.commit(12)
+    await east.client.admin.subscriptions.reset_offsets(TOPIC, GROUP, 6)
+    await east.geo.switch(NAMESPACE, "west")
+    assert await west.committed() == 6
+    with pytest.raises(NotPrimary):
+        await east.client.admin.subscriptions.reset_offsets(TOPIC, GROUP, EARLIEST)
+    await west.client.admin.subscriptions.reset_offsets(TOPIC, GROUP, shift=2)
+    await west.geo.switch(NAMESPACE, "east")
+    assert await east.committed() == 8
 
 
 async def test_the_status_counts_a_commit_that_is_not_mirrored_yet(

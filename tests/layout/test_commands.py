@@ -24,7 +24,7 @@ MUTATING = {
     "apply", "throttle", "pause", "resume", "cancel", "rollback", "split", "merge", "policy", "redrive",
     "grant", "revoke", "mode", "run", "reset", "backup", "restore", "forget", "forget-disk", "maintenance",
     "register", "compatibility", "import", "set", "offload", "partitions", "compact", "abort", "share",
-    "add", "remove", "enable", "disable", "switch", "failover", "reseed", "auto", "undo-window",
+    "add", "remove", "enable", "disable", "switch", "failover", "reseed", "auto", "undo-window", "reset-offsets",
 }  # fmt: skip
 WITHOUT_A_CLUSTER = {"standalone", "metadata", "bookie", "broker", "certs"}
 """The first word of verbs that talk to no cluster, most of them because they are one."""

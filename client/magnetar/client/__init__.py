@@ -53,6 +53,7 @@ from magnetar.client._admin.results import (
 )
 from magnetar.client._producer.batching import Batching
 from magnetar.client._admin.causes import Cause
+from magnetar.client._admin.group_offsets import OffsetChange
 from magnetar.client.client import Client, connect
 from magnetar.client.consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client._core.dead_letters import DeadLetter
@@ -237,6 +238,7 @@ __all__ = [
     "NotAuthorized",
     "NotPrimary",
     "OffloadProgress",
+    "OffsetChange",
     "OperationRefused",
     "OrderRefused",
     "PartlyStored",

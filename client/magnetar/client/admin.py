@@ -16,6 +16,7 @@ from magnetar.client._admin.causes import Cause, causes
 from magnetar.client._admin.compaction import CompactionCalls
 from magnetar.client._admin.definitions.api import Definitions
 from magnetar.client._admin.geo import Geo
+from magnetar.client._admin.group_offsets import GroupOffsetCalls
 from magnetar.client._admin.incidents import DownServer, down_server, health_incident
 from magnetar.client._admin.ledger_verification import LedgerVerification, LedgerVerifier
 from magnetar.client._admin.limits import Limits
@@ -432,7 +433,7 @@ class Namespaces(PolicyCalls):
         return await self._configure(values, unset, dry_run, namespace=checked_namespace(namespace))
 
 
-class Subscriptions(AdminCalls):
+class Subscriptions(GroupOffsetCalls):
     """Manages the subscriptions of a topic.
 
     Every method raises TopicNotFound if the topic does not exist. Methods that take a subscription name, except

@@ -307,6 +307,7 @@ class Subscriptions(_Facade[aio_admin.Subscriptions]):
     locate = _blocking(aio_admin.Subscriptions.locate)
     skip = _blocking(aio_admin.Subscriptions.skip)
     seek = _blocking(aio_admin.Subscriptions.seek)
+    reset_offsets = _blocking(aio_admin.Subscriptions.reset_offsets)
     set_filter = _blocking(aio_admin.Subscriptions.set_filter)
     delete = _blocking(aio_admin.Subscriptions.delete)
 

@@ -1,6 +1,7 @@
 from magnetar.v1 import archive_pb2 as _archive_pb2
 from magnetar.v1 import compaction_pb2 as _compaction_pb2
 from magnetar.v1 import cursor_pb2 as _cursor_pb2
+from magnetar.v1 import group_offsets_pb2 as _group_offsets_pb2
 from magnetar.v1 import limits_pb2 as _limits_pb2
 from magnetar.v1 import metadata_pb2 as _metadata_pb2
 from magnetar.v1 import rebalance_pb2 as _rebalance_pb2

@@ -11,12 +11,15 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from magnetar.catalog.errors import operation_refused
-from magnetar.metadata.model.records import SubscriptionRecord
+from magnetar.metadata.model.records import SubscriptionRecord, TopicRecord
+from magnetar.shard.shard import ServedShard
 from magnetar.transactions.id_shard import IdShard
-from magnetar.v1 import admin_pb2, geo_groups_pb2, transactions_pb2
+from magnetar.v1 import admin_pb2, geo_groups_pb2, group_offsets_pb2, transactions_pb2
 from magnetar.wire.names import GROUP_PREFIX, is_plain_name
+from magnetar.wire.slots import slot_of
 
 READABLE_LENGTH_MAX = 200
+_NO_KAFKA = "a broker does not serve Kafka clients: set kafka_listen on all brokers"
 
 
 class Backlog(NamedTuple):
@@ -39,6 +42,16 @@ class GroupHooks:
     def backlogs(self) -> Mapping[tuple[str, str], Backlog]:
         """Returns the last measured backlogs, by topic and group."""
         return {}
+
+    async def commit(
+        self, request: group_offsets_pb2.CommitGroupOffsetsRequest
+    ) -> group_offsets_pb2.CommitGroupOffsetsResponse:
+        """Reads or resets the offsets of a group that has no members. Raises RpcError."""
+        raise operation_refused(_NO_KAFKA)
+
+    async def offset_at(self, shard: ServedShard, timestamp_ms: int) -> int | None:
+        """Returns the first offset with this timestamp or a later one, as the protocol's clients would find it."""
+        raise operation_refused(_NO_KAFKA)
 
     async def drain(self, shard_id: int) -> None:
         """Stops the commits in a shard of groups, and mirrors the earlier ones, before a switch to the peer."""
@@ -76,6 +89,12 @@ class GroupServices:
     surviving_offset: Callable[[str, int, int, int], Awaitable[int]]
     move_cursor: Callable[[SubscriptionRecord, int, int], Awaitable[geo_groups_pb2.MoveGroupCursorResponse]]
     is_exchanged: Callable[[str], Awaitable[bool]]
+
+
+def shard_of_group(groups: TopicRecord, group: str) -> int:
+    """Returns the shard of the internal topic that stores a group."""
+    slot = slot_of(group.encode())
+    return next(shard.shard_id for shard in groups.shards if shard.first_slot <= slot <= shard.last_slot)
 
 
 def subscription_of(group: str) -> str:

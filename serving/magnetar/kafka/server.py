@@ -24,6 +24,7 @@ from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.incremental.topic_index import TopicIndex
 from magnetar.kafka.groups.lag import GroupLag
+from magnetar.kafka.groups.resets import GroupResets
 from magnetar.kafka.groups.reused_offsets import StaleMembers
 from magnetar.kafka.handlers.acls import AclRequests
 from magnetar.kafka.handlers.client_quotas import QuotaRequests
@@ -60,8 +61,9 @@ from magnetar.metadata.model.levels import KAFKA
 from magnetar.metadata.model.records import BrokerRegistration
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import PortKind
+from magnetar.shard.shard import ServedShard
 from magnetar.transactions.id_shard import IdShard
-from magnetar.v1 import admin_pb2, transactions_pb2
+from magnetar.v1 import admin_pb2, group_offsets_pb2, transactions_pb2
 
 RESERVED_PRODUCER_IDS = 10_000
 """The number of idempotent producers that can start at one broker while the metadata store is unavailable."""
@@ -78,6 +80,8 @@ class KafkaServer(GroupHooks):
     _group_lag: GroupLag
     _failover: GroupFailover
     _topic_index: TopicIndex
+    _resets: GroupResets
+    _offset_requests: OffsetRequests
 
     def __init__(
         self,
@@ -151,6 +155,7 @@ class KafkaServer(GroupHooks):
         self._metrics.fetch_sessions.set_function(fetch.sessions.count)
         coordinator = self._coordinator = Coordinator(broker)
         failover = self._failover = GroupFailover(broker, coordinator)
+        self._resets, self._offset_requests = GroupResets(broker, coordinator, failover), OffsetRequests(readable)
         stale = StaleMembers(broker)
         self._topic_index = TopicIndex(broker.topics, topic_ids, broker.settings.kafka_namespace)
         transactions = TransactionCoordinator(broker.transactions, partial(broker.ids.next_id, COUNTER_KAFKA_PRODUCER))
@@ -160,7 +165,7 @@ class KafkaServer(GroupHooks):
             SaslHandler(broker.access).handlers(),
             produce.handlers(),
             fetch.handlers(),
-            OffsetRequests(readable).handlers(),
+            self._offset_requests.handlers(),
             EpochEnds(readable).handlers(),
             GroupHandler(coordinator, failover, stale, broker.transactions.coordinator, cluster).handlers(),
             IncrementalGroupHandler(broker, coordinator, failover, stale, self._topic_index).handlers(),
@@ -211,6 +216,14 @@ class KafkaServer(GroupHooks):
 
     def backlogs(self) -> Mapping[tuple[str, str], Backlog]:
         return self._group_lag.backlogs
+
+    async def commit(
+        self, request: group_offsets_pb2.CommitGroupOffsetsRequest
+    ) -> group_offsets_pb2.CommitGroupOffsetsResponse:
+        return await self._resets.commit(request)
+
+    async def offset_at(self, shard: ServedShard, timestamp_ms: int) -> int | None:
+        return await self._offset_requests.offset_at(shard, timestamp_ms)
 
     async def drain(self, shard_id: int) -> None:
         await self._failover.drain(shard_id)

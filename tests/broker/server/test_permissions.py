@@ -44,7 +44,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({PRODUCE, ADMIN, OPERATOR, BROKER}): "RegisterProducer ClaimTopic Produce RegisterSchema CheckSchema",
     frozenset({CONSUME, ADMIN, OPERATOR}): """
         Consume CreateSubscription DescribeSubscription ExplainSubscription SeekSubscription DeleteSubscription
-        PeekSubscription SkipMessages LocateMessage SetFilter
+        PeekSubscription SkipMessages LocateMessage SetFilter ResetGroupOffsets
         """,
     frozenset({ADMIN, OPERATOR}): """
         CreateTopic DeleteTopic SplitShard MergeShards ConfigurePolicy AdminService.ListLedgers DeleteSubject
@@ -76,7 +76,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
     frozenset({BROKER}): """
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff HandOffShards ReportLoads ReportUnattended
-        InspectShard ReportPorts ReportGeo MoveGroupCursor DrainGroups
+        InspectShard ReportPorts ReportGeo MoveGroupCursor DrainGroups CommitGroupOffsets FindPartitionOffsets
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
         TrimAncestor ListKeys InheritKeys SupersedeValues
         OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
@@ -30,12 +30,17 @@ from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, 
 from magnetar.cli.framework.position import parse_position, parse_where
 from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.format import at_least
+from magnetar.text.offset_changes import effect
 from magnetar.wire.filters import filter_of, filter_text
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from magnetar.client import (
         Client,
         CursorDescription,
+        Edge,
+        OffsetChange,
         SubscriptionDeletion,
         SubscriptionDescription,
         SubscriptionMatches,
@@ -194,6 +199,38 @@ def seek(
             verb = "would move to" if dry_run else "is at"
             note(f"shard {cursor.shard} {verb} offset {cursor.floor:,} of {cursor.end_offset:,}")
     undo.show()
+
+
+@app.command("reset-offsets")
+def reset_offsets(
+    topic: TopicArgument,
+    group: Annotated[str, typer.Argument(help="The id of a Kafka consumer group.")],
+    to: Annotated[str | None, typer.Option(help="earliest, latest or an ISO 8601 time.")] = None,
+    offset: Annotated[int | None, typer.Option(min=0, help="Move to this offset.")] = None,
+    shift: Annotated[int | None, typer.Option(help="Move by this many offsets, backwards if negative.")] = None,
+    partition: Annotated[list[int] | None, typer.Option(min=0, help="Change only this partition. Repeatable.")] = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Changes the offsets of a Kafka consumer group in a topic. The group must have no members."""
+    if [to, offset, shift].count(None) != 2:
+        raise typer.BadParameter("give exactly one of --to, --offset and --shift")
+    target = offset if to is None else cast("Edge | datetime", parse_position(to, message_ids=False))
+
+    async def body(client: Client) -> Sequence[OffsetChange]:
+        return await client.admin.subscriptions.reset_offsets(
+            topic, group, target, shift=shift, partitions=partition or None, dry_run=dry_run
+        )
+
+    changes = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({"topic": topic, "group": group, "partitions": plain(changes), "dry_run": dry_run})
+    else:
+        rows = [(str(one.partition), one.before, one.after, one.end_offset, effect(one)) for one in changes]
+        emit_table(["partition", "old offset", "new offset", "end", "effect"], rows)
+        note("nothing was changed" if dry_run else "the offsets are reset")
 
 
 @app.command("set-filter")

@@ -16,6 +16,7 @@ from magnetar.broker.admin.brokers import BrokerAdmin
 from magnetar.broker.admin.compaction import CompactionAdmin
 from magnetar.broker.admin.explain import ExplainAdmin
 from magnetar.broker.admin.feature_level import LevelAdmin
+from magnetar.broker.admin.group_offsets import GroupOffsetAdmin
 from magnetar.broker.admin.health import HealthAdmin
 from magnetar.broker.admin.ledgers import LedgerAdmin
 from magnetar.broker.admin.limits import LimitAdmin
@@ -139,6 +140,7 @@ def admin_parts(
         CompactionAdmin(topics, owners, store, keyspace),
         LimitAdmin(topics.limits, store, keyspace),
         SubscriptionAdmin(topics, owners, groups, broker.features),
+        GroupOffsetAdmin(topics, owners, groups.own),
         ExplainAdmin(topics, owners, groups),
         MessageAdmin(topics, owners, groups, lambda: broker.geo),
         LocatingAdmin(topics, records, owners),

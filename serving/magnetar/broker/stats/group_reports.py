@@ -25,7 +25,7 @@ class GroupReports:
     """Collects descriptions of consumer groups from all brokers. `own` has those that this broker coordinates."""
 
     def __init__(self, topics: TopicCatalog, owners: ShardOwners, reports: BrokerReports, own: GroupHooks) -> None:
-        self._own = own
+        self.own = own
         self._topics = topics
         self._owners = owners
         self._reports = reports
@@ -37,10 +37,10 @@ class GroupReports:
         return await self._report(topic_name(request.topic), request.group)
 
     async def _report(self, topic: str, group: str) -> pb.ReportGroupsResponse:
-        return pb.ReportGroupsResponse(groups=await self._own.describe(topic, group))
+        return pb.ReportGroupsResponse(groups=await self.own.describe(topic, group))
 
     async def _report_names(self) -> pb.ReportGroupsResponse:
-        return pb.ReportGroupsResponse(names=await self._own.names())
+        return pb.ReportGroupsResponse(names=await self.own.names())
 
     async def names(self) -> tuple[list[pb.SubscriptionMatch], list[str]]:
         """Returns every group once for each of its topics, and the brokers that did not report their groups."""
@@ -73,7 +73,8 @@ class GroupReports:
             return subscription_not_found(topic, name)
         return operation_refused(
             f"this is a consumer group of Kafka clients: view it with `magnetar subscriptions describe {topic} "
-            f"{name}`, and change it with a Kafka tool such as kafka-consumer-groups (topic=`{topic}` group=`{name}`)"
+            f"{name}`, and change it with `magnetar subscriptions reset-offsets` or a Kafka tool such as "
+            f"kafka-consumer-groups (topic=`{topic}` group=`{name}`)"
         )
 
     async def _ask(

@@ -38,7 +38,7 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
-from magnetar.v1 import common_pb2, compaction_pb2, geo_admin_pb2, geo_groups_pb2, tier_pb2
+from magnetar.v1 import common_pb2, compaction_pb2, geo_admin_pb2, geo_groups_pb2, group_offsets_pb2, tier_pb2
 from magnetar.wire.names import is_hidden
 
 DESCRIBE_ATTEMPTS = 3
@@ -66,6 +66,8 @@ OwnerRequest = (
     | geo_admin_pb2.InspectShardRequest
     | geo_groups_pb2.MoveGroupCursorRequest
     | geo_groups_pb2.DrainGroupsRequest
+    | group_offsets_pb2.CommitGroupOffsetsRequest
+    | group_offsets_pb2.FindPartitionOffsetsRequest
 )
 
 

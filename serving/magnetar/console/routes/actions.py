@@ -22,6 +22,7 @@ from starlette.responses import PlainTextResponse, Response
 from magnetar.client import Client, MagnetarError
 from magnetar.console.actions.access import grant_changes, token_changes
 from magnetar.console.actions.action import Changes, Outcome, PageChange
+from magnetar.console.actions.groups import group_changes
 from magnetar.console.actions.servers import bookie_changes, broker_changes, cluster_changes, operation_changes
 from magnetar.console.actions.subscriptions import subscription_changes
 from magnetar.console.actions.topics import topic_changes, topic_list_changes
@@ -59,6 +60,10 @@ class ChangePages:
             f"{topic}/change/{{change}}": lambda request: topic_changes(client, topic_of(request)),
             f"{topic}/subscriptions/{{subscription}}/change/{{change}}": lambda request: subscription_changes(
                 client, topic_of(request), request.path_params["subscription"]
+            ),
+            # A group can have any name, so it is in the query string.
+            f"{topic}/group/change/{{change}}": lambda request: group_changes(
+                client, topic_of(request), request.query_params.get("name", "")
             ),
             "/brokers/{broker}/change/{change}": lambda request: broker_changes(client, request.path_params["broker"]),
             "/bookies/{bookie}/change/{change}": lambda request: bookie_changes(client, request.path_params["bookie"]),

@@ -38,6 +38,7 @@ from magnetar.console.views.servers import (
 )
 from magnetar.console.views.staleness import empty, missing
 from magnetar.console.views.topic import (
+    group_actions,
     group_page,
     shard_page,
     subscription_actions,
@@ -182,7 +183,8 @@ class LivePages:
         charts = backlog_charts(self._history, topic, name, now_s(), _resolution(request))
         if described.value.type == "kafka":
             layout = (await self._described(topic)).value
-            return group_page(topic, described, layout.partitions if layout else (), charts)
+            actions = group_actions(topic, name) if self._permissions.changes else []
+            return group_page(topic, described, layout.partitions if layout else (), charts, actions)
         causes = await get(("causes", topic, name), lambda: subscriptions.explain(topic, name, open_only=True))
         actions = subscription_actions(topic, name) if self._permissions.changes else []
         return subscription_page(topic, name, described, causes, actions, charts)

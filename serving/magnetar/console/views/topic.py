@@ -312,8 +312,18 @@ def subscription_page(
     )
 
 
+def group_actions(topic: str, name: str) -> list[tuple[str, str]]:
+    return [
+        ("Reset offsets", f"{change_path(f'{topic_path(topic)}/group', 'reset-offsets')}?name={quote(name, safe='')}")
+    ]
+
+
 def group_page(
-    topic: str, group: Seen[SubscriptionDescription], partitions: Sequence[int], charts: Sequence[Chart]
+    topic: str,
+    group: Seen[SubscriptionDescription],
+    partitions: Sequence[int],
+    charts: Sequence[Chart],
+    actions: Sequence[tuple[str, str]] = (),
 ) -> Page:
     """Builds the page of a Kafka consumer group in one topic. `partitions` has the shard id of each partition."""
     found = group.value
@@ -333,10 +343,11 @@ def group_page(
             )
         )
     columns = ("partition", "shard", "committed offset", "end offset", "lag", "member", "client")
-    note = "To reset offsets or delete the group, use a Kafka tool such as kafka-consumer-groups."
+    note = "To delete the group, use a Kafka tool such as kafka-consumer-groups."
     return Page(
         found.subscription,
         f"Kafka consumer group of {short(topic)}",
+        actions=actions,
         remarks=[*missing([group]), *(remark("warn", text) for text in found.waiting_for)],
         figures=_lag(found),
         charts=charts,

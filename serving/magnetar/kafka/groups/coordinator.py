@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 from magnetar.broker_api.api import BrokerApi
+from magnetar.broker_api.groups import shard_of_group
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups.group_shard import GroupShard
@@ -21,11 +22,9 @@ from magnetar.kafka.groups.leftovers import delete_leftovers
 from magnetar.kafka.groups.member_budget import MemberBudget
 from magnetar.kafka.groups.participant import GroupParticipant
 from magnetar.managed_log.errors import LogError
-from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.v1 import common_pb2
-from magnetar.wire.slots import slot_of
 
 SHARDS = 16
 """The number of shards of the internal topic. It never changes."""
@@ -85,7 +84,7 @@ class Coordinator:
 
         Creates the internal topic if it does not exist. Raises RpcError.
         """
-        return _shard_of(await self._broker.topics.get_or_create_internal(KAFKA_GROUPS, SHARDS), group)
+        return shard_of_group(await self._broker.topics.get_or_create_internal(KAFKA_GROUPS, SHARDS), group)
 
     async def groups(self, group: str) -> GroupShard:
         """Returns the shard that holds this group.
@@ -93,7 +92,7 @@ class Coordinator:
         Raises GroupsLoading, or RpcError if another broker owns the shard.
         """
         record = await self._broker.topics.get(KAFKA_GROUPS)
-        return await self.opened(_shard_of(record, group))
+        return await self.opened(shard_of_group(record, group))
 
     async def participant(self, shard_id: int) -> GroupParticipant:
         """Returns the part of a shard that stores the outcomes of transactions. Raises the same errors as `groups`."""
@@ -164,8 +163,3 @@ class Coordinator:
     def stop(self) -> None:
         for shard in self._shards.values():
             shard.end()
-
-
-def _shard_of(record: TopicRecord, group: str) -> int:
-    slot = slot_of(group.encode())
-    return next(shard.shard_id for shard in record.shards if shard.first_slot <= slot <= shard.last_slot)

@@ -21,7 +21,7 @@ from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.errors import LogError
 from magnetar.metadata.model.leader_epochs import NO_EPOCH
 from magnetar.metadata.model.records import Anchor
-from magnetar.node.rpc import RpcError
+from magnetar.node.rpc import RpcError, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
 
@@ -68,6 +68,16 @@ class OffsetRequests:
 
     def handlers(self) -> Handlers:
         return {ApiKey.LIST_OFFSETS: self._list_offsets}
+
+    async def offset_at(self, shard: ServedShard, timestamp_ms: int) -> int | None:
+        """Searches by time for an administrator. Returns None if no message matches. Raises LogError or RpcError."""
+        budget = _Budget(asyncio.Semaphore(), asyncio.get_running_loop().time(), 1)
+        try:
+            async with asyncio.timeout(SEARCH_S):
+                found = await self._find(LogView(shard, uncommitted=True), timestamp_ms, budget, "")
+        except TimeoutError:
+            raise unavailable("the search by time has not finished: try again to continue it") from None
+        return None if found.offset < 0 else found.offset
 
     async def _list_offsets(self, request: KafkaRequest) -> Response:
         topics = request.body["topics"]
