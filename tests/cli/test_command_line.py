@@ -369,6 +369,15 @@ def test_produce_reports_an_idempotency_key_that_had_another_payload(cluster: An
     assert "1 message not stored" in cluster.call(*command, "tea").err
 
 
+def test_produce_gives_every_message_the_properties(cluster: Any) -> None:
+    command = "produce", "labelled", "--property", "type=a=b", "-m", "one"
+    asked(cluster, *command, "-m", "two")
+    asked(cluster, *command, "--idempotency-key", "k")
+    assert cluster.call(*command, "--property", "type").is_refused(2, "NAME=VALUE")
+    lines = cluster.call("read", "labelled", "--from", "earliest", "--count", "3", "--output", "json").out.splitlines()
+    assert [json.loads(line)["properties"] for line in lines] == [{"type": "a=b"}] * 3
+
+
 def test_a_filter_is_replaced_and_removed(cluster: Any) -> None:
     publish(cluster, "filtered", "a")
     asked(cluster, "subscriptions", "create", "filtered", "s", "--where", "t=a")

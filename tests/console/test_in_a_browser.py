@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shlex
 import shutil
 import subprocess
@@ -205,10 +206,12 @@ def kafka_consumer(addresses: dict[str, str], group: str) -> Consumer:
     return Consumer({"bootstrap.servers": addresses["kafka"], **settings})
 
 
-def run_shown_command(server: str, words: str) -> None:
-    with ForkedServer([*shlex.split(words)[1:], "--server", server], stderr=subprocess.PIPE, text=True) as ran:
-        _, errors = ran.communicate(timeout=PATIENCE_MS / 1000)
+def run_shown_command(server: str, words: str) -> str:
+    arguments = [*shlex.split(words)[1:], "--server", server]
+    with ForkedServer(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as ran:
+        output, errors = ran.communicate(timeout=PATIENCE_MS / 1000)
         assert ran.returncode == 0, errors
+        return output
 
 
 def test_the_offsets_of_a_kafka_consumer_are_reset_once_it_has_stopped(
@@ -263,7 +266,10 @@ def test_the_offsets_of_a_kafka_consumer_are_reset_once_it_has_stopped(
         assert committed() == offsets, form
     preview("a shift", "-2")
     assert page.locator("td[data-column='new offset']").all_inner_texts() == ["5", "8"]
-    run_shown_command(addresses["server"], page.locator(".terminal code").inner_text())
+    words = page.locator(".terminal code").inner_text()
+    planned = json.loads(run_shown_command(addresses["server"], f"{words} --dry-run --output json"))
+    assert [(one["before"], one["after"]) for one in planned["partitions"]] == [(7, 5), (10, 8)]
+    assert run_shown_command(addresses["server"], words).count("reads 2 again") == 2
     observer.subscribe(["clicks"])
     resumed = sorted((one.partition(), one.offset()) for one in observer.consume(7, patience_s))
     observer.close()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, InvalidArgument, OffsetChange, OrderRefused, SubscriptionNotFound, connect
@@ -102,6 +104,15 @@ async def test_a_reset_creates_no_group(native, reset):
     for options in {}, {"to": 1, "shift": 1}, {"to": "1:5"}, {"to": True}, {"plan": []}, {"plan": [1]}:
         with pytest.raises(InvalidArgument):
             await reset(**options)
+
+
+async def test_the_audit_log_has_the_applied_offsets(cluster, reset, tmp_path):
+    other = await cluster.start_broker("broker1", kafka_listen="127.0.0.1:0", audit_file=str(tmp_path / "audit.log"))
+    async with connect(other.address) as audited:
+        await audited.admin.subscriptions.reset_offsets("orders", GROUP, shift=3)
+    [request] = [json.loads(line)["request"] for line in (tmp_path / "audit.log").read_text().splitlines()]
+    [change] = request["plan"]
+    assert (request["subscription"], int(change["before"]), int(change["after"])) == (GROUP, 4, 7)
 
 
 async def test_a_reset_reaches_other_brokers_and_outlasts_the_coordinator(cluster, broker, native, reset):
