@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from itertools import count, repeat
 from math import inf
+from typing import NamedTuple
 
 from magnetar.ledger.driver import NO_READ_RESPONSE, log_report, response_of
 from magnetar.ledger.effects import AskEntries, Found, NotFound, ReadEffect, Report, ReportKind, Wake
@@ -21,8 +22,7 @@ SIZE_LIMIT_BYTES_MIN = 16 << 10
 SIZE_LIMIT_MARGIN = 4
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(NamedTuple):
     """A verified entry. `lac` is the last entry that was confirmed when the writer added this entry."""
 
     entry_id: int
@@ -74,11 +74,7 @@ class ReaderTask:
         self._record = record
 
     async def read(self, first: int, last: int, max_bytes: int = READ_BYTES_MAX) -> list[Entry]:
-        """Like `read_envelopes`, but parses the envelopes."""
-        return list(map(entry_of, await self.read_envelopes(first, last, max_bytes)))
-
-    async def read_envelopes(self, first: int, last: int, max_bytes: int = READ_BYTES_MAX) -> Sequence[bytes]:
-        """Returns the verified envelopes of a non-empty prefix of the entries first..last (inclusive).
+        """Returns a non-empty prefix of the entries first..last (inclusive).
 
         Raises:
             ValueError: Entry `first` is not confirmed.
@@ -98,7 +94,7 @@ class ReaderTask:
         if isinstance(outcome, Found):
             if self._rack and outcome.bookie not in self._order.near:
                 self._metrics.other_rack_read_bytes.inc(sum(map(len, outcome.entries)))
-            return outcome.entries
+            return _entries(first, outcome.entries)
         self._metrics.failed_reads.inc()
         kind = EntryMissing if outcome.proven else EntryUnavailable
         raise kind(self._record.ledger_id, first, outcome.responses)
@@ -162,7 +158,6 @@ class ReaderTask:
         return result.responses, result.message
 
 
-def entry_of(data: bytes) -> Entry:
-    """Parses a verified envelope."""
-    header = envelope.peek(data)
-    return Entry(header.entry_id, envelope.payload(data), header.lac, data)
+def _entries(first: int, envelopes: Sequence[bytes]) -> list[Entry]:
+    fields = zip(count(first), envelope.payloads(envelopes), envelope.lacs(envelopes), envelopes)
+    return list(map(tuple.__new__, repeat(Entry), fields))  # Calling the class would run Python code for each entry.

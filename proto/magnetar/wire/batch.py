@@ -43,10 +43,10 @@ from __future__ import annotations
 import struct
 import sys
 from array import array
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from io import BytesIO
-from itertools import accumulate, compress
+from itertools import accumulate, compress, takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
 from fastcrc import crc32
@@ -70,6 +70,7 @@ __all__ = [
     "FOR_SUBSCRIPTION",
     "HEADER_SIZE",
     "IDEMPOTENCY",
+    "KAFKA_BODY_AT",
     "KAFKA_RECORDS",
     "KEYED",
     "KEY_HASH",
@@ -90,8 +91,10 @@ __all__ = [
     "Columns",
     "MalformedBatch",
     "UnknownExtension",
+    "count_kafka_batches",
     "count_of",
     "decode_batch",
+    "decode_single",
     "encode_batch",
     "extension_of",
     "extensions",
@@ -104,6 +107,7 @@ __all__ = [
     "slots",
     "to_arrow",
     "with_extension",
+    "with_extension_among",
     "wrap_kafka_records",
 ]
 
@@ -160,6 +164,7 @@ _HEADER = struct.Struct(">HBxIIHBxIHH16sQqqII")
 _CHECKED_FROM = _START.size
 _COUNT = struct.Struct(">I")
 _COUNT_AT = 16
+_ONE_SLOT = struct.Struct(">H")
 _FLAGS_AND_BODY_OFFSET = struct.Struct(">H54xI")
 _FLAGS_COUNT_AND_BODY_OFFSET = struct.Struct(">H2xI48xI")
 _FLAGS_AT = 12
@@ -173,7 +178,20 @@ _EPOCH_MAX = (1 << 64) - 1
 
 _CODECS = tuple(Codec)
 _KAFKA_EXTENSION = _EXTENSION.pack(KAFKA_RECORDS, 0)
-_KAFKA_BODY_AT = HEADER_SIZE + len(_KAFKA_EXTENSION)
+KAFKA_BODY_AT = HEADER_SIZE + len(_KAFKA_EXTENSION)
+_KAFKA_LAYOUT = struct.Struct(">12xH54xI6s")
+"""The flags, the body offset, and the head of the first extension."""
+_SINGLE_HEADER = struct.Struct(">12xHBxIHH40xII")
+"""The flags, the codec, the count, the range of slots, the size of the body, and the offset of the body."""
+_BODY_START = struct.Struct(">H2xIIHHIIB3x")
+"""A directory with one block, and the flags of that block."""
+_BLOCK_AT = _DIRECTORY.size + _DIRECTORY_BLOCK.size
+_ONE_LENGTH = {1: struct.Struct("<4xB"), 2: struct.Struct("<4xH"), 4: struct.Struct("<4xI")}
+"""A column with one length, by its width."""
+_EVENT_TIME = struct.Struct("<q")
+
+Single = tuple[bytes, bytes | None, bytes, int | None, dict[int, bytes]]
+"""The payload, the key, the encoded properties, the event time, and the batch's extensions by type."""
 
 assert _HEADER.size == HEADER_SIZE == _START.size + _FIELDS.size
 
@@ -269,17 +287,26 @@ def wrap_kafka_records(
         raise ValueError(f"the batch is empty or has too many messages (count=`{count}` max=`{COUNT_MAX}`)")
     size = len(records)
     _check_fields(count, slot, producer_id, epoch, previous, last, size)
-    fields = _FIELDS.pack(0, Codec.NONE, count, slot, slot, producer_id, epoch, previous, last, size, _KAFKA_BODY_AT)
+    fields = _FIELDS.pack(0, Codec.NONE, count, slot, slot, producer_id, epoch, previous, last, size, KAFKA_BODY_AT)
     return _seal([fields, _KAFKA_EXTENSION, records])
 
 
 def kafka_records_of(data: bytes | memoryview) -> memoryview | None:
     """Returns a view of the Kafka record batch that is this batch's body, or None if the body has another format."""
-    if data[HEADER_SIZE:_KAFKA_BODY_AT] != _KAFKA_EXTENSION:
+    if data[HEADER_SIZE:KAFKA_BODY_AT] != _KAFKA_EXTENSION:
         return None
-    if _FLAGS_AND_BODY_OFFSET.unpack_from(data, _FLAGS_AT) != (0, _KAFKA_BODY_AT):
+    if _FLAGS_AND_BODY_OFFSET.unpack_from(data, _FLAGS_AT) != (0, KAFKA_BODY_AT):
         return None
-    return memoryview(data)[_KAFKA_BODY_AT:]
+    return memoryview(data)[KAFKA_BODY_AT:]
+
+
+def count_kafka_batches(batches: Iterable[bytes | memoryview]) -> int:
+    """Returns how many batches precede the first one for which `kafka_records_of` returns None.
+
+    Each batch must have at least KAFKA_BODY_AT bytes.
+    """
+    layouts = map(_KAFKA_LAYOUT.unpack_from, batches)
+    return len(list(takewhile((0, KAFKA_BODY_AT, _KAFKA_EXTENSION).__eq__, layouts)))
 
 
 def parse_header(data: bytes | memoryview, *, check: bool = True) -> BatchHeader:
@@ -296,7 +323,8 @@ def parse_header(data: bytes | memoryview, *, check: bool = True) -> BatchHeader
     """
     if len(data) < HEADER_SIZE:
         raise MalformedBatch(f"the batch is shorter than its header (bytes=`{len(data)}`)")
-    magic, version, length, crc, flags, codec, count, *rest = _HEADER.unpack_from(data)
+    fields = _HEADER.unpack_from(data)
+    magic, version, length, crc, flags, codec = fields[:6]
     if magic != MAGIC or version != VERSION:
         raise MalformedBatch(f"the batch has an unknown format (magic=`{magic:04x}` version=`{version}`)")
     if length != len(data):
@@ -307,7 +335,7 @@ def parse_header(data: bytes | memoryview, *, check: bool = True) -> BatchHeader
             raise MalformedBatch(f"the batch has a wrong checksum (stored=`{crc:08x}` computed=`{computed:08x}`)")
     if flags & ~KEYED or codec >= len(_CODECS):
         raise MalformedBatch(f"the batch has unknown flags or an unknown codec (flags=`{flags}` codec=`{codec}`)")
-    header = BatchHeader(length, crc, flags, _CODECS[codec], count, *rest)
+    header = tuple.__new__(BatchHeader, (length, crc, flags, _CODECS[codec], *fields[6:]))
     _check_header(header)
     if check and header.body_offset > HEADER_SIZE:  # Slots and extensions lie between the header and the body.
         _check_slots(data, header)
@@ -324,6 +352,22 @@ def count_of(data: bytes | memoryview) -> int:
     if magic != MAGIC or version != VERSION or length != len(data) or not 1 <= count <= COUNT_MAX:
         raise MalformedBatch(f"the batch has a damaged header (length=`{length}` bytes=`{len(data)}` count=`{count}`)")
     return int(count)
+
+
+def with_extension_among(batches: Iterable[bytes | memoryview], kind: int) -> list[int]:
+    """Returns the positions of the validated batches that have an extension of this type."""
+    found: list[int] = []
+    layout_of, extension_at = _FLAGS_COUNT_AND_BODY_OFFSET.unpack_from, _EXTENSION.unpack_from
+    for at, data in enumerate(batches):
+        flags, count, body_offset = layout_of(data, _FLAGS_AT)
+        position = HEADER_SIZE + count * _SLOT_SIZE if flags & KEYED else HEADER_SIZE
+        while position < body_offset:
+            other, size = extension_at(data, position)
+            if other == kind:
+                found.append(at)
+                break
+            position += _EXTENSION.size + size
+    return found
 
 
 def slots(data: bytes | memoryview, header: BatchHeader) -> array[int]:
@@ -525,6 +569,54 @@ class BatchBody:
         return arrow.record_batch(self._block, self.payload_offsets, self.selection)
 
 
+def decode_single(data: bytes) -> Single | None:
+    """Returns the only message of a batch with a valid header, or None if the batch needs `BatchBody`.
+
+    A backlog of jobs consists of such batches, and this function decodes them several times as fast. It accepts only
+    those for which `BatchBody` gives the same values, and leaves all errors to it.
+    """
+    flags, codec, count, low, high, body_size, body_at = _SINGLE_HEADER.unpack_from(data)
+    if codec or count != 1 or body_size != len(data) - body_at - _BLOCK_AT:
+        return None
+    extensions: dict[int, bytes] = {}
+    at = HEADER_SIZE + _SLOT_SIZE if flags & KEYED else HEADER_SIZE
+    key, properties, time_us = None, b"", None
+    try:
+        while at < body_at:
+            kind, size = _EXTENSION.unpack_from(data, at)
+            if kind & MUST_UNDERSTAND or kind == TOMBSTONES:
+                return None
+            at += _EXTENSION.size + size
+            extensions[kind] = data[at - size : at]
+        start = _BODY_START.unpack_from(data, body_at)
+        columns = start[-1]
+        if at != body_at or start != (1, 0, 1, low, high, body_size, body_size, columns & 7):
+            return None
+        at += _BODY_START.size
+        column = _ONE_LENGTH[data[at]]
+        (payload_size,) = column.unpack_from(data, at)
+        at += column.size
+        if columns & columnar.KEYS:
+            column = _ONE_LENGTH[data[at]]
+            (size,) = column.unpack_from(data, at)
+            at += column.size
+            if size:
+                key = data[at : at + size - 1]
+                at += size - 1
+        if columns & columnar.PROPERTIES:
+            column = _ONE_LENGTH[data[at]]
+            (size,) = column.unpack_from(data, at)
+            at += column.size + size
+            properties = data[at - size : at]
+        if columns & columnar.EVENT_TIMES:
+            (stored_us,) = _EVENT_TIME.unpack_from(data, at)
+            time_us = None if stored_us == columnar.NO_EVENT_TIME else stored_us
+            at += _EVENT_TIME.size
+    except (struct.error, LookupError):
+        return None
+    return (data[at:], key, properties, time_us, extensions) if at + payload_size == len(data) else None
+
+
 def decode_batch(
     data: bytes | memoryview, header: BatchHeader | None = None, *, max_body_bytes: int = BODY_BYTES_MAX
 ) -> Columns:
@@ -557,7 +649,7 @@ def _seal(parts: Sequence[bytes | memoryview]) -> bytes:
 
 
 def _slots_end(header: BatchHeader) -> int:
-    return HEADER_SIZE + (header.count * _SLOT_SIZE if header.keyed else 0)
+    return HEADER_SIZE + (header.count * _SLOT_SIZE if header.flags & KEYED else 0)
 
 
 def _slots_to_bytes(slots: array[int]) -> bytes:
@@ -586,7 +678,7 @@ def _check_header(header: BatchHeader) -> None:
         raise MalformedBatch(f"the batch is empty or has too many messages (count=`{header.count}` max=`{COUNT_MAX}`)")
     if header.min_slot > header.max_slot or (header.min_slot != header.max_slot and not header.keyed):
         raise MalformedBatch(f"the batch has an invalid slot range (min=`{header.min_slot}` max=`{header.max_slot}`)")
-    if header.previous < NO_SEQUENCE or header.first_sequence < 0:
+    if header.previous < NO_SEQUENCE or header.last < header.count - 1:
         raise MalformedBatch(f"the batch has negative sequences (previous=`{header.previous}` last=`{header.last}`)")
     if header.body_size > BODY_BYTES_MAX:
         raise MalformedBatch(f"the batch is too large (bytes=`{header.body_size}` max=`{BODY_BYTES_MAX}`)")
@@ -597,9 +689,9 @@ def _check_header(header: BatchHeader) -> None:
 
 
 def _check_slots(data: bytes | memoryview, header: BatchHeader) -> None:
-    if not header.keyed:
+    if not header.flags & KEYED:
         return
-    column = slots(data, header)
+    column = _ONE_SLOT.unpack_from(data, HEADER_SIZE) if header.count == 1 else slots(data, header)
     if min(column) < header.min_slot or max(column) > header.max_slot:
         raise MalformedBatch(
             f"a slot is outside the batch's slot range (min=`{header.min_slot}` max=`{header.max_slot}`)"

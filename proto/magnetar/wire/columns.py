@@ -28,9 +28,9 @@ from itertools import accumulate, chain, compress
 
 NO_EVENT_TIME = -(1 << 63)
 
-_KEYS = 1
-_PROPERTIES = 2
-_EVENT_TIMES = 4
+KEYS = 1
+PROPERTIES = 2
+EVENT_TIMES = 4
 
 _PREFIX_SIZE = 4
 _TYPECODES = {1: "B", 2: "H", 4: "I"}
@@ -97,17 +97,17 @@ def encode_block(columns: Columns) -> list[bytes]:
     if columns.keys is not None:
         lengths = [0 if key is None else len(key) + 1 for key in columns.keys]
         if any(lengths):
-            flags |= _KEYS
+            flags |= KEYS
             parts += _encode_lengths(lengths), b"".join([key for key in columns.keys if key])
     if columns.properties is not None:
         encoded = [encode_properties(pairs) if pairs else b"" for pairs in columns.properties]
         if any(encoded):
-            flags |= _PROPERTIES
+            flags |= PROPERTIES
             parts += _encode_lengths(list(map(len, encoded))), b"".join(encoded)
     if columns.event_times is not None:
         times = [NO_EVENT_TIME if time is None else time for time in columns.event_times]
         if times.count(NO_EVENT_TIME) != count:
-            flags |= _EVENT_TIMES
+            flags |= EVENT_TIMES
             parts.append(_encode_event_times(times))
     parts[0] = bytes((flags, 0, 0, 0))
     parts += columns.payloads
@@ -122,18 +122,18 @@ def parse_block(source: bytes, start: int, end: int, count: int) -> Block:
     if end - start < _PREFIX_SIZE:
         raise MalformedBatch(f"the block is shorter than its header (bytes=`{end - start}`)")
     flags = source[start]
-    if flags & ~(_KEYS | _PROPERTIES | _EVENT_TIMES):
+    if flags & ~(KEYS | PROPERTIES | EVENT_TIMES):
         raise MalformedBatch(f"the block has unknown columns (flags=`{flags}`)")
     payload_lengths, position = _parse_lengths(source, start + _PREFIX_SIZE, end, count)
     block = Block(source, payload_lengths, 0)
-    if flags & _KEYS:
+    if flags & KEYS:
         block.key_lengths, block.key_start = _parse_lengths(source, position, end, count)
         key_bytes = sum(block.key_lengths) - count + block.key_lengths.count(0)
         position = _advance(block.key_start, key_bytes, end)
-    if flags & _PROPERTIES:
+    if flags & PROPERTIES:
         block.property_lengths, block.property_start = _parse_lengths(source, position, end, count)
         position = _advance(block.property_start, sum(block.property_lengths), end)
-    if flags & _EVENT_TIMES:
+    if flags & EVENT_TIMES:
         after = _advance(position, count * _EVENT_TIME_SIZE, end)
         block.event_times = _from_little_endian("q", source[position:after])
         position = after

@@ -41,6 +41,10 @@ OFFSETS_PER_ENTRY_MAX = (1 << 32) - 1
 _HEADER = struct.Struct(">BBHIQq")
 _LENGTHS = struct.Struct(">II")
 _COMPACTED_BATCH = struct.Struct(">QqII")
+_BATCH_START = struct.Struct(">3sxI8xI")
+"""The magic number with the version, the length and the count in a batch's header."""
+_BATCH_FORM = struct.pack(">HB", batch.MAGIC, batch.VERSION)
+_new = tuple.__new__
 
 HEADER_SIZE = _HEADER.size
 BATCH_OVERHEAD = _LENGTHS.size
@@ -254,6 +258,35 @@ def split_entry(payload: bytes | memoryview) -> tuple[EntryInfo, list[EntryBatch
             f"messages=`{offset - info.first_offset}` counted=`{info.message_count}`)"
         )
     return info, batches
+
+
+def split_plain(envelope: bytes, start: int) -> tuple[int, int, int, list[EntryBatch]] | None:
+    """Like `split_entry` for the payload `envelope[start:]`, but several times as fast for the usual small entry.
+
+    Returns the first offset, the end offset, the publish time and the batches. Returns None unless the entry is valid,
+    has the kind MESSAGES, and has no selections.
+    """
+    try:
+        kind, version, batch_count, message_count, first_offset, time_us = _HEADER.unpack_from(envelope, start)
+        if kind != _MESSAGES or version != VERSION or not batch_count:
+            return None
+        start += HEADER_SIZE
+        position, offset = start + batch_count * BATCH_OVERHEAD, first_offset
+        batches: list[EntryBatch] = []
+        for size, selection_size in _LENGTHS.iter_unpack(envelope[start:position]):
+            form, length, count = _BATCH_START.unpack_from(envelope, position)
+            if selection_size or form != _BATCH_FORM or length != size or not 0 < count <= batch.COUNT_MAX:
+                return None
+            if not batch.HEADER_SIZE <= size < VIEWED_BYTES_MIN:
+                return None
+            batches.append(_new(EntryBatch, (offset, count, envelope[position : position + size], b"", b"")))
+            position += size
+            offset += count
+    except struct.error:
+        return None
+    if position != len(envelope) or offset != first_offset + message_count or offset > OFFSET_MAX:
+        return None
+    return first_offset, offset, time_us, batches
 
 
 def tags_of(payload: bytes | memoryview, batch_count: int) -> list[bytes]:

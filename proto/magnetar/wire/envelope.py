@@ -12,7 +12,7 @@ other values are rejected.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import count, repeat
 from operator import eq, itemgetter
 from typing import NamedTuple
@@ -28,6 +28,7 @@ _HEADER = struct.Struct(">BBHQQqQI")
 _ENVELOPE = struct.Struct(">4xQQqQ")
 _IDENTITY = struct.Struct(">IQQ16xI")
 """The version with the flags and the reserved bytes, the ledger id, the entry id and the checksum."""
+_LAC = struct.Struct(">20xq")
 _FIELDS_OF = itemgetter(slice(_FIELDS.size))
 _PAYLOAD_OF = itemgetter(slice(HEADER_SIZE, None))
 _COPIED_BYTES_MAX = 4096
@@ -113,6 +114,16 @@ def payload(data: bytes | memoryview) -> memoryview:
     if len(data) < HEADER_SIZE:
         raise DamagedEnvelope(f"the envelope is shorter than its header (bytes=`{len(data)}`)")
     return memoryview(data)[HEADER_SIZE:]
+
+
+def payloads(envelopes: Iterable[bytes]) -> Iterator[memoryview]:
+    """Like `payload` for each of several verified envelopes."""
+    return map(_PAYLOAD_OF, map(memoryview, envelopes))
+
+
+def lacs(envelopes: Iterable[bytes]) -> Iterator[int]:
+    """Returns the last add confirmed of each verified envelope."""
+    return map(itemgetter(0), map(_LAC.unpack_from, envelopes))
 
 
 def _parse(data: bytes | memoryview) -> tuple[Envelope, int]:

@@ -25,8 +25,10 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
+import operator
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import repeat
 from typing import NamedTuple
 
 from fastcrc import crc32
@@ -153,6 +155,15 @@ def placed(records: bytes | memoryview, first_offset: int, epoch: int = _NO_LEAD
     """Returns a stored record batch as consumers receive it, in two consecutive pieces. The second is a view."""
     (length,) = _LENGTH.unpack_from(records)
     return _PLACE.pack(first_offset, length, epoch), memoryview(records)[_MAGIC_AT:]
+
+
+def all_placed(batches: Sequence[bytes | memoryview], start: int, first_offsets: Iterable[int], epoch: int) -> bytes:
+    """Joins the results of `placed` for the record batches that begin at position `start` of these byte strings."""
+    lengths = map(operator.itemgetter(0), map(_LENGTH.unpack_from, batches, repeat(start)))
+    pieces: list[bytes | memoryview] = [b""] * (2 * len(batches))
+    pieces[0::2] = map(_PLACE.pack, first_offsets, lengths, repeat(epoch))
+    pieces[1::2] = map(operator.itemgetter(slice(start + _MAGIC_AT, None)), batches)
+    return b"".join(pieces)
 
 
 def in_epoch(batches: bytes, epoch: int) -> bytes:

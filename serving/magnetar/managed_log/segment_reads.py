@@ -12,6 +12,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
+from operator import attrgetter
 from typing import Protocol, TypeVar
 
 from magnetar.ledger.errors import ReadError
@@ -27,7 +28,8 @@ from magnetar.metadata.cluster.shards import PageNotFound
 from magnetar.metadata.model.records import LedgerRecord, Segment
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.runtime.shielding import shield
-from magnetar.wire.entry import EntryInfo, EntryKind, MalformedEntry, peek_entry
+from magnetar.wire.entry import EntryInfo, EntryKind, MalformedEntry, peek_entry, split_plain
+from magnetar.wire.envelope import HEADER_SIZE
 
 SOURCES_MAX = 32
 """The maximum number of segments per log for which a reader is cached."""
@@ -102,8 +104,12 @@ class _Source:
         return self.last_entry() + 1
 
     def was_read(self, entries: list[Entry], read_bytes: int) -> None:
-        size_bytes = sum(len(entry.payload) for entry in entries)
+        size_bytes = _payload_bytes(entries)
         self.entries_per_read = max(1, int(FILLED * read_bytes * len(entries) / max(1, size_bytes)))
+
+
+def _payload_bytes(entries: list[Entry]) -> int:
+    return sum(map(len, map(attrgetter("payload"), entries)))
 
 
 _Fetch = Callable[[_Source, int], Awaitable[list[Entry]]]
@@ -223,8 +229,7 @@ class SegmentReads:
 
     async def _read(self, offset: int, fetch: _Fetch) -> list[StoredEntry]:
         entries = await self._between_rewrites(partial(self._read_once, offset, fetch))
-        for stored in entries:
-            self._cache.put_read(self._shard.shard_id, stored)
+        self._cache.put_read(self._shard.shard_id, *entries)
         return entries
 
     async def _between_rewrites(self, read: Callable[[], Awaitable[T]]) -> T:
@@ -250,11 +255,13 @@ class SegmentReads:
         entries: list[StoredEntry] = []
         following, unindexed_bytes = entry_id, INDEXED_BYTES
         while not entries and entry_id < source.end_entry:
-            for entry in await fetch(source, entry_id):
+            fetched = await fetch(source, entry_id)
+            end_offset = self._end_offset()
+            for entry in fetched:
                 parts = self._store(entry)
                 entry_id = entry.entry_id + 1
                 for stored in parts:
-                    if max(offset, stored.first_offset) < stored.end_offset <= self._end_offset():
+                    if offset < stored.end_offset <= end_offset and stored.first_offset < stored.end_offset:
                         if unindexed_bytes >= INDEXED_BYTES:
                             unindexed_bytes = 0
                             source.index.add(entry.entry_id, parts[0].first_offset, parts[-1].publish_time_us)
@@ -282,7 +289,7 @@ class SegmentReads:
         else:
             found = await self._read_concurrently(source, first, reads)
         due_bytes = self._deficit_bytes + CATCH_UP_FACTOR * (self._appended_bytes - appended_bytes)
-        self._deficit_bytes = min(max(0, due_bytes - sum(len(entry.payload) for entry in found)), DEFICIT_BYTES_MAX)
+        self._deficit_bytes = min(max(0, due_bytes - _payload_bytes(found)), DEFICIT_BYTES_MAX)
         return found
 
     async def _read_concurrently(
@@ -312,6 +319,8 @@ class SegmentReads:
         return found
 
     def _store(self, entry: Entry) -> list[StoredEntry]:
+        if (plain := split_plain(entry.envelope, HEADER_SIZE)) is not None:
+            return [StoredEntry(*plain)]
         try:
             return stored_entries(entry.payload)
         except MalformedEntry as error:

@@ -135,3 +135,24 @@ def test_the_index_stays_bounded_and_still_narrows() -> None:
     assert bracket.high - bracket.low <= 2 * 50_000 // (POINTS_MAX // 2)
     index.expect_read(12_346, 123_460)
     assert index.with_offset(123_460, 50_000).found
+
+
+@given(st.lists(st.tuples(st.integers(0, 1), st.integers(0, 300), st.integers(0, 20), st.sampled_from([1, 1, 2]))))
+def test_groups_of_entries_stay_sorted_and_counted(reads: list[tuple[int, int, int, int]]) -> None:
+    cache = ReadCache(cost(5 * 64), 1.0)
+    region = cache._catch_up
+    for shard_id, first, length, count in reads:
+        if not length:
+            cache.forget(shard_id)
+            continue
+        entries = [entry(first + at * count, count) for at in range(length)]
+        cache.put_read(shard_id, *entries)
+        assert cache.has(shard_id, entries[-1].first_offset) or cache.size_bytes > cost(4 * 64)
+        for run in region.runs.values():
+            offsets = [one.first_offset for one in run.entries[run.head :]]
+            assert offsets == run.first_offsets[run.head :] == sorted(set(offsets))
+        assert cache.size_bytes == cost(sum(len(run.entries) - run.head for run in region.runs.values()))
+    for first in range(1000, 1400, 4):
+        cache.put_read(2, *map(entry, range(first, first + 4)))
+    assert (list(region.runs), len(region._groups), cache.size_bytes) == ([2], 80, cost(320))
+    assert [one.first_offset for one in cache.get(2, 1080, 1 << 20)] == list(range(1080, 1400))

@@ -77,6 +77,15 @@ def decode_details(data: bytes, count: int) -> SendDetails:
     return SendDetails(envelope, sequences, highest, extras, bool(flags & _COMPLETE), bool(flags & _DEDUPLICATED))
 
 
+def plain_details(data: bytes) -> tuple[bytes, int] | None:
+    """Returns the envelope and the sequence id of a complete Send of one message, or None if it has further details."""
+    if len(data) < _HEAD.size:
+        return None
+    flags, first, _, size = _HEAD.unpack_from(data)
+    is_plain = flags & ~_DEDUPLICATED == _COMPLETE and len(data) == _HEAD.size + size
+    return (data[_HEAD.size :], first) if is_plain else None
+
+
 class ExtensionSlicer:
     """Gives each part of a batch its extensions. The constructor raises MalformedBatch."""
 

@@ -7,12 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import math
+from bisect import bisect_left, bisect_right
+from itertools import chain
+from operator import attrgetter, itemgetter
 
 import structlog
 
 from magnetar.broker_api.log_view import LogView
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.gaps import MARKERS_FROM, Gaps
+from magnetar.kafka.partitions.runs import leading_run
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.errors import ArchiveDamaged, LogError, OffsetTrimmed, TierUnavailable
@@ -31,6 +35,9 @@ BATCHES_AT_ONCE = 50
 
 Producers that send single messages can fill a response with tens of thousands of batches.
 """
+RUN_BATCHES_MIN = 16
+RUN_BATCHES_MAX = 1000
+"""The number of batches that the reader adds in bulk before it yields to the event loop."""
 GAP_READS_MAX = 32
 """The number of reads with which the reader looks for the batch after a gap."""
 GAP_READ_BYTES = 1 << 20
@@ -38,6 +45,9 @@ GAP_S = 1.0
 """The time after which such a search starts no further read."""
 
 log = structlog.get_logger("magnetar.kafka")
+
+_BATCHES = attrgetter("batches")
+_END_OFFSET = attrgetter("end_offset")
 
 
 class PartitionRead:
@@ -199,7 +209,7 @@ class PartitionRead:
         due_s = loop.time() + GAP_S
         for _ in range(GAP_READS_MAX):
             entries = await self._entries(shard, read_bytes)
-            for entry in entries:
+            for entry in await self._add_runs(entries):
                 if not await self._add_entry(shard, entry, converted):
                     self.is_full = True
                     return
@@ -215,6 +225,24 @@ class PartitionRead:
             self.cold_read = archive.fetch(offset, None if self.reads_ahead else read_bytes)
             return self.cold_read.result() if self.cold_read.done() else []
         return await self._view.read(offset, read_bytes, reads_ahead=self.reads_ahead)
+
+    async def _add_runs(self, entries: list[StoredEntry]) -> list[StoredEntry]:
+        """Adds the leading batches that can be added in bulk, and returns the entries that may have further ones."""
+        batches = list(chain.from_iterable(map(_BATCHES, entries)))
+        if len(batches) < RUN_BATCHES_MIN:
+            return entries
+        at = bisect_left(batches, self.next_offset, key=itemgetter(0))
+        while some := batches[at : at + RUN_BATCHES_MAX]:
+            room_bytes, room_messages = self._limit_bytes - self.size_bytes, self.messages_max - self.messages
+            if (run := leading_run(some, self.next_offset, room_bytes, room_messages, self._epochs)) is None:
+                break
+            self._add((run.records,), self.next_offset + run.messages)
+            self._joined = len(self._pieces)
+            self.messages += run.messages
+            self._stored_bytes += run.stored_bytes
+            at += run.batches
+            await asyncio.sleep(0)
+        return entries[bisect_right(entries, self.next_offset, key=_END_OFFSET) :]
 
     async def _add_entry(self, shard: ServedShard, entry: StoredEntry, converted: ConvertedBatches) -> bool:
         """Adds the batches of the entry. Returns False if a batch did not fit."""

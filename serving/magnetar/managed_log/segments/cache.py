@@ -12,6 +12,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Sequence
+from operator import attrgetter
 
 from magnetar.wire.entry import EntryBatch
 
@@ -25,7 +26,13 @@ READERS_WINDOW = 2
 The shards that have entries in the region would be too few, because many readers evict each other's entries.
 """
 
+GROUP_ENTRIES_MAX = 64
+GROUP_SHARE = 64
+"""Small entries of one read are cached and evicted in groups, each of at most the region's capacity divided by this."""
+
 _TRIM_HEAD_AT = 256
+_SIZE = attrgetter("size")
+_FIRST_OFFSET = attrgetter("first_offset")
 
 
 class StoredEntry:
@@ -47,6 +54,11 @@ class StoredEntry:
 
 
 _GONE = StoredEntry(0, 0, 0, ())
+
+
+def _cost(entries: Sequence[StoredEntry]) -> int:
+    size_bytes: int = sum(map(_SIZE, entries))
+    return size_bytes + ENTRY_BYTES_OVERHEAD * len(entries)
 
 
 class _Run:
@@ -75,6 +87,24 @@ class _Run:
         self.entries.insert(at, entry)
         return True
 
+    def insert_all(self, first_offsets: list[int], entries: Sequence[StoredEntry]) -> bool:
+        """Inserts ascending entries. Returns False, and inserts none, if a cached entry begins among them."""
+        at = bisect_right(self.first_offsets, first_offsets[-1], lo=self.head)
+        if at > self.head and self.first_offsets[at - 1] >= first_offsets[0]:
+            return False
+        self.first_offsets[at:at] = first_offsets
+        self.entries[at:at] = entries
+        return True
+
+    def remove_all(self, first_offsets: list[int]) -> None:
+        at = bisect_right(self.first_offsets, first_offsets[0], lo=self.head) - 1
+        end = at + len(first_offsets)
+        if self.first_offsets[at:end] == first_offsets:
+            del self.first_offsets[at:end], self.entries[at:end]
+        else:  # The archive may divide the same offsets into other entries.
+            for first_offset in first_offsets:
+                self.remove(first_offset)
+
     def covering(self, offset: int) -> int:
         """Returns the position of the entry that holds the offset, or -1 if there is none."""
         at = bisect_right(self.first_offsets, offset, lo=self.head) - 1
@@ -102,6 +132,28 @@ class _Region:
         self.size_bytes = 0
         self.runs: dict[int, _Run] = {}
         self._order: OrderedDict[tuple[int, int], int] = OrderedDict()
+        self._groups: dict[tuple[int, int], list[int]] = {}
+        """The first offsets in each group. Only the first entry of a group is in `_order`, with the cost of all."""
+
+    def put_all(self, shard_id: int, entries: Sequence[StoredEntry]) -> None:
+        for start in range(0, len(entries), GROUP_ENTRIES_MAX):
+            group = entries[start : start + GROUP_ENTRIES_MAX]
+            if len(group) == 1 or not self._put_group(shard_id, group):
+                for entry in group:
+                    self.put(shard_id, entry)
+
+    def _put_group(self, shard_id: int, group: Sequence[StoredEntry]) -> bool:
+        cost, first_offsets = _cost(group), list(map(_FIRST_OFFSET, group))
+        if cost * GROUP_SHARE > self.capacity_bytes:
+            return False
+        if not self.runs.setdefault(shard_id, _Run()).insert_all(first_offsets, group):
+            return False
+        key = shard_id, first_offsets[0]
+        self._order[key], self._groups[key] = cost, first_offsets
+        self.size_bytes += cost
+        while self.size_bytes > self.capacity_bytes:
+            self._remove(*next(iter(self._order)))
+        return True
 
     def put(self, shard_id: int, entry: StoredEntry) -> None:
         cost = entry.size + ENTRY_BYTES_OVERHEAD
@@ -121,7 +173,10 @@ class _Region:
     def _remove(self, shard_id: int, first_offset: int) -> None:
         self.size_bytes -= self._order.pop((shard_id, first_offset))
         run = self.runs[shard_id]
-        run.remove(first_offset)
+        if self._groups and (group := self._groups.pop((shard_id, first_offset), None)):
+            run.remove_all(group)
+        else:
+            run.remove(first_offset)
         if len(run.entries) == run.head:
             del self.runs[shard_id]
 
@@ -129,7 +184,8 @@ class _Region:
         run = self.runs.get(shard_id)
         if run is not None:
             for entry in run.entries[run.head :]:
-                self.size_bytes -= self._order.pop((shard_id, entry.first_offset))
+                self.size_bytes -= self._order.pop((shard_id, entry.first_offset), 0)
+                self._groups.pop((shard_id, entry.first_offset), None)
             del self.runs[shard_id]
 
 
@@ -161,9 +217,10 @@ class ReadCache:
     def put_appended(self, shard_id: int, entry: StoredEntry) -> None:
         self._tail.put(shard_id, entry)
 
-    def put_read(self, shard_id: int, entry: StoredEntry) -> None:
-        self._catch_up.put(shard_id, entry)
-        self._read_bytes += entry.size + ENTRY_BYTES_OVERHEAD
+    def put_read(self, shard_id: int, *entries: StoredEntry) -> None:
+        """Caches consecutive entries of a catch-up read."""
+        self._catch_up.put_all(shard_id, entries)
+        self._read_bytes += _cost(entries)
         self._note_catching_up(shard_id)
 
     def _note_catching_up(self, shard_id: int) -> None:
@@ -188,7 +245,7 @@ class ReadCache:
                 break
             found += more
             offset = more[-1].end_offset
-            max_bytes -= sum(entry.size for entry in more)
+            max_bytes -= sum(map(_SIZE, more))
         if found:
             self.hits += 1
         else:
