@@ -14,7 +14,7 @@ from magnetar.pulsar.producers.producer import table_id
 from magnetar.pulsar.protocol.errors import Refusal
 from magnetar.pulsar.protocol.frames import parse_content
 from magnetar.pulsar.translation.inward import MESSAGES_MAX, PLAIN_BYTES_MAX, translate
-from magnetar.pulsar.translation.outward import Outgoing
+from magnetar.pulsar.translation.outward import Outgoing, UnbatchedSends
 from magnetar.shard.geo import pieces
 from magnetar.shard.producers.frontier import Frontiers
 from magnetar.v1.compaction_pb2 import PartitionPlace
@@ -218,3 +218,19 @@ def test_the_pieces_of_a_batch_keep_the_details_of_their_messages():
         for index, position in enumerate(positions_of(piece))
     }
     assert found == {n: message for n, message in enumerate(seen(sent)) if n != 2}
+
+
+def test_the_fast_translation_of_an_unbatched_message_gives_the_same_bytes():
+    rng, translated = random.Random(4), 0
+    others = [{}, {}, {"schema_version": b"1"}, {"deliver_at_ms": 5}, {"encryption_keys": [b"k"]}]
+    for sequence in range(400):
+        [message] = random_messages(rng, 1)
+        fields = {name: message[name] for name in message if name not in ("value", "sequence") and rng.random() < 0.6}
+        content = send_content(message["value"], sequence, **fields, **rng.choice(others))
+        batch = stored(content if rng.random() < 0.9 else send_content([message], sequence))
+        if (fast := UnbatchedSends(BYTES_MAX).content(batch)) is not None:
+            translated += 1
+            assert (fast, True, 0) == (outgoing(batch).whole(), outgoing(batch).is_send, outgoing(batch).batch_size)
+    assert translated > 30
+    assert UnbatchedSends(BYTES_MAX).content(encode_batch(Columns([b"native"]), **SENDER)) is None
+    assert UnbatchedSends(1_000).content(stored(send_content(bytes(1_000)))) is None

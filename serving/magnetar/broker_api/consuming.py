@@ -204,6 +204,7 @@ class Consuming:
             subscription.name_filter(port, where)
             consumer.other_filter = None if where == subscription.where else subscription.where
             subscription.pace(port, consumer.pacer)
+            subscription.allow_runs(port)
 
     async def _key_order(
         self,
@@ -234,6 +235,7 @@ class Consuming:
             reader.require_tombstones(request.compacted_to if request.HasField("compacted_to") else None, start)
         consumer = ShardConsumer(shard, port, client, self._accounts, knows_limits=LIMITS in knows)
         reader.pace(consumer.pacer)
+        reader.allow_runs()
         consumer.reader, consumer.attached = reader, reader.start()
         return consumer
 

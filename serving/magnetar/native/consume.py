@@ -40,7 +40,7 @@ from magnetar.native.outbox import Outbox
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
 from magnetar.runtime.shielding import shield
-from magnetar.shard.dispatch.dispatcher import Deliver
+from magnetar.shard.dispatch.dispatcher import Deliver, LoadedRun
 from magnetar.shard.dispatch.leases import LeaseAction
 from magnetar.shard.shard import ServedShard, check_tag
 from magnetar.shard.subscriptions.lease_requests import lease_request
@@ -143,10 +143,15 @@ class OpenConsumer:
         return self._session.holds_back(self.handle)
 
     def deliver(self, delivery: Deliver) -> None:
-        if not self._session.reads_kafka_records and self._cannot_read(delivery):
-            return
+        if not self._session.reads_kafka_records:
+            if isinstance(delivery.batch, LoadedRun):
+                for one in delivery.singly():
+                    self.deliver(one)
+                return
+            if self._cannot_read(delivery):
+                return
         if self.source is not None:
-            self.source.shard.count_delivered(delivery.messages, len(delivery.batch.data))
+            self.source.shard.count_delivered(delivery.messages, delivery.batch.size_bytes)
         self._session.deliver(self.handle, delivery)
 
     def _cannot_read(self, delivery: Deliver) -> bool:

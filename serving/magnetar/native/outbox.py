@@ -23,10 +23,10 @@ from collections.abc import Callable
 from enum import IntEnum
 
 from magnetar.node.rpc import RpcError
-from magnetar.shard.dispatch.dispatcher import Deliver
+from magnetar.shard.dispatch.dispatcher import Deliver, LoadedRun
 from magnetar.shard.dispatch.flow import Watermarks
 from magnetar.v1 import broker_pb2
-from magnetar.wire.framing import Pieces, bytes_fields, message_field
+from magnetar.wire.framing import Pieces, bytes_fields, many_bytes_fields, message_field
 
 FRAME_BYTES_MAX = 1 << 20
 BUFFER_BYTES_MAX = 4 << 20
@@ -166,7 +166,7 @@ class Outbox:
         for item in dropped:
             assert isinstance(item.content, Deliver)
             messages += item.content.messages
-            size_bytes += len(item.content.batch.data)
+            size_bytes += item.content.batch.size_bytes
             freed += item.size_bytes
             item.content = None
         self._dropped += len(dropped)
@@ -251,6 +251,8 @@ def _delivery_bytes(delivery: Deliver) -> int:
     count in the batch's header. The broker does not verify that count, so the selection can be far larger than the
     batch.
     """
+    if isinstance(run := delivery.batch, LoadedRun):
+        return run.size_bytes + ITEM_BYTES * len(run.parts)
     numbers = len(delivery.redeliveries) + len(delivery.excused) + len(delivery.expired)
     return len(delivery.batch.data) + len(delivery.selection) + NUMBER_BYTES * numbers + ITEM_BYTES
 
@@ -258,6 +260,8 @@ def _delivery_bytes(delivery: Deliver) -> int:
 def _delivery_field(handle: int, delivery: Deliver) -> Pieces:
     """Encodes a delivery as a field of ConsumeResponse."""
     batch = delivery.batch
+    if isinstance(batch, LoadedRun):
+        return _run_fields(handle, delivery.cursor_epoch, batch)
     rest = broker_pb2.Delivery(
         handle=handle,
         cursor_epoch=delivery.cursor_epoch,
@@ -270,3 +274,14 @@ def _delivery_field(handle: int, delivery: Deliver) -> Pieces:
         rest.excused.extend(delivery.excused)
         rest.expired.extend(delivery.expired)
     return message_field(_DELIVERIES_FIELD, [rest.SerializeToString(), *bytes_fields(_BATCH_FIELD, [batch.data])])
+
+
+def _run_fields(handle: int, cursor_epoch: int, run: LoadedRun) -> Pieces:
+    """Encodes a delivery for each batch of the run. For small batches, protobuf's copies cost less than pieces."""
+    message = broker_pb2.Delivery(handle=handle, cursor_epoch=cursor_epoch)
+    encoded: list[bytes] = []
+    for part in run.parts:
+        message.first_offset, message.publish_time_us = part.first_offset, part.publish_time_us
+        message.batch = bytes(part.data)
+        encoded.append(message.SerializeToString())
+    return many_bytes_fields(_DELIVERIES_FIELD, encoded)

@@ -190,6 +190,10 @@ class ShardReader:
         """Subjects the deliveries to rate limits."""
         self._core.pace(_ONLY_CONSUMER, pacer)
 
+    def allow_runs(self) -> None:
+        """See `Dispatch.allow_runs`."""
+        self._core.allow_runs(_ONLY_CONSUMER)
+
     def keep_whole(self, is_unit: Callable[[LoadedBatch], bool]) -> None:
         """See `Dispatch.keep_whole`."""
         self._core.keep_whole(_ONLY_CONSUMER, is_unit)

@@ -22,8 +22,8 @@ from magnetar.node.rpc import RpcError, unavailable
 from magnetar.pulsar import ids
 from magnetar.pulsar.consumers.acks import size_of
 from magnetar.pulsar.protocol.client import PulsarClient
-from magnetar.pulsar.translation.outward import Outgoing
-from magnetar.shard.dispatch.dispatcher import Deliver, LoadedBatch
+from magnetar.pulsar.translation.outward import Outgoing, UnbatchedSends
+from magnetar.shard.dispatch.dispatcher import Deliver, LoadedBatch, LoadedRun
 from magnetar.shard.shard import ServedShard
 from magnetar.wire import selection
 from magnetar.wire.batch import MalformedBatch
@@ -98,8 +98,33 @@ class Outbox:
         return self._chunks_task is not None
 
     def add(self, delivery: Deliver) -> None:
-        self._waiting.append(delivery)
+        if not isinstance(delivery.batch, LoadedRun):
+            self._waiting.append(delivery)
+        elif self._waiting or self.sought_to or not self._client.is_writable:
+            self._waiting += delivery.singly()
+        else:
+            self._send_run(delivery, delivery.batch)
         self.flush()
+
+    def _send_run(self, delivery: Deliver, run: LoadedRun) -> None:
+        """Sends the leading unbatched messages of a run, which do not grow much, and lets the other batches wait."""
+        content_of, sizes = UnbatchedSends(self._client.frame_bytes_max).content, self.sizes
+        frames: list[bytes] = []
+        for part in run.parts:
+            if (content := content_of(part.data)) is None:
+                self._waiting += delivery.singly()[len(frames) :]
+                break
+            frames.append(self._frame(ids.whole_entry(part.first_offset), 0, content))
+            sizes[part.first_offset] = 1
+        if not frames:
+            return
+        while len(sizes) > SIZES_MAX:
+            sizes.popitem(last=False)
+        sent = LoadedRun(run.parts[: len(frames)], 0)
+        if sent.end_offset >= self.sent_to:
+            self.sent_to, self.last_entry = sent.end_offset, self._id.entry
+        self._client.write(b"".join(frames))
+        self._recipient.sent(delivery._replace(batch=sent, messages=sent.count))
 
     def flush(self) -> None:
         self._writable.set()

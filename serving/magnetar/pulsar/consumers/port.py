@@ -159,7 +159,7 @@ class PulsarPort:
 
     def deliver(self, delivery: Deliver) -> None:
         if self.state is PortState.OPEN and not self._is_stalled:
-            size_bytes = len(delivery.batch.data)
+            size_bytes = delivery.batch.size_bytes
             self.permits -= delivery.messages
             self._spent_bytes += size_bytes
             self.source.shard.count_delivered(delivery.messages, size_bytes)

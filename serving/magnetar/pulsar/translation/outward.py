@@ -9,15 +9,15 @@ from contextlib import suppress
 from functools import cached_property
 from itertools import chain
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, EncodeError
 
 from magnetar.pulsar.protocol.frames import content_of
 from magnetar.pulsar.translation.inward import Described
 from magnetar.wire import compression
-from magnetar.wire.batch import PULSAR, BatchBody, Codec, MalformedBatch, extensions, parse_header
+from magnetar.wire.batch import PULSAR, BatchBody, Codec, MalformedBatch, decode_single, extensions, parse_header
 from magnetar.wire.columns import decode_properties, property_bytes
 from magnetar.wire.pulsar import commands_pb2 as pb
-from magnetar.wire.pulsar.extension import SendDetails, decode_details
+from magnetar.wire.pulsar.extension import SendDetails, decode_details, plain_details
 
 OTHER_PRODUCER = "magnetar"
 """The producer name of the messages of other protocols."""
@@ -25,6 +25,7 @@ OTHER_PRODUCER = "magnetar"
 _DELIVERY_BYTES_MAX = 128
 """The most bytes that a frame has before its content."""
 _SIZE = struct.Struct(">I")
+_parse_envelope = pb.Envelope.FromString
 
 
 class Outgoing:
@@ -160,6 +161,38 @@ class Outgoing:
         envelope.codec = pb.Envelope.ZSTD
         compressed = content_of(envelope.SerializeToString(), compression.compress(Codec.ZSTD, payload))
         return compressed if len(compressed) <= self._content_bytes_max else plain
+
+
+class UnbatchedSends:
+    """Translates the usual message of a producer that does not batch, several times as fast as `Outgoing.whole`."""
+
+    def __init__(self, frame_bytes_max: int) -> None:
+        self._content_bytes_max = frame_bytes_max - _DELIVERY_BYTES_MAX
+        self._encoded_pair = _EncodedPairs().__getitem__
+
+    def content(self, batch: bytes | memoryview) -> bytes | None:
+        """Returns the content of the batch's delivery, or None if the batch needs `Outgoing`."""
+        if (single := decode_single(bytes(batch))) is None:
+            return None
+        value, key, properties, time_us, found = single
+        if not value or (details := plain_details(found.get(PULSAR, b""))) is None:
+            return None
+        try:
+            envelope = _parse_envelope(details[0])
+            if envelope.batch_size or envelope.encryption_keys or envelope.chunk_count:
+                return None
+            envelope.ClearField("batch_size")
+            envelope.sequence, envelope.plain_bytes = details[1], len(value)
+            if key is not None:
+                envelope.key = key
+            if properties:
+                envelope.properties.extend(map(self._encoded_pair, decode_properties(properties).items()))
+            if time_us is not None and time_us > 0:
+                envelope.event_time_ms = time_us // 1000
+            content = content_of(envelope.SerializeToString(), value)
+        except (DecodeError, EncodeError, MalformedBatch):  # An envelope without its required fields cannot be encoded.
+            return None
+        return content if len(content) <= self._content_bytes_max else None
 
 
 class _EncodedPairs(dict[tuple[str, str], bytes]):

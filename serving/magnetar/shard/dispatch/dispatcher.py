@@ -34,6 +34,9 @@ The broker does not unpack batches, which may be compressed. To deliver some mes
 batch with a *selection*: a bitmap of the messages that are meant for this consumer. Several deliveries can thus need
 the same batch, so `LoadedBatches` caches batches, up to a limit in bytes.
 
+Consecutive small batches that go to one consumer whole and for the first time are delivered as one `LoadedRun`. The
+consumer receives exactly what it would receive batch by batch.
+
 Pure: this module does no I/O.
 """
 
@@ -53,6 +56,9 @@ LOADED_BYTES_MAX = 4 << 20
 
 DISPATCH_BYTES_MAX = 1 << 20
 """Maximum bytes of batches that one pass delivers. The last batch of a pass may exceed this limit."""
+
+RUN_BATCHES_MIN = 3
+RUN_BYTES_MAX = 256 << 10
 
 
 class CursorView(Protocol):
@@ -82,7 +88,8 @@ class LoadedBatch:
     """
 
     __slots__ = (
-        "count", "data", "end_offset", "first_offset", "owners", "owners_of", "publish_time_us", "refused", "slots"
+        "count", "data", "end_offset", "first_offset", "owners", "owners_of", "publish_time_us", "refused",
+        "size_bytes", "slots",
     )  # fmt: skip
 
     def __init__(self, first_offset: int, count: int, data: bytes | memoryview, publish_time_us: int = 0) -> None:
@@ -90,6 +97,7 @@ class LoadedBatch:
         self.count = count
         self.end_offset = first_offset + count
         self.data = data
+        self.size_bytes = len(data)
         self.publish_time_us = publish_time_us
         self.slots: array[int] | None = None
         self.owners = b""
@@ -99,10 +107,21 @@ class LoadedBatch:
     @property
     def message_bytes(self) -> float:
         """The average stored size of a message."""
-        return len(self.data) / self.count
+        return self.size_bytes / self.count
 
     def __repr__(self) -> str:
         return f"LoadedBatch({self.first_offset}..{self.end_offset})"
+
+
+class LoadedRun(LoadedBatch):
+    """Consecutive batches that are dispatched like one batch. Only its `parts` have data and publish times."""
+
+    __slots__ = ("parts",)
+
+    def __init__(self, parts: list[LoadedBatch], size_bytes: int) -> None:
+        super().__init__(parts[0].first_offset, parts[-1].end_offset - parts[0].first_offset, b"")
+        self.parts = parts
+        self.size_bytes = size_bytes
 
 
 Restriction = Callable[[LoadedBatch], int]
@@ -124,6 +143,11 @@ class Deliver(NamedTuple):
     redeliveries: tuple[int, ...] = ()
     excused: tuple[int, ...] = ()
     expired: tuple[int, ...] = ()
+
+    def singly(self) -> list[Deliver]:
+        """Returns a delivery for each batch of a run."""
+        assert isinstance(self.batch, LoadedRun)
+        return [Deliver(self.consumer, self.cursor_epoch, part, b"", part.count) for part in self.batch.parts]
 
 
 class Read(NamedTuple):
@@ -256,9 +280,9 @@ class LoadedBatches:
         for batch in batches:
             if batch.first_offset not in self._batches:
                 insort(self._firsts, batch.first_offset)
-                self.size_bytes += len(batch.data)
+                self.size_bytes += batch.size_bytes
             kept.append(self._batches.pop(batch.first_offset, batch))
-        capacity = LOADED_BYTES_MAX - sum(len(batch.data) for batch in kept)
+        capacity = LOADED_BYTES_MAX - sum([batch.size_bytes for batch in kept])
         old_bytes = self.size_bytes - (LOADED_BYTES_MAX - capacity)
         while self._batches and old_bytes > max(0, capacity):
             oldest = next(iter(self._batches.values()))
@@ -271,6 +295,30 @@ class LoadedBatches:
         if self._batches.pop(batch.first_offset, None) is not None:
             del self._firsts[bisect_right(self._firsts, batch.first_offset) - 1]
             self.size_bytes -= len(batch.data)
+
+    def run_at(self, offset: int, end_offset: int, bytes_max: int) -> LoadedRun | None:
+        """Returns the consecutive batches from exactly this offset on that fit the limits, unless they are too few."""
+        parts: list[LoadedBatch] = []
+        size_bytes, batch_at = 0, self._batches.get
+        while (batch := batch_at(offset)) is not None:
+            offset = batch.end_offset
+            if offset > end_offset or size_bytes + batch.size_bytes > bytes_max:
+                break
+            size_bytes += batch.size_bytes
+            parts.append(batch)
+        return LoadedRun(parts, size_bytes) if len(parts) >= RUN_BATCHES_MIN else None
+
+    def discard_run(self, run: LoadedRun) -> None:
+        at = bisect_right(self._firsts, run.first_offset) - 1
+        end = at + len(run.parts)
+        if self._firsts[end - 1] != run.parts[-1].first_offset:  # Compaction has left overlapping batches.
+            for part in run.parts:
+                self.discard(part)
+            return
+        for part in run.parts:
+            del self._batches[part.first_offset]
+        del self._firsts[at:end]
+        self.size_bytes -= run.size_bytes
 
     def clear(self) -> None:
         self._batches.clear()
@@ -297,6 +345,7 @@ class DispatchConsumer:
             fault.
         last_delivery: For a queue, the sequence number of the last delivery to this consumer.
         is_unit: See `Dispatch.keep_whole`.
+        takes_runs: Whether its deliveries may have a `LoadedRun`.
         restriction: Set if the consumer is restricted.
         priority: In a plain queue, it gets messages only while no consumer with a lower number can take them.
     """
@@ -316,6 +365,7 @@ class DispatchConsumer:
         "restriction",
         "suspects",
         "suspects_max",
+        "takes_runs",
     )  # fmt: skip
 
     def __init__(self, consumer: int) -> None:
@@ -326,7 +376,7 @@ class DispatchConsumer:
         self.pending = OffsetSet()
         self.caught_up = False
         self.at_end = False
-        self.is_lost = False
+        self.is_lost = self.takes_runs = False
         self.suspects: set[int] = set()
         self.suspects_max = 1
         self.last_delivery = self.priority = 0
@@ -377,6 +427,8 @@ class Dispatch:
         self.held: Sequence[tuple[int, int]] = ()
         self.caught_up_from = 0
         self._tail_at = -1
+        self._runs_from = 0
+        """No run is tried below this offset, or each batch of a rejected run would examine the following ones again."""
 
     # Events
 
@@ -400,6 +452,10 @@ class Dispatch:
     def keep_whole(self, consumer: int, is_unit: Callable[[LoadedBatch], bool]) -> None:
         """Lets the batches that are units for this consumer overdraw its message credit, and no other batches."""
         self.consumers[consumer].is_unit = is_unit
+
+    def allow_runs(self, consumer: int) -> None:
+        """Lets the consumer's deliveries have a `LoadedRun`."""
+        self.consumers[consumer].takes_runs = True
 
     def restrict(self, consumer: int, restriction: Restriction | None) -> None:
         """Sets or removes a consumer's restriction."""
@@ -427,7 +483,8 @@ class Dispatch:
         if read == self.reading:
             self.reading = None
         if read.cursor_epoch == self.cursor_epoch:
-            self.batches.load([batch for batch in batches if self._needed(batch)])
+            position = self.position
+            self.batches.load([batch for batch in batches if batch.end_offset > position or self._needed(batch)])
 
     def read_failed(self, read: Read) -> None:
         """Records that the read returned nothing. The next pass requests it again."""
@@ -521,6 +578,7 @@ class Dispatch:
         self.position = offset
         self.batches.clear()
         self._tail_at = -1
+        self._runs_from = 0
         for consumer in self.consumers.values():
             consumer.caught_up = consumer.at_end = False
 
@@ -558,6 +616,23 @@ class Dispatch:
                 return None
         return batch if batch.end_offset <= end_offset else None
 
+    def _take_run(self, consumer: DispatchConsumer, end_offset: int, bytes_max: int) -> LoadedRun | None:
+        """Removes and returns the run at the position, if the consumer can receive all of it and none is special."""
+        if self.position < self._runs_from or consumer.restriction is not None or consumer.pacer.is_limiting:
+            return None
+        run = self.batches.run_at(self.position, end_offset, min(bytes_max, consumer.credits.size_bytes, RUN_BYTES_MAX))
+        if run is None:
+            return None
+        if not self._is_plain(consumer, run):
+            self._runs_from = run.end_offset
+            return None
+        self.batches.discard_run(run)
+        return run
+
+    def _is_plain(self, consumer: DispatchConsumer, run: LoadedRun) -> bool:
+        """Returns whether each message of the run is due for its first delivery."""
+        return self._unseen(run) == ones(run.count)
+
     def _skip_acked(self, end_offset: int) -> None:
         """Advances the position to the first unacknowledged offset."""
         self.position = max(self.position, min(self.cursor.next_unacked(self.position), end_offset))
@@ -582,7 +657,7 @@ class Dispatch:
         self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int, redeliveries: tuple[int, ...]
     ) -> Deliver:
         messages = bits.bit_count()
-        consumer.credits.spend(messages, len(batch.data))
+        consumer.credits.spend(messages, batch.size_bytes)
         consumer.pacer.spend(messages, batch.message_bytes)
         consumer.caught_up = False
         selection = b"" if messages == batch.count else bits.to_bytes((batch.count + 7) >> 3, "little")

@@ -20,7 +20,7 @@ from magnetar.node.rpc import RpcError
 from magnetar.shard.dispatch.dispatcher import Deliver, Dispatch, LoadedBatch, Notice, Read
 from magnetar.tier.objects import BLOCK_BYTES
 from magnetar.v1 import common_pb2
-from magnetar.wire.batch import only_subscription
+from magnetar.wire.batch import FOR_SUBSCRIPTION, only_subscription, with_extension_among
 
 READ_BYTES_MAX = 1 << 20
 READ_BYTES_MIN = 128 << 10
@@ -189,7 +189,8 @@ class DispatchTask:
         Table views and the readers of a compacted topic skip them too, because they would take such a copy for the
         newest value of its key.
         """
-        for batch in batches:
+        for at in with_extension_among([batch.data for batch in batches], FOR_SUBSCRIPTION):
+            batch = batches[at]
             only = only_subscription(batch.data, batch.count)
             if only and only != self._subscription:
                 self._passed([(batch.first_offset, batch.end_offset)])

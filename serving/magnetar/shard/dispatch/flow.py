@@ -83,6 +83,10 @@ class Pacer(Protocol):
     def is_waiting(self) -> bool:
         """Whether the consumer is waiting for a rate limit. `Dispatch.pause` is called when the wait ends."""
 
+    @property
+    def is_limiting(self) -> bool:
+        """Whether any rate limit applies to the consumer now."""
+
     def allow(self, messages: int, message_bytes: float) -> int:
         """Returns how many of these messages may be delivered now. If none may, the consumer starts waiting."""
 
@@ -93,7 +97,7 @@ class Pacer(Protocol):
 class Unpaced:
     """The pacer of a consumer to which no rate limit can apply."""
 
-    is_waiting = False
+    is_waiting = is_limiting = False
 
     def allow(self, messages: int, message_bytes: float) -> int:
         return messages

@@ -13,12 +13,14 @@ from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.redeliveries import Redeliveries
 from magnetar.shard.dispatch.dispatcher import (
+    RUN_BATCHES_MIN,
     CursorView,
     Deliver,
     Dispatch,
     DispatchConsumer,
     Effect,
     LoadedBatch,
+    LoadedRun,
     Read,
     Waiting,
     WaitReason,
@@ -480,7 +482,10 @@ class QueueDispatch(Dispatch):
             self._changed.add(consumer.id)
             left = time_slice
             while left > 0 and bytes_max > 0 and (allowed := self._allowance(consumer)) > 0:
-                delivery = self._next_delivery(consumer, left, time_slice, allowed, end_offset)
+                delivery = None
+                if consumer.takes_runs and len(self.batches) >= RUN_BATCHES_MIN:
+                    delivery = self._next_run(consumer, min(end_offset, self.position + min(left, allowed)), bytes_max)
+                delivery = delivery or self._next_delivery(consumer, left, time_slice, allowed, end_offset)
                 if delivery is None:
                     if consumer.pacer.is_waiting:
                         break  # Another consumer may belong to a principal that has not reached its rate limit.
@@ -491,9 +496,26 @@ class QueueDispatch(Dispatch):
                     break  # Another consumer may be able to take the suspect that this one cannot.
                 effects.append(delivery)
                 left -= delivery.messages
-                bytes_max -= len(delivery.batch.data) + len(delivery.selection)
+                bytes_max -= delivery.batch.size_bytes + len(delivery.selection)
             if left <= 0:
                 again.append(consumer)
+
+    def _next_run(self, consumer: DispatchConsumer, end_offset: int, bytes_max: int) -> Deliver | None:
+        """Delivers the run at the position, unless other messages must go first."""
+        if self.waiting or self.reserved or self.cursor.returned.is_full:
+            return None
+        if (run := self._take_run(consumer, end_offset, bytes_max)) is None:
+            return None
+        self._advance(run.end_offset)
+        return self._deliver_pending(consumer, run, ones(run.count))
+
+    def _is_plain(self, consumer: DispatchConsumer, run: LoadedRun) -> bool:
+        returned, bits = self.cursor.returned, ones(run.count)
+        if not super()._is_plain(consumer, run) or (returned and returned.counts(run.first_offset, bits)):
+            return False
+        if returned.lost and returned.suspects(run.first_offset, bits):
+            return False
+        return not returned.lost or self._within_suspects(consumer, run, bits) == bits
 
     def _next_delivery(
         self, consumer: DispatchConsumer, left: int, time_slice: int, allowed: int, end_offset: int

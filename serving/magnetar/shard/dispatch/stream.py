@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from magnetar.shard.dispatch.dispatcher import (
+    RUN_BATCHES_MIN,
     Activated,
     CursorView,
     Deactivated,
@@ -15,6 +16,7 @@ from magnetar.shard.dispatch.dispatcher import (
     DispatchConsumer,
     Effect,
     LoadedBatch,
+    LoadedRun,
     Waiting,
     WaitReason,
 )
@@ -194,6 +196,13 @@ class StreamDispatch(Dispatch):
             return
         active = self.consumers[self.active]
         while bytes_max > 0 and active.credits.open and not active.paused and not active.pacer.is_waiting:
+            if active.takes_runs and len(self.batches) >= RUN_BATCHES_MIN:
+                most = min(active.credits.messages, TIME_SLICE_MESSAGES_MAX)
+                if run := self._take_run(active, min(end_offset, self.position + most), bytes_max):
+                    self.position = run.end_offset
+                    effects.append(self._deliver(active, run, ones(run.count), ()))
+                    bytes_max -= run.size_bytes
+                    continue
             batch = self._batch_at_position(end_offset)
             if batch is None:
                 return
@@ -217,6 +226,9 @@ class StreamDispatch(Dispatch):
             if chosen:
                 effects.append(self._deliver(active, batch, chosen, ()))
                 bytes_max -= len(batch.data)
+
+    def _is_plain(self, consumer: DispatchConsumer, run: LoadedRun) -> bool:
+        return super()._is_plain(consumer, run) and not consumer.pending.window(run.first_offset, run.count)
 
     def _before_refused(self, active: DispatchConsumer, batch: LoadedBatch, bits: int) -> int:
         """Returns the messages before the first one that the consumer must not receive, and updates `is_stalled`."""

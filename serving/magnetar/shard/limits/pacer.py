@@ -89,6 +89,10 @@ class ConsumerPacer:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
 
+    @property
+    def is_limiting(self) -> bool:
+        return bool(self.throttle.delivery)
+
     def allow(self, messages: int, message_bytes: float) -> int:
         if not self.throttle.delivery or not messages:
             return messages

@@ -17,7 +17,7 @@ from magnetar.metadata.model.records import (
     SubscriptionType,
 )
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
-from magnetar.shard.dispatch.dispatcher import Deliver, Notice
+from magnetar.shard.dispatch.dispatcher import Deliver, LoadedRun, Notice
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
 from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest, was_delivered
 from magnetar.shard.dispatch.offset_set import indices
@@ -34,6 +34,7 @@ from magnetar.shard.subscriptions.subscription import (
     Subscription,
     consumer_busy,
 )
+from magnetar.wire.batch import DELIVER_AT, with_extension_among
 from magnetar.wire.pulsar.extension import deliver_at_us
 
 DISCONNECTED_HOLD_S = 1.0
@@ -247,6 +248,13 @@ class QueueSubscription(Subscription):
     def _send(self, port: ConsumerPort, effect: Deliver | Notice) -> None:
         if not isinstance(effect, Deliver):
             super()._send(port, effect)
+        elif isinstance(run := effect.batch, LoadedRun):
+            if with_extension_among([part.data for part in run.parts], DELIVER_AT):
+                for delivery in effect.singly():
+                    self._send(port, delivery)
+            else:
+                self._deliver(port, effect)
+                self._returned.watch_suspects()
         elif (due_us := deliver_at_us(effect.batch.data)) and due_us > self._log.time_us():
             self._returned.postpone(self._core, effect, due_us)
         else:

@@ -325,6 +325,11 @@ class Subscription(ABC):
         if (consumer := self._ids.get(port)) is not None:
             self._core.pace(consumer, pacer)
 
+    def allow_runs(self, port: ConsumerPort) -> None:
+        """See `Dispatch.allow_runs`."""
+        if (consumer := self._ids.get(port)) is not None:
+            self._core.allow_runs(consumer)
+
     def keep_whole(self, port: ConsumerPort, is_unit: Callable[[LoadedBatch], bool]) -> None:
         """See `Dispatch.keep_whole`."""
         self._core.keep_whole(self._ids[port], is_unit)
@@ -750,7 +755,7 @@ class Subscription(ABC):
 
     def _deliver(self, port: ConsumerPort, delivery: Deliver) -> None:
         self.delivered_messages += delivery.messages
-        self.delivered_bytes += len(delivery.batch.data) * delivery.messages // delivery.batch.count
+        self.delivered_bytes += delivery.batch.size_bytes * delivery.messages // delivery.batch.count
         self.delivered_us = self._log.time_us()
         port.deliver(delivery)
 
