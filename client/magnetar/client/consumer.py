@@ -201,6 +201,8 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
         if self._can_take_at_once():
             for message in self._receive_queue.messages:
                 return message
+            if self._load_at_once():
+                return next(self._receive_queue.messages)
         await self._yield_if_due()
         following = await _within(timeout, self._core.next_message())
         if following is None and self._core.stopped.is_set():
@@ -290,6 +292,11 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
         if self._has_yield_budget:
             self._yield_budget.begin(now, self._receive_queue.messages)
         return True
+
+    def _load_at_once(self) -> bool:
+        """Creates the next messages if a batch is buffered. With single messages, this saves a timer for each."""
+        self._core.check_usable()
+        return self._receive_queue.load()
 
     async def _yield_if_due(self) -> None:
         """Yields to other tasks if this task has been receiving for TIME_SLICE_S.

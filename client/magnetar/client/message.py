@@ -28,11 +28,14 @@ from magnetar.wire.batch import (
     BatchHeader,
     Columns,
     MalformedBatch,
+    Single,
+    decode_single,
     encode_batch,
     kafka_records_of,
     parse_header,
     slots,
 )
+from magnetar.wire.columns import decode_properties
 from magnetar.wire.idempotency import IDEMPOTENCY_KEY, with_idempotency_key
 from magnetar.wire.kafka_compression import CodecMissing
 from magnetar.wire.original_id import ORIGINAL_ID, original_id_in
@@ -376,10 +379,13 @@ class MessageBatch(Generic[ValueT_co]):
         self._header = header
         self.publish_time_us = publish_time_us
         self._redeliveries = redeliveries
-        self._length = selection.count_of(chosen, header.count)
+        self._length = length = selection.count_of(chosen, header.count) if chosen else header.count
+        if not chosen:  # Each acknowledgement needs these, and a cached property is slow on its first use.
+            self.indices, self.offsets = range(length), range(first_offset, first_offset + length)
 
     decode: Callable[[bytes], Any] | None = None
     """Converts a payload to a value, if the consumer has a schema."""
+    _single: Single | None = None
     cursor_version = 0
     """The version of the cursor that delivered the batch, or 0 for a reader."""
     is_key_ordered = False
@@ -429,7 +435,8 @@ class MessageBatch(Generic[ValueT_co]):
 
     @property
     def payloads(self) -> list[bytes]:
-        return self.body.payloads
+        single = self._decoded_single()
+        return self.body.payloads if single is None else [single[0]]
 
     @property
     def values(self) -> list[ValueT_co]:
@@ -461,6 +468,8 @@ class MessageBatch(Generic[ValueT_co]):
     @cached_property
     def deleted(self) -> list[bool]:
         """Whether each message is a tombstone. See `Message.deleted`."""
+        if self._decoded_single() is not None:
+            return [False]
         return list(map(bool, self.body.deleted or repeat(0, self._length)))
 
     @cached_property
@@ -512,6 +521,12 @@ class MessageBatch(Generic[ValueT_co]):
 
     # --- for the consumers of this package ---
 
+    def _decoded_single(self) -> Single | None:
+        """Returns the batch's only message, or None if the batch needs `body`, which takes much longer to create."""
+        if self._single is None and self._header.count == 1 and not self.chosen:
+            self._single = decode_single(self._data)
+        return self._single
+
     @cached_property
     def body(self) -> BatchBody:
         try:
@@ -523,6 +538,8 @@ class MessageBatch(Generic[ValueT_co]):
     def stored_properties(self) -> Sequence[Mapping[str, str] | None]:
         """The properties of each message, including those that hold its original id and its idempotency key."""
         try:
+            if (single := self._decoded_single()) is not None:
+                return [decode_properties(single[2]) if single[2] else None]
             return self.body.properties or [None] * self._length
         except MalformedBatch as error:
             raise self._undecodable(error) from error
@@ -574,6 +591,8 @@ class MessageBatch(Generic[ValueT_co]):
 
     @property
     def key_column(self) -> list[bytes | None] | None:
+        if (single := self._decoded_single()) is not None and single[1] is not None:
+            return [single[1]]
         return self.body.keys
 
     @property

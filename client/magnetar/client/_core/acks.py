@@ -244,6 +244,11 @@ class Hold:
             self.counts = kept | {index: count for index, count in counts.items() if added[index]}
         return added
 
+    def add_all(self) -> None:
+        """Like `add` for the first delivery of the whole batch."""
+        self.left = len(self.mask)
+        self.mask[:] = b"\1" * self.left
+
     def has(self, index: int, count: int) -> bool:
         """Returns whether the message is held with `count` earlier deliveries."""
         return bool(self.mask[index]) and self.counts.get(index, 0) == count

@@ -447,6 +447,9 @@ class QueueHoldings(SubscriptionProgress):
             self._void_acks()
             void = self._void_all()
         hold = self._holds.of(first_offset, count)
+        if not (chosen or redelivered or hold.left or hold.counts):
+            hold.add_all()
+            return selection.ALL, hold, void
         delivered = bytearray(selection.to_mask(chosen, count))
         if redelivered and self.acks:
             for start, end in self.acks.unconfirmed_ranges():
@@ -508,9 +511,10 @@ class QueueHoldings(SubscriptionProgress):
         hold = batch.hold
         if hold is None or batch.generation != self.generation:
             return False
-        if batch.returned and batch.indices[index] in batch.returned:
+        place = batch.indices[index]
+        if batch.returned and place in batch.returned:
             return False
-        if not hold.drop(batch.indices[index], batch.redelivery_count(index) if hold.counts else 0):
+        if not hold.drop(place, batch.redelivery_count(index) if hold.counts else 0):
             return False
         if hold.left == 0:
             self._holds.forget(hold)

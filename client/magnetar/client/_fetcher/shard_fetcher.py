@@ -281,10 +281,10 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         self.wake()
 
     def delivered(self, delivery: broker_pb2.Delivery) -> None:
-        data = delivery.batch
+        data, selected = delivery.batch, delivery.selection
         try:
             header = parse_header(data)
-            count = selection.count_of(delivery.selection, header.count)
+            count = selection.count_of(selected, header.count) if selected else header.count
         except (MalformedBatch, selection.InvalidSelection) as error:
             self._reopen(unavailable(f"a delivery was damaged: {error}"))
             return
@@ -295,7 +295,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         redelivered = dict(zip(counts[::2], counts[1::2], strict=False)) if counts else {}
         first_offset = delivery.first_offset
         chosen, hold, void = self._progress.delivered(
-            delivery.cursor_epoch, first_offset, header.count, delivery.selection, redelivered=redelivered
+            delivery.cursor_epoch, first_offset, header.count, selected, redelivered=redelivered
         )
         if void is not Void.NONE:
             self._forget(void)
@@ -313,7 +313,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
             generation=self._progress.generation,
             hold=hold,
         )
-        if len(batch) < count:
+        if chosen and len(batch) < count:
             self._free(count - len(batch), 0)
         batch.cursor_version = self.cursor_version
         self._arrived(batch, delivery)
