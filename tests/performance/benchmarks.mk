@@ -97,6 +97,9 @@ bench-peers: $(VENV)/.dev ## Run the benchmarks against NATS, Kafka and Pulsar, 
 bench-jobs: $(VENV)/.dev ## Compare the CPU time and latency of single jobs with NATS and Pulsar, which are downloaded; OPTIONS=--help lists the options
 	$(BIN)/python tests/performance/peers/jobs.py --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
 
+bench-replay: $(VENV)/.dev ## Compare reading a backlog from disk with Kafka and Pulsar, which are downloaded; OPTIONS=--help lists the options
+	$(BIN)/python tests/performance/peers/replay.py --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
+
 bench-steady: $(VENV)/.dev ## Compare latency, CPU time and memory at a fixed rate with Kafka, which is downloaded; OPTIONS=--help lists the options
 	$(BIN)/python tests/performance/peers/steady.py --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
 
