@@ -12,7 +12,7 @@ other values are rejected.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count, repeat
 from operator import eq, itemgetter
 from typing import NamedTuple
@@ -31,6 +31,7 @@ _IDENTITY = struct.Struct(">IQQ16xI")
 _LAC = struct.Struct(">20xq")
 _FIELDS_OF = itemgetter(slice(_FIELDS.size))
 _PAYLOAD_OF = itemgetter(slice(HEADER_SIZE, None))
+_VIEW_OF: Callable[[bytes], memoryview] = memoryview
 _COPIED_BYTES_MAX = 4096
 """Up to this size, copying a payload is faster than creating a view of it."""
 
@@ -91,7 +92,7 @@ def count_intact(envelopes: Sequence[bytes], ledger_id: int, first_entry: int) -
     """
     sizes = list(map(len, envelopes))
     if sizes and min(sizes) >= HEADER_SIZE:
-        payloads = map(_PAYLOAD_OF, envelopes if max(sizes) <= _COPIED_BYTES_MAX else map(memoryview, envelopes))
+        payloads = map(_PAYLOAD_OF, envelopes if max(sizes) <= _COPIED_BYTES_MAX else map(_VIEW_OF, envelopes))
         checksums = map(crc32.iscsi, payloads, map(crc32.iscsi, map(_FIELDS_OF, envelopes)))
         expected = zip(repeat(VERSION << 24), repeat(ledger_id), count(first_entry), checksums)
         if all(map(eq, map(_IDENTITY.unpack_from, envelopes), expected)):
@@ -118,7 +119,7 @@ def payload(data: bytes | memoryview) -> memoryview:
 
 def payloads(envelopes: Iterable[bytes]) -> Iterator[memoryview]:
     """Like `payload` for each of several verified envelopes."""
-    return map(_PAYLOAD_OF, map(memoryview, envelopes))
+    return map(_PAYLOAD_OF, map(_VIEW_OF, envelopes))
 
 
 def lacs(envelopes: Iterable[bytes]) -> Iterator[int]:
