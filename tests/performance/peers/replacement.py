@@ -112,9 +112,11 @@ def with_live_traffic(settings: dict[str, object], work: Callable[[], object]) -
         waits.append(math.inf if error else message.latency())
 
     def publish() -> None:
-        while not stop.wait(0.02):
+        while not stop.is_set():
+            next_s = time.monotonic() + 0.02
             producer.produce("live", bytes(MESSAGE_BYTES), on_delivery=note)
-            producer.poll(0)
+            while (left_s := next_s - time.monotonic()) > 0.001:  # A latency ends when its report is polled.
+                producer.poll(left_s)
         producer.flush()
 
     thread = threading.Thread(target=publish)
