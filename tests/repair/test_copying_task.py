@@ -7,13 +7,23 @@ import random
 
 import pytest
 
+from magnetar.bookie.storage.generations.runs import COPIES, family_of
 from magnetar.ledger.priority import Priority
-from magnetar.ledger.transport.bookie_rpc import AddGroup, AddStatus, Copies, EntryOutcome, EntryReply, ReadResult
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddStatus,
+    Copies,
+    EntryOutcome,
+    EntryReply,
+    LacQuery,
+    ReadResult,
+)
 from magnetar.metadata.model.records import CopyReason, CopyTask
 from magnetar.repair import copying_task
 from magnetar.repair.chunk_writer import ChunkWriter
 from magnetar.repair.copying import CopyStalled
 from magnetar.repair.copying_task import CopyingTask
+from testing import repair_world
 from testing.repair_world import closed_ledger, envelopes
 
 CHUNK_BYTES = 5000
@@ -144,3 +154,74 @@ async def test_small_chunks_that_wait_together_are_added_together_up_to_the_size
     target.is_open.set()
     assert {result.status for result in await asyncio.gather(*adds)} == {AddStatus.OK}
     assert len(target.added) == 19
+
+
+@pytest.fixture
+async def large(world, monkeypatch):
+    """A ledger of 2.8 MB, and bookies on real disks whose tables hold 2 MiB."""
+    monkeypatch.setattr(copying_task, "CHUNK_BYTES_MIN", 100_000)
+    monkeypatch.setattr(repair_world, "payload", lambda _, entry_id: b"<entry %4d>" % entry_id * 500)
+    await world.start("abc")
+    await world.add_bookie("d", rocksdb=True)
+    await world.bookies["d"]._store.start_generations()
+    record = closed_ledger(5, 500, (0, ("a", "b", "c")))
+    await world.put_ledger(record)
+    return record
+
+
+def tables_of(world):
+    extents = world.bookies["d"]._store._writer.generations.index.extents.sorted
+    return [extent for extent in extents if family_of(extent.first) == COPIES]
+
+
+@pytest.mark.parametrize("held", [(), range(50)])
+async def test_large_entries_are_stored_as_tables_and_survive_a_restart(world, large, held):
+    await world.add("d", large, envelopes(large)[: len(held)])
+    await world.put_task(5, "a", "d")
+    await world.until_no_tasks()
+    assert [round(table.size_bytes / 1e6) for table in tables_of(world)] == [2]
+    await world.stop_bookie("d")
+    await world.add_bookie("d", rocksdb=True)
+    assert (await world.check_complete(5)).bookies() == {"b", "c", "d"}
+
+
+@pytest.mark.parametrize("obstacle", ["a later entry", "a failing write"])
+async def test_a_copy_falls_back_to_ordinary_adds_if_the_target_takes_no_table(world, large, obstacle):
+    store = world.bookies["d"]._store
+    if obstacle == "a later entry":
+        await world.add("d", large, envelopes(large)[-1:])
+    else:
+        store._writer.generations.tables._path = store._path / "missing" / "table"
+    await world.put_task(5, "a", "d")
+    await world.until_no_tasks()
+    await world.check_complete(5)
+    assert tables_of(world) == []
+    assert not list(store._path.parent.glob("incoming*"))
+
+
+async def test_a_table_passes_the_checks_of_an_ordinary_add(world, large):
+    target, entries = world.local("d"), tuple(envelopes(large)[:100])
+    good = AddGroup(5, large.epoch, large.token, entries[1:], recovery=True)
+    await world.add("d", large, entries[:1])
+    damaged = entries[50][:-1] + b"?"
+    for bad in (
+        good._replace(token=b"other"),
+        good._replace(epoch=large.epoch - 1),
+        good._replace(entries=entries),
+        good._replace(entries=entries[1:50] + entries[51:]),
+        good._replace(entries=(*entries[1:50], damaged, *entries[51:])),
+    ):
+        assert not await target.add_table(bad)
+    world.bookies["d"].collector.collecting.add(5)
+    assert not await target.add_table(good)
+    world.bookies["d"].collector.collecting.clear()
+    await world.set_free("d", 55 << 20)
+    assert not await target.add_table(good)
+    await world.set_free("d", 500 << 20)
+    assert tables_of(world) == []
+    leaving = asyncio.create_task(target.add_table(good))
+    await asyncio.sleep(0)
+    leaving.cancel()
+    assert await target.add_table(good._replace(entries=tuple(envelopes(large)[100:])))
+    assert (await world.copies(large))["d"] == envelopes(large)
+    assert (await target.read_lac(LacQuery(5, large.epoch, large.token))).last_entry == 499

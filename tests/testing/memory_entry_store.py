@@ -123,6 +123,12 @@ class MemoryEntryStore:
         self._committing = None
         self.incomplete = ""
 
+    async def write_table(self, ledger_id, first, entries):
+        return None
+
+    async def discard_table(self):
+        pass
+
     async def load(self, ledger_ids: Sequence[int]) -> dict[int, LedgerStatus]:
         return {ledger_id: self._load(ledger_id) for ledger_id in ledger_ids}
 

@@ -34,7 +34,14 @@ from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from typing import NamedTuple, TypeGuard
 
-from magnetar.bookie.storage.entry_store import ITEM_OVERHEAD_BYTES, Damaged, GroupWrites, LedgerMark, LedgerStatus
+from magnetar.bookie.storage.entry_store import (
+    ITEM_OVERHEAD_BYTES,
+    Damaged,
+    GroupWrites,
+    LedgerMark,
+    LedgerStatus,
+    Table,
+)
 from magnetar.ledger.transport.bookie_rpc import (
     DELETED_HERE,
     STORED,
@@ -54,12 +61,16 @@ _CHECKSUM_OFFSET = HEADER_SIZE - 4
 
 
 class Add(NamedTuple):
-    """Entries to store, with verified envelopes and ascending ids. `size_bytes` is the memory that they use."""
+    """Entries to store, with verified envelopes and ascending ids. `size_bytes` is the memory that they use.
+
+    If the store has already written the entries to a `table`, the add is accepted only after the ledger's last entry.
+    """
 
     ledger_id: int
     group: AddGroup
     envelopes: Sequence[Envelope]
     size_bytes: int
+    table: Table | None = None
 
 
 class MalformedAdd(NamedTuple):
@@ -157,7 +168,7 @@ def needed_lookups(items: Sequence[Item], states: Mapping[int, LedgerStatus]) ->
     for item in items:
         if isinstance(item, Add):
             _, last_entry, _, tail_damage = states[item.ledger_id]
-            if item.envelopes[0].entry_id > last_entry and not tail_damage:
+            if item.table or (item.envelopes[0].entry_id > last_entry and not tail_damage):
                 continue
             for ledger_id, entry_id, _, _ in item.envelopes:
                 if entry_id <= last_entry or tail_damage:
@@ -247,8 +258,10 @@ class _Admission:
         if rejection is not None:
             return rejection
         if add.envelopes[0].entry_id > ledger.last_entry and not ledger.tail_damage:
-            self._accept(group, ledger, zip(add.envelopes, group.entries, strict=True))
+            self._accept(group, ledger, zip(add.envelopes, group.entries, strict=True), add.table)
             return STORED
+        if add.table:
+            return AddResult(AddStatus.CONFLICT, "the ledger may already have entries of the table, or later ones")
         fresh: list[tuple[Envelope, bytes]] = []
         healed: tuple[tuple[int, int], ...] = ()
         for envelope, data in zip(add.envelopes, group.entries, strict=True):
@@ -267,21 +280,27 @@ class _Admission:
         self._result.writes.healed += healed
         return STORED
 
-    def _accept(self, group: AddGroup, ledger: _Ledger, fresh: Iterable[tuple[Envelope, bytes]]) -> None:
+    def _accept(
+        self, group: AddGroup, ledger: _Ledger, fresh: Iterable[tuple[Envelope, bytes]], table: Table | None = None
+    ) -> None:
         mark = ledger.mark
         assert not isinstance(mark, Damaged)
         if mark is None:
             self._set_mark(group.ledger_id, ledger, LedgerMark(group.token, group.epoch, stored=True))
         elif not mark.stored or group.epoch > mark.epoch:
             self._set_mark(group.ledger_id, ledger, replace(mark, stored=True, epoch=max(mark.epoch, group.epoch)))
-        write = self._result.writes.entries.append
+        writes = self._result.writes
+        if table:
+            assert writes.table is None, "only one table is added at a time"
+            writes.table = table
         for (ledger_id, entry_id, lac, _), data in fresh:
             ledger.added[entry_id] = data
             if entry_id > ledger.last_entry:
                 ledger.last_entry = entry_id
             if lac > ledger.lac:
                 ledger.lac = lac
-            write((ledger_id, entry_id, data))
+            if not table:
+                writes.entries.append((ledger_id, entry_id, data))
 
     def _check_add(self, group: AddGroup, mark: LedgerMark | Damaged | None) -> AddResult | None:
         conditions = self._conditions

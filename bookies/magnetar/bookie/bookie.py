@@ -57,6 +57,7 @@ from magnetar.bookie.storage.rocksdb import RocksEntryStore
 from magnetar.bookie.storage.upgrade import upgrade_if_allowed, upgrade_when_allowed
 from magnetar.bookie.storage.wal_directory import WalLost, WalUnusable, declare_lost
 from magnetar.bookie.storage.watermark import OldMetadata, Watermark, is_disk_behind
+from magnetar.bookie.table_adds import TableAdds
 from magnetar.ledger.priority import Priority
 from magnetar.metadata.model.codec import DamagedRecord, encode_bookie, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
@@ -169,6 +170,7 @@ class Bookie:
         reads = Reads(store, self._commits, self._read_conditions, self._metrics)
         self.priority = Priority(self._metrics.background_wait.inc)
         self.handlers = BookieHandlers(store, self._commits, reads, self._is_incomplete, now_us, self.priority)
+        self._tables = TableAdds(store, self._commits, settings.memory_bytes, lambda: self.room_bytes() > 0)
         instance_id = identity.cookie.instance_id
         self.collector = Collector(
             settings.id, instance_id, store, self._commits, metadata, keyspace, self._metrics, now_us
@@ -261,7 +263,7 @@ class Bookie:
     def local(self) -> LocalBookie:
         """Returns an in-process connection to this bookie, for the ledger layer of the same process."""
         bookie = LocalBookie(self.settings.id, self.handlers)
-        bookie.metadata_copy = self.metadata_copy
+        bookie.metadata_copy, bookie.tables = self.metadata_copy, self._tables
         self._locals.append(bookie)
         return bookie
 
@@ -426,6 +428,7 @@ class Bookie:
         if refuses_old_metadata:
             await self._keep_watermark()
         self._stack.push("handlers", self.handlers.close)
+        self._stack.push("tables", self._tables.close)
         if serve_grpc:
             await self._serve(authorizer)
         else:

@@ -61,6 +61,9 @@ class CommitCounts:
         self.entries += len(entries)
         for _, _, data in entries:
             self.bytes += len(data)
+        if (table := admission.writes.table) is not None:
+            self.entries += table.entries
+            self.bytes += table.size_bytes
         stored = verdicts.count(STORED)
         self.adds[_OK] += stored
         if stored < len(verdicts):

@@ -12,7 +12,8 @@ from functools import partial
 
 from magnetar.bookie.admission import unknown_lac, unknown_read
 from magnetar.bookie.deadlines import Deadlines
-from magnetar.bookie.handlers import BookieHandlers
+from magnetar.bookie.handlers import BookieHandlers, checked
+from magnetar.bookie.table_adds import TableAdds
 from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
@@ -21,6 +22,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     LacResult,
     ReadGroup,
     ReadResult,
+    TableTarget,
 )
 from magnetar.ledger.transport.copy_rpc import CopyRpc
 
@@ -32,13 +34,14 @@ Waiting groups use no extra memory, because the writer keeps their entries for r
 """
 
 
-class LocalBookie:
+class LocalBookie(TableTarget):
     """Implements `bookie_rpc.BookieRpc` by calling the handlers of a bookie in the same process."""
 
     def __init__(self, bookie_id: str, handlers: BookieHandlers, *, timeout_s: float = CALL_TIMEOUT_S) -> None:
         self._bookie_id = bookie_id
         self._handlers = handlers
         self.metadata_copy: CopyRpc | None = None
+        self.tables: TableAdds | None = None
         self._deadlines = Deadlines(timeout_s)
         self._waiting: deque[tuple[AddGroup, asyncio.Future[AddResult]]] = deque()
         self._feeding: asyncio.Task[None] | None = None
@@ -51,6 +54,13 @@ class LocalBookie:
         if not self._waiting and self._handlers.has_capacity:
             return self._deadlines.watch(self._handlers.add(group), _late_add)
         return self._deadlines.watch(self._wait(group), _late_add)
+
+    @property
+    def table_bytes(self) -> int:
+        return 0 if self.tables is None else self.tables.table_bytes
+
+    async def add_table(self, group: AddGroup) -> bool:
+        return self.tables is not None and await self.tables.add(checked(group))
 
     def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
         return self._deadlines.watch(self._handlers.read(group), _late_read)

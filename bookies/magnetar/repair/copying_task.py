@@ -1,17 +1,27 @@
 """Makes the copy that `copying.py` describes: reads, adds and compares entries within the rate limit.
 
 Three chunks are in progress at once: one is fetched, the one before it is stored, and the one before that is read back.
+If the entries are large, many chunks are collected and stored together as one table (see `bookie/table_adds.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 import structlog
 
-from magnetar.ledger.transport.bookie_rpc import AddGroup, AddStatus, BookieRpc, Bookies, ReadGroup, ReadResult
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddStatus,
+    BookieRpc,
+    Bookies,
+    ReadGroup,
+    ReadResult,
+    TableTarget,
+)
 from magnetar.metadata.model.records import CopyTask, LedgerRecord
 from magnetar.repair.chunk_writer import ChunkWriter
 from magnetar.repair.copying import (
@@ -36,18 +46,29 @@ Larger chunks would delay producers longer.
 """
 COMPARED_BYTES = 1 << 20
 """The total size of the entries whose headers are read in one request."""
+TABLE_ENTRY_BYTES_MIN = 4096
+"""Smaller entries are not stored as tables, because checking so many at once would delay producers."""
 LOOKAHEAD_READS = 16
 """The target is asked this often in a row which entries it lacks, so that few chunks end before they are full."""
 
 log = structlog.get_logger("magnetar.repair")
 
 
-class _Chunk(NamedTuple):
-    """Verified entries with consecutive ids. `is_last` is true if the copy needs no further entries."""
+class _Fetched(NamedTuple):
+    """Verified entries with consecutive ids.
+
+    Attributes:
+        chunks: The entries, as they were read. Several chunks form a table, and have been paced already.
+        is_last: Whether the copy needs no further entries.
+    """
 
     first: int
-    entries: tuple[bytes, ...]
+    chunks: list[tuple[bytes, ...]]
     is_last: bool
+
+    @property
+    def entries(self) -> tuple[bytes, ...]:
+        return self.chunks[0] if len(self.chunks) == 1 else tuple(chain.from_iterable(self.chunks))
 
 
 class CopyingTask:
@@ -79,22 +100,26 @@ class CopyingTask:
         self._rate = rate
         self._pace = pace
         self._is_needed = is_needed
+        has_large_entries = record.length >= TABLE_ENTRY_BYTES_MIN * (record.last_entry + 1)
+        self._tables = target if isinstance(target, TableTarget) and has_large_entries else None
+        """None once the target has refused a table, because it would probably refuse the next one too."""
 
     async def run(self) -> None:
         """Returns once the target has a verified copy of every entry that it must store. Raises CopyStalled."""
-        chunks = self._chunks()
-        fetching: asyncio.Future[_Chunk | None] | None = None
+        source = self._fetch_all()
+        fetching: asyncio.Future[_Fetched | None] | None = None
         verifying: asyncio.Future[None] | None = None
         try:
-            chunk = await anext(chunks, None)
-            while chunk is not None:
-                fetching = None if chunk.is_last else asyncio.create_task(_next(chunks))
-                await self._store(chunk)
+            fetched = await anext(source, None)
+            while fetched is not None:
+                fetching = None if fetched.is_last else asyncio.create_task(_next(source))
+                await self._store(fetched)
                 if verifying is not None:
                     await verifying
-                verifying = asyncio.create_task(self._verify(chunk.first, chunk.entries))
-                await self._pace(len(chunk.entries), sum(map(len, chunk.entries)))
-                chunk = None if fetching is None else await fetching
+                verifying = asyncio.create_task(self._verify(fetched.first, fetched.entries))
+                if len(fetched.chunks) == 1:
+                    await self._pace_chunk(fetched.entries)
+                fetched = None if fetching is None else await fetching
             if verifying is not None:
                 await verifying
         finally:
@@ -102,9 +127,9 @@ class CopyingTask:
             for task in pending:
                 task.cancel()
             await asyncio.gather(*pending, return_exceptions=True)
-            await chunks.aclose()
+            await source.aclose()
 
-    async def _chunks(self) -> AsyncGenerator[_Chunk]:
+    async def _fetch_all(self) -> AsyncGenerator[_Fetched]:
         """Fetches the entries that the target lacks, and compares those that it has."""
         runs = runs_of(self._record, self._task)
         following = next(runs, None)
@@ -119,9 +144,29 @@ class CopyingTask:
                     continue
                 last = min(run.last, first + group.entries - 1)
                 while first <= last:
-                    entries = await self._fetch(run, first, last)
-                    yield _Chunk(first, entries, following is None and first + len(entries) > run.last)
-                    first += len(entries)
+                    chunks = await self._fetch_chunks(run, first, last)
+                    end = first + sum(map(len, chunks))
+                    yield _Fetched(first, chunks, following is None and end > run.last)
+                    first = end
+
+    async def _fetch_chunks(self, run: Run, first: int, last: int) -> list[tuple[bytes, ...]]:
+        """Fetches the chunks of a table if the entries first..last fill at least half of one, or else one chunk."""
+        chunks = [await self._fetch(run, first, last)]
+        size_bytes, first = sum(map(len, chunks[0])), first + len(chunks[0])
+        table_bytes = 0 if self._tables is None else self._tables.table_bytes
+        if 2 * (size_bytes + (last + 1 - first) * size_bytes // len(chunks[0])) < table_bytes:
+            return chunks
+        while first <= last and size_bytes + max(self._chunk_bytes(), len(chunks[-1][-1])) <= table_bytes:
+            await self._pace_chunk(chunks[-1])
+            self._check_needed()
+            chunks.append(await self._fetch(run, first, last))
+            size_bytes, first = size_bytes + sum(map(len, chunks[-1])), first + len(chunks[-1])
+        if len(chunks) > 1:
+            await self._pace_chunk(chunks[-1])
+        return chunks
+
+    async def _pace_chunk(self, entries: Sequence[bytes]) -> None:
+        await self._pace(len(entries), sum(map(len, entries)))
 
     async def _look_ahead(self, first: int, last: int) -> HeldEntries | Lacking:
         """Returns the leading entries that the target has, or the number of leading entries that it lacks."""
@@ -190,13 +235,18 @@ class CopyingTask:
     def _chunk_bytes(self) -> int:
         return max(CHUNK_BYTES_MIN, round(min(self._rate() * CHUNK_S, CHUNK_BYTES_MAX)))
 
-    async def _store(self, chunk: _Chunk) -> None:
+    async def _store(self, fetched: _Fetched) -> None:
         self._check_needed()
         record = self._record
-        group = AddGroup(record.ledger_id, record.epoch, record.token, chunk.entries, recovery=True)
-        result = await self._writer.add(self._target, group, self._chunk_bytes())
-        if result.status is not AddStatus.OK:
-            raise CopyStalled(f"the target refused an entry: {result.status.name} {result.message}".rstrip())
+        group = AddGroup(record.ledger_id, record.epoch, record.token, fetched.entries, recovery=True)
+        if self._tables is not None and len(fetched.chunks) > 1:
+            if await self._tables.add_table(group):
+                return
+            self._tables = None
+        for entries in fetched.chunks:
+            result = await self._writer.add(self._target, group._replace(entries=entries), self._chunk_bytes())
+            if result.status is not AddStatus.OK:
+                raise CopyStalled(f"the target refused an entry: {result.status.name} {result.message}".rstrip())
 
     async def _fetch(self, run: Run, first: int, last: int) -> tuple[bytes, ...]:
         responses: dict[str, str] = {}
@@ -224,8 +274,8 @@ class CopyingTask:
             verified += len(group.headers)
 
 
-async def _next(chunks: AsyncIterator[_Chunk]) -> _Chunk | None:
-    return await anext(chunks, None)
+async def _next(source: AsyncIterator[_Fetched]) -> _Fetched | None:
+    return await anext(source, None)
 
 
 def _describe(result: ReadResult) -> str:

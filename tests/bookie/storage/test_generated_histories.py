@@ -1,4 +1,4 @@
-"""Generated histories of adds, deletions, rewrites and kills on real RocksDB, compared with a plain dictionary.
+"""Generated histories of adds, tables, deletions, rewrites and kills on real RocksDB, compared with a plain dictionary.
 
 Each history begins in the layout of earlier releases, so its store has both layouts. EXAMPLES_FACTOR adds seeds.
 """
@@ -14,7 +14,7 @@ from dataclasses import replace
 import pytest
 
 from magnetar.bookie.storage import options
-from magnetar.bookie.storage.entry_store import EntryQuery, GroupWrites, LedgerMark, RewriteGoal
+from magnetar.bookie.storage.entry_store import EntryQuery, GroupWrites, LedgerMark, RewriteGoal, StoreStalled
 from magnetar.bookie.storage.generations import extents, rewriting
 from magnetar.bookie.storage.rocksdb import RocksEntryStore
 from magnetar.wire.envelope import encode
@@ -68,6 +68,35 @@ class History:
         await commit(self.store, writes)
         for ledger_id, entry_id, data in writes.entries:
             self.model[ledger_id][entry_id] = data
+
+    async def add_table(self):
+        """The table may be dropped, or the process may be killed just before the batch that indexes it."""
+        ledger_id = self.random.choice(LEDGERS)
+        first = max(self.model[ledger_id], default=-1) + self.random.choice([1, 1, 3])
+        entry_ids = range(first, min(ENTRIES, first + self.random.randint(1, 12)))
+        payloads = {n: self.tag(ledger_id) + self.random.randbytes(self.random.choice([10, 40_000])) for n in entry_ids}
+        entries = {n: encode(ledger_id, n, n - 1, 1, payload) for n, payload in payloads.items()}
+        table = entries and await self.store.write_table(ledger_id, first, [*entries.values()])
+        assert bool(table) == (bool(entries) and self.store.has_generations)
+        await self.add() if self.random.random() < 0.3 else None
+        outcome = self.random.choice(["dropped", "killed", "stalled", "stored", "stored"])
+        if not table or outcome == "dropped" or max(self.model[ledger_id], default=-1) >= first:
+            return await self.store.discard_table()
+        image = self.folder.with_name("image")
+
+        def interrupted(_batch):
+            del self.store._writer._write
+            crash_copy(self.folder, image) if outcome == "killed" else None
+            raise StoreStalled("the batch was refused")
+
+        if outcome != "stored":
+            self.store._writer._write = interrupted
+        await commit(self.store, GroupWrites(marks={ledger_id: MARK}, table=table))
+        await self.store.discard_table()
+        if outcome != "killed":
+            return self.model[ledger_id].update(entries)
+        await self.store.close()
+        return await self.reopen(image)
 
     async def delete(self):
         ledger_ids = self.random.sample(LEDGERS, self.random.randint(1, 2))
@@ -156,7 +185,7 @@ async def test_a_store_behaves_like_a_dictionary(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(rewriting, "RELEASED_RUNS_MAX", [3, 2048, 3][seed % 3])
     steps = {
         history.add: 30, history.delete: 6, history.rewrite: 4, history.flush: 3, history.kill: 2,
-        history.kill_in_a_rewrite: 2, history.restart: 1, history.purge: 1, history.check: 4,
+        history.kill_in_a_rewrite: 2, history.restart: 1, history.purge: 1, history.check: 4, history.add_table: 8,
     }  # fmt: skip
     await history.open()
     try:

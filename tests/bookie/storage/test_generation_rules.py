@@ -14,7 +14,7 @@ from magnetar.bookie.storage.generations.runs import FAMILY_BIT, OpenRuns, Run
 
 
 def test_the_stored_format_is_fixed():
-    run, extent = Run(3, 4, FAMILY_BIT | 5, 6), Extent(1, 2, 3, 4, 5)
+    run, extent = Run(3, 4, 2 * FAMILY_BIT | 5, 6), Extent(1, 2, 3, 4, 5)
     u64 = [f"{number:016x}" for number in range(8)]
     assert keys.ENTRY_KEY.pack(1, 2, 3).hex() == "00000001" + u64[2] + u64[3]
     marker = keys.marker_key(1) + keys.encode_marker(Marker(2, 3, 4))

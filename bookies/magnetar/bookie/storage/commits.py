@@ -83,7 +83,7 @@ class GroupWriter:
                 self._use_generations()
 
     def _use_generations(self) -> None:
-        self.generations = GenerationEntries(self._db, self._generation_bytes)
+        self.generations = GenerationEntries(self._db, self._database.options, self._generation_bytes)
         self.ledger_order.stop_adding()
 
     def commit_if_quick(self, writes: GroupWrites) -> bool:

@@ -2,12 +2,12 @@
 
 | family | contents |
 |---|---|
-| `generations-0`, `generations-1`, `runs` | the entries and their index (`generations/keys.py`) |
+| `generations-0`, `generations-1`, `copies`, `runs` | the entries and their index (`generations/keys.py`) |
 | `entries` | the entries from before the feature level `generations` (`ledger_order.py`) |
 | `ledgers` | for each `ledger_id u64`, the ledger's mark |
 | `meta` | the bookie's identity, and the ledger id below which the store is incomplete, under text keys |
 
-Groups are numbered to detect lost writes. Each family but `meta` stores the number of the last group, because one
+Groups are numbered to detect lost writes. Each family but `meta` and `copies` stores the last number, because one
 family can reach the disk ahead of the others. No ledger has the id 0, so `entries` and `ledgers` use that key. After
 the fsync, the number is also written to a 16-byte side file, which is synced once a second. If the smallest of the
 families' numbers is below the number in the side file, durable groups are missing and the store is *incomplete*. This

@@ -125,6 +125,16 @@ class LedgerStatus(NamedTuple):
     tail_damage: str = ""
 
 
+class Table(NamedTuple):
+    """Consecutive entries of a ledger that a store has written, but not yet committed. The store chooses `number`."""
+
+    ledger_id: int
+    first: int
+    entries: int
+    size_bytes: int
+    number: int
+
+
 @dataclass(slots=True)
 class GroupWrites:
     """The changes of one group. A group does not add entries to a ledger that it deletes."""
@@ -139,9 +149,16 @@ class GroupWrites:
     meta: dict[str, bytes] = field(default_factory=dict)
     healed: list[tuple[int, int]] = field(default_factory=list)
     """Those of the entries that replace a damaged copy, as (ledger_id, entry_id)."""
+    table: Table | None = None
+    """Further entries to store. Their ids are higher than those of all entries that their ledger had before."""
+
+    def extended_ledgers(self) -> set[int]:
+        """Returns the ledgers that get entries."""
+        ledger_ids = {ledger_id for ledger_id, _, _ in self.entries}
+        return ledger_ids if self.table is None else ledger_ids | {self.table.ledger_id}
 
     def ledgers(self) -> set[int]:
-        return {ledger_id for ledger_id, _, _ in self.entries} | self.marks.keys() | {*self.forgotten, *self.deleted}
+        return self.extended_ledgers() | self.marks.keys() | {*self.forgotten, *self.deleted}
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,6 +242,14 @@ class EntryStore(Protocol):
 
     async def commit(self, writes: GroupWrites) -> None:
         """Commits a group, even an empty one, durably. Raises StoreStalled (nothing was written) or StoreFailed."""
+        ...
+
+    async def write_table(self, ledger_id: int, first: int, entries: Sequence[bytes]) -> Table | None:
+        """Prepares entries for a later group, or returns None if it cannot. Call `discard_table` afterwards."""
+        ...
+
+    async def discard_table(self) -> None:
+        """Removes the prepared entries, unless a group has committed them."""
         ...
 
     async def load(self, ledger_ids: Sequence[int]) -> dict[int, LedgerStatus]: ...

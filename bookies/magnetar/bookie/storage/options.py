@@ -10,6 +10,7 @@ from typing import Any
 import rocksdict
 
 from magnetar.bookie.storage.generations.keys import ENTRY_FAMILIES, INDEX_FAMILY
+from magnetar.bookie.storage.generations.runs import COPIES
 
 WAL_BYTES_MAX = 256 << 20
 """The usual maximum size of the write-ahead log, which is also limited to the size of four memtables.
@@ -165,7 +166,8 @@ def family_options(memory_bytes: int) -> dict[str, Any]:
         "ledgers": _index_options(SMALL_FAMILY_BYTES, _table_options(cache)),
         "meta": _options(SMALL_FAMILY_BYTES, _table_options(cache)),
         INDEX_FAMILY: _index_options(memory_bytes // INDEX_SHARE, _table_options(cache, has_filter=False)),
-        **{name: _generations_options(memory_bytes, cache) for name in ENTRY_FAMILIES},
+        **{name: _generations_options(memory_bytes, cache) for name in ENTRY_FAMILIES[:COPIES]},
+        ENTRY_FAMILIES[COPIES]: _generations_options(memory_bytes, cache, has_blobs=False),
     }
 
 
@@ -211,7 +213,7 @@ def _entries_options(memory_bytes: int, cache: Any) -> Any:
     return options
 
 
-def _generations_options(memory_bytes: int, cache: Any) -> Any:
+def _generations_options(memory_bytes: int, cache: Any, *, has_blobs: bool = True) -> Any:
     """RocksDB never compacts these families by itself, and every compaction also rewrites the live blobs."""
     tables = _table_options(cache, has_filter=False)  # Only keys that the index has are looked up.
     tables.set_block_size(GENERATION_BLOCK_BYTES)
@@ -222,5 +224,6 @@ def _generations_options(memory_bytes: int, cache: Any) -> Any:
     options.set_num_levels(2)
     options.set_disable_auto_compactions(True)
     options.set_target_file_size_base(UNSPLIT_BYTES)
-    _use_blobs(options, UNSPLIT_BYTES, 1.0)
+    if has_blobs:
+        _use_blobs(options, UNSPLIT_BYTES, 1.0)
     return options

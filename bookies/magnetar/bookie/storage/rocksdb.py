@@ -1,8 +1,8 @@
 """The RocksDB implementation of the entry store.
 
 This module decides in which thread each call runs: one thread commits groups (`commits.py`), two read (`reading.py`),
-and a fourth frees space (`reclaiming.py`). Small groups are committed on the event loop while the disk is fast.
-`database.py` lists the column families.
+one frees space (`reclaiming.py`), and one writes tables of copied entries. Small groups are committed on the event loop
+while the disk is fast. `database.py` lists the column families.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from magnetar.bookie.storage.entry_store import (
     StoreStalled,
     StoreUnopenable,
     StoreUsage,
+    Table,
     Value,
 )
 from magnetar.bookie.storage.families import file_bytes, flush
@@ -60,6 +61,7 @@ class RocksEntryStore:
         self._reclaimer = Reclaimer(database, self._writer, wal.path)
         self._committer = ThreadPoolExecutor(1, thread_name_prefix="bookie-commit")
         self._readers = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="bookie-read")
+        self._table_writer = ThreadPoolExecutor(1, thread_name_prefix="bookie-table")
 
     @classmethod
     async def open(
@@ -138,6 +140,15 @@ class RocksEntryStore:
             await self._run(self._committer, flush, self._database.families["meta"])
         self._database.records.update(writes.meta)
 
+    async def write_table(self, ledger_id: int, first: int, entries: Sequence[bytes]) -> Table | None:
+        if (generations := self._writer.generations) is None:
+            return None
+        return await self._run(self._table_writer, generations.tables.write, ledger_id, first, entries)
+
+    async def discard_table(self) -> None:
+        if (generations := self._writer.generations) is not None:
+            await self._run(self._table_writer, generations.tables.discard)
+
     async def load(self, ledger_ids: Sequence[int]) -> dict[int, LedgerStatus]:
         return await self._run(self._readers, self._reader.load, ledger_ids)
 
@@ -184,7 +195,7 @@ class RocksEntryStore:
 
     def _close(self) -> None:
         flushes = self._writer.flushes
-        for executor in (self._committer, self._readers):
+        for executor in (self._table_writer, self._committer, self._readers):
             executor.shutdown(wait=True, cancel_futures=True)
         self._reclaimer.close()
         flushes.set_urgent(True)

@@ -251,6 +251,19 @@ class BatchingBookieRpc(ABC):
         """
 
 
+class TableTarget(ABC):
+    """The base class of the connections to a bookie in the same process, which accepts copied entries as tables."""
+
+    @property
+    @abstractmethod
+    def table_bytes(self) -> int:
+        """The most that a table may hold, or 0 if the bookie accepts none at present."""
+
+    @abstractmethod
+    async def add_table(self, group: AddGroup) -> bool:
+        """Durably adds consecutive entries after the ledger's last one. If it returns False, use `BookieRpc.add`."""
+
+
 class Bookies(Protocol):
     """Lists the registered bookies, from which ensembles are chosen, and provides a connection to each."""
 

@@ -12,6 +12,7 @@ A generation has these stages:
 There are two column families for entries. New entries go to the *active* family, and only the other one is rewritten. A
 rewrite begins with tombstones for old keys. If they shared a memtable with new entries, even only when the log is
 replayed after a crash, the resulting table would overlap all others, and its compaction would rewrite the whole store.
+A third family gets whole tables of copied entries (see `tables.py`). It is never active.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import heapq
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby, repeat
+from pathlib import Path
 from typing import Any
 
 from magnetar.bookie.storage.entry_store import Damaged, GroupWrites, Value
@@ -27,7 +29,8 @@ from magnetar.bookie.storage.families import NUMBER, compact, flush, full_memtab
 from magnetar.bookie.storage.generations import keys
 from magnetar.bookie.storage.generations.index import Change, RunIndex
 from magnetar.bookie.storage.generations.keys import ENTRY_FAMILIES, ENTRY_KEY, ID_MAX, INDEX_FAMILY, Marker
-from magnetar.bookie.storage.generations.runs import FAMILY_BIT, OpenRuns, Run, family_of, overlapping
+from magnetar.bookie.storage.generations.runs import COPIES, FAMILY_BIT, OpenRuns, Run, family_of, overlapping
+from magnetar.bookie.storage.generations.tables import CopiedTables, run_of
 from magnetar.bookie.storage.unchecked_blobs import UncheckedBlobs
 
 MEMTABLE_ENTRY_BYTES = 40
@@ -36,6 +39,7 @@ GROUP_BYTES = 256
 """An upper bound of what the log needs for a group besides its entries."""
 MOVED_AT_ONCE = 8
 """This many tables move to level 1 together, because each move copies RocksDB's list of all files."""
+INCOMING_TABLE = "incoming-table"
 
 _MISSING = Damaged("the entry is in the index, but not in the files")
 
@@ -66,7 +70,7 @@ def stored_numbers(families: Mapping[str, Any]) -> dict[str, int]:
     number = families[INDEX_FAMILY].get(keys.NUMBER_KEY) if INDEX_FAMILY in families else None
     if number is None:
         return {}
-    markers = [_last_marker(families[name])[1] for name in ENTRY_FAMILIES]
+    markers = [_last_marker(families[name])[1] for name in ENTRY_FAMILIES[:COPIES]]
     complete, newest = keys.last_complete_group(markers), max(markers).number
     return {"runs": NUMBER.unpack(number)[0], "generations": complete, "newest_generation": newest}
 
@@ -97,14 +101,17 @@ class GenerationEntries:
         ended: How many generations of each family have ended since the store was opened.
     """
 
-    def __init__(self, db: Any, generation_bytes: int) -> None:
+    def __init__(self, db: Any, options: Mapping[str, Any], generation_bytes: int) -> None:
         self.generation_bytes = generation_bytes
         self.families = [db.get_column_family(name) for name in ENTRY_FAMILIES]
         self.handles = [db.get_column_family_handle(name) for name in ENTRY_FAMILIES]
         self.index = RunIndex(db)
-        self.last_generations = [_last_marker(family)[0] for family in self.families]
-        self.ended = [0, 0]
-        self._unchecked = [UncheckedBlobs(db, name) for name in ENTRY_FAMILIES]
+        incoming, extents = Path(db.path()).with_name(INCOMING_TABLE), self.index.extents.sorted
+        self.tables = CopiedTables(self.families[COPIES], options[ENTRY_FAMILIES[COPIES]], incoming, extents)
+        self.last_generations = [_last_marker(family)[0] for family in self.families[:COPIES]]
+        self.last_generations.append(self.tables.last_generation)
+        self.ended = [0 for _ in ENTRY_FAMILIES]
+        self._unchecked = [UncheckedBlobs(db, name) for name in ENTRY_FAMILIES[:COPIES]]
         self._open = self._recover()
         self._has_ended = bool(self._open.sizes)
         """Whether `_open` belongs to generations before the current one."""
@@ -114,7 +121,7 @@ class GenerationEntries:
         self._marker = Marker()
         self._first_group = 0
         """The first group since the active family took over, or 0 if there was none."""
-        self._unmoved: tuple[list[int], list[int]] = [], []
+        self._unmoved: list[list[int]] = [[] for _ in ENTRY_FAMILIES]
         """The generations of each family that have ended, and are not in level 1 yet."""
 
     def _recover(self) -> OpenRuns:
@@ -149,13 +156,13 @@ class GenerationEntries:
         return (
             self._has_ended
             or self._filled_bytes >= self.generation_bytes
-            or bool(writes.deleted)
+            or bool(writes.deleted or writes.table or self.tables.orphans)
             or bool(self._copied_back(writes))
         )
 
     def _copied_back(self, writes: GroupWrites) -> set[int]:
         deleted = self.index.deleted
-        return {ledger_id for ledger_id, _, _ in writes.entries if ledger_id in deleted} if deleted else set()
+        return writes.extended_ledgers() & deleted if deleted else set()
 
     def end_generation(self, *, changes_family: bool = False) -> None:
         """Ends the current generation unless it is unused. This waits if too many memtables are not yet flushed."""
@@ -194,11 +201,16 @@ class GenerationEntries:
         if self._has_ended:
             change.add(self._open)
         if writes.deleted:
-            assert set(writes.deleted).isdisjoint(ledger_id for ledger_id, _, _ in writes.entries)
+            assert set(writes.deleted).isdisjoint(writes.extended_ledgers())
         for ledger_id in self._copied_back(writes):
             change.release(ledger_id)
         for ledger_id in writes.deleted:
             change.delete(ledger_id)
+        for ledger_id, run in self.tables.orphans:
+            change.add_table(ledger_id, run, is_garbage=True)
+        if writes.table is not None:
+            self.tables.ingest(writes.table)
+            change.add_table(writes.table.ledger_id, run_of(writes.table))
         if amend:
             amend(change)
         change.finish()
@@ -208,6 +220,8 @@ class GenerationEntries:
         """Makes a written group visible. Readers look at the open runs before the index, so they miss no entry."""
         if change is not None:
             self.index.apply(change)
+            self.tables.orphans.clear()
+            self.last_generations[COPIES] = self.tables.last_generation
         if self._has_ended:
             self._open, self._has_ended = OpenRuns(), False
         added_bytes = self._open.add(self._current, writes.entries)
@@ -247,18 +261,19 @@ class GenerationEntries:
             runs = self._runs(ledger_id, first, last)
         except Exception as error:  # rocksdict raises a bare Exception for damage.
             return [Damaged(f"the index cannot be read: error=`{error}`")] * len(values)
-        located: tuple[dict[int, int], dict[int, int]] = {}, {}
+        located: list[dict[int, int]] = [{} for _ in ENTRY_FAMILIES]
         for run in runs:
-            entry_ids = range(max(first, run.first), min(last, run.last) + 1)
-            located[family_of(run.generation)].update(zip(entry_ids, repeat(run.generation)))
-            if other := located[1 - family_of(run.generation)]:
-                for entry_id in other.keys() & entry_ids:
-                    del other[entry_id]
+            entry_ids, own = range(max(first, run.first), min(last, run.last) + 1), located[family_of(run.generation)]
+            own.update(zip(entry_ids, repeat(run.generation)))
+            for other in located:
+                if other and other is not own:
+                    for entry_id in other.keys() & entry_ids:
+                        del other[entry_id]
         for family, generations in enumerate(located):
             if not generations:
                 continue
             wanted = list(map(ENTRY_KEY.pack, generations.values(), repeat(ledger_id), generations))
-            unchecked = self._unchecked[family].get(wanted) if skips_checksum else None
+            unchecked = self._unchecked[family].get(wanted) if skips_checksum and family != COPIES else None
             found: Sequence[Value] = unchecked or get(self.families[family], wanted)
             if None in found:
                 found = [_MISSING if value is None else value for value in found]

@@ -103,6 +103,11 @@ class Change:
                 self._put(ledger_id, run)
         self._batch.put(keys.COUNT_KEY, keys.COUNT.pack(self.next_count), self._handle)
 
+    def add_table(self, ledger_id: int, run: Run, *, is_garbage: bool = False) -> None:
+        """Indexes a generation that consists of one run, which overlaps no other run."""
+        self.extents[run.generation] = Extent(run.generation, run.generation, run.size_bytes)
+        (self._discard if is_garbage else self._put)(ledger_id, run)
+
     def delete(self, ledger_id: int) -> None:
         self.deleted.add(ledger_id)
         self._batch.put(keys.deleted_key(ledger_id), b"", self._handle)

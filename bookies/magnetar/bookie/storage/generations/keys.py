@@ -1,7 +1,8 @@
 """The keys and values of the layout with generations. All numbers are big-endian.
 
-The column families `generations-0` and `generations-1` hold the entries. The highest bit of a generation selects the
-family, and the other bits count the generations of both.
+The column families `generations-0`, `generations-1` and `copies` hold the entries. The two highest bits of a generation
+select the family. The other bits count the generations: those of the first two families together, and those of `copies`
+separately. Generations in `copies` have no marker.
 
 | key | value |
 |---|---|
@@ -31,7 +32,7 @@ from typing import NamedTuple
 from magnetar.bookie.storage.generations.extents import Extent
 from magnetar.bookie.storage.generations.runs import FAMILY_BIT, Run
 
-ENTRY_FAMILIES = "generations-0", "generations-1"
+ENTRY_FAMILIES = "generations-0", "generations-1", "copies"
 INDEX_FAMILY = "runs"
 
 ID_MAX = (1 << 64) - 1
@@ -83,7 +84,7 @@ def generation_of(key: bytes) -> int:
 
 
 def count_of(generation: int) -> int:
-    return generation & ~FAMILY_BIT
+    return generation % FAMILY_BIT
 
 
 def encode_marker(marker: Marker) -> bytes:

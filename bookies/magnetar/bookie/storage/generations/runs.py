@@ -14,8 +14,10 @@ from dataclasses import dataclass
 from itertools import groupby
 from operator import attrgetter
 
-FAMILY_BIT = 1 << 31
-"""The bit of a generation that selects its column family."""
+FAMILY_BIT = 1 << 30
+"""The lower of the two bits of a generation that select its column family."""
+COPIES = 2
+"""The column family for tables of copied entries. The families 0 and 1 take turns at getting all other entries."""
 ENTRY_OVERHEAD_BYTES = 16
 """About what a table needs for an entry besides its envelope."""
 
