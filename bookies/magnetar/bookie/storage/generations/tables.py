@@ -27,7 +27,7 @@ from magnetar.bookie.storage.generations.extents import Extent
 from magnetar.bookie.storage.generations.keys import ENTRY_KEY
 from magnetar.bookie.storage.generations.runs import COPIES, ENTRY_OVERHEAD_BYTES, FAMILY_BIT, Run
 
-SYNC_BYTES = 1 << 20
+SYNC_BYTES = 2 << 20
 """The file is synced after each step of this size, so that no fsync of the log waits for a whole table."""
 
 
