@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
 
@@ -12,10 +11,8 @@ import pytest
 from magnetar.ledger import priority
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus
 from magnetar.metadata.model.codec import encode_ledger, encode_repair
-from magnetar.metadata.model.records import VACANT, CopyClaim, CopyReason, CopyTask, Fragment, RepairSettings
+from magnetar.metadata.model.records import VACANT, CopyClaim, CopyReason, Fragment, RepairSettings
 from magnetar.metadata.store import Delete, Put
-from magnetar.repair.operation_rates import OperationRates
-from magnetar.repair.throttle import Throttle
 from testing.memory_entry_store import MemoryEntryStore
 from testing.repair_world import RepairWorld, closed_ledger, envelopes
 
@@ -365,29 +362,6 @@ async def test_a_target_that_refuses_leaves_the_record_as_it_was(world: RepairWo
     record = await world.record(5)
     assert record is not None
     assert record.bookies() == {"a", "b", "c"}
-
-
-async def test_the_rate_of_a_rebalancing_is_computed_from_its_own_tasks(
-    world: RepairWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """That is done for each megabyte, and ten thousands of other copies may wait."""
-    counted: list[int] = []
-    throttle = OperationRates.throttle
-
-    def observed(rates: OperationRates, name: str, tasks: Collection[CopyTask], now: float) -> Throttle | None:
-        counted.append(len(tasks))
-        return throttle(rates, name, tasks, now)
-
-    monkeypatch.setattr(OperationRates, "throttle", observed)
-    await world.start("d")
-    replicator = world.replicators["d"]
-    others = [CopyTask(ledger_id, "a", "b", CopyReason.UNREPLICATED) for ledger_id in range(1, 100)]
-    move = CopyTask(100, "a", "b", CopyReason.REBALANCE, "rebalance-1")
-    replicator._tasks_listed([((task.ledger_id, "a"), task) for task in (*others, move)])
-    replicator._throttle_of(move)
-    replicator._remember((100, "a"), None)
-    replicator._throttle_of(move)
-    assert counted == [1, 0]
 
 
 async def test_copies_take_turns_only_on_a_bookie_with_live_traffic(

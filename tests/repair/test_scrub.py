@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -41,6 +42,7 @@ def scrubber(
         unknown_below=unknown_below,
         note_gaps=note_gaps or Notes(world),
         now_us=lambda: world.now_us,
+        stored=world.bookies[name].scrub_position,
     )
 
 
@@ -137,6 +139,7 @@ async def test_a_scrub_goes_on_where_the_metadata_store_was_silent(
     world: RepairWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With terabytes it takes days: if it began again each time, the last ledgers would never have their turn."""
+    monkeypatch.setattr(scrub, "GROUP_MAX", 1)
     monkeypatch.setattr(scrub, "RETRY_S", 0.01)
     await world.start("a")
     for ledger_id in (5, 6, 7):
@@ -198,3 +201,35 @@ async def test_a_ledger_that_stays_open_does_not_keep_others_from_being_checked(
     await world.until(is_complete, "the next pass found what is missing")
     assert notes.tasks == []
     await reborn.stop()
+
+
+@pytest.mark.parametrize(("unknown_below", "after_restart"), [(0, [7, 8]), (100, [5, 6, 7, 8])])
+async def test_a_pass_continues_after_a_restart_unless_the_store_is_incomplete(
+    world: RepairWorld, monkeypatch: pytest.MonkeyPatch, unknown_below: int, after_restart: list[int]
+) -> None:
+    monkeypatch.setattr(scrub, "FIRST_PASS_AFTER_S", 0)
+    monkeypatch.setattr(scrub, "SAVE_EVERY_S", 0)
+    await world.start("a")
+    for ledger_id in (5, 6, 7, 8):
+        await world.put_ledger(closed_ledger(ledger_id, 3, (0, ("a",)), write=1))
+    first = scrubber(world, "a")
+    world.store.silent_keys[world.keyspace.ledger(7)] = 1
+    first.start()
+    await world.until(lambda: not world.store.silent_keys[world.keyspace.ledger(7)], "the pass is interrupted")
+    await first.stop()
+    await world.stop_bookie("a")
+    await world.add_bookie("a")
+    second, looked_at = scrubber(world, "a", unknown_below=unknown_below), list[int]()
+    scrub_ledger = second._scrub_ledger
+
+    async def observed(ledger_id: int) -> ScrubResult:
+        looked_at.append(ledger_id)
+        return await scrub_ledger(ledger_id)
+
+    monkeypatch.setattr(second, "_scrub_ledger", observed)
+    second.start()
+    ended = partial(world.registry.get_sample_value, "magnetar_repair_last_scrub_timestamp_seconds", {"bookie": "a"})
+    await world.until(ended, "the pass has ended")
+    await second.stop()
+    assert looked_at == after_restart
+    assert world.bookies["a"].scrub_position.load() == 0

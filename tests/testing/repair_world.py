@@ -119,6 +119,7 @@ class RepairWorld(BookieCluster):
             rng=random.Random(name),
             room=self.bookies[name].room_bytes,
             priority=self.bookies[name].priority,
+            pacer=self.bookies[name].pacer,
         )
         replicator.start()
         self.replicators[name] = replicator

@@ -30,6 +30,7 @@ from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.bookie.metadata_copy.store import CopyStore
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.reads import Reads
+from magnetar.bookie.scrub_position import ScrubPosition
 from magnetar.bookie.service import BookieService
 from magnetar.bookie.space_task import Space
 from magnetar.bookie.storage.cookies import (
@@ -58,6 +59,7 @@ from magnetar.bookie.storage.upgrade import upgrade_if_allowed, upgrade_when_all
 from magnetar.bookie.storage.wal_directory import WalLost, WalUnusable, declare_lost
 from magnetar.bookie.storage.watermark import OldMetadata, Watermark, is_disk_behind
 from magnetar.bookie.table_adds import TableAdds
+from magnetar.ledger.pacing.pacer import Pacer
 from magnetar.ledger.priority import Priority
 from magnetar.metadata.model.codec import DamagedRecord, encode_bookie, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
@@ -175,7 +177,7 @@ class Bookie:
         self.collector = Collector(
             settings.id, instance_id, store, self._commits, metadata, keyspace, self._metrics, now_us
         )
-        self.space = Space(store, gauge, self._save, self._metrics, now_us, settings.purge_deleted_s)
+        self.space = Space(store, gauge, self._save, self._metrics, now_us, settings.purge_deleted_s, self.pacer)
         self.deleted = DeletedData(settings, self.collector, store, metadata, keyspace, self._disk, self._save)
         self._registration: Registration | None = None
         self._address = ""
@@ -266,6 +268,14 @@ class Bookie:
         bookie.metadata_copy, bookie.tables = self.metadata_copy, self._tables
         self._locals.append(bookie)
         return bookie
+
+    @property
+    def pacer(self) -> Pacer:
+        return self.handlers.pacer
+
+    @property
+    def scrub_position(self) -> ScrubPosition:
+        return ScrubPosition(self._store, self._save)
 
     @property
     def id(self) -> str:

@@ -16,6 +16,7 @@ from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.heartbeats import BrokerHeartbeats
 from magnetar.bookie.reads import Reads
 from magnetar.bookie.storage.entry_store import ITEM_OVERHEAD_BYTES, EntryStore
+from magnetar.ledger.pacing.pacer import Pacer
 from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
@@ -27,6 +28,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     PendingResult,
     ReadGroup,
     ReadResult,
+    TimedWrites,
 )
 from magnetar.ledger.transport.probe import NO_LEDGER, REACHED_BY
 from magnetar.runtime.clock import wall_clock_us
@@ -72,6 +74,7 @@ class BookieHandlers:
         priority: Priority | None = None,
     ) -> None:
         self._priority = priority or Priority()
+        self.pacer = Pacer(self._priority)
         self._store = store
         self._commits = commits
         self._reads = reads
@@ -118,6 +121,8 @@ class BookieHandlers:
             return _completed_future(unknown_lac("invalid ledger id"))
         if query.needs_revision:
             return self._call(self._copied(query.needs_revision), unknown_lac)
+        if query.timed is not None:
+            return self._call(self._take_report(query.token, query.timed), unknown_lac)
         if query.session and query.ledger_id == NO_LEDGER:
             now_s = asyncio.get_running_loop().time()
             self._heartbeats.heard(query.session, now_s)
@@ -143,9 +148,14 @@ class BookieHandlers:
         return [LedgerFacts(i, mark.fenced, self._is_incomplete(i), mark.epoch) for i, mark in marks]
 
     async def close(self) -> None:
+        self.pacer.close()
         while self._calls:
             await asyncio.wait(self._calls)
         await self._reads.close()
+
+    async def _take_report(self, broker: bytes, timed: TimedWrites) -> LacResult:
+        pace = await self.pacer.exchange(broker.decode(errors="replace"), timed)
+        return LacResult(EntryOutcome.PROVABLY_NOT, pace=pace)
 
     async def _copied(self, revision: int) -> LacResult:
         copied = 0 if self.wait_for_copy is None else await self.wait_for_copy(revision, COPY_WAIT_S)

@@ -12,6 +12,7 @@ from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.space import due_until_us, rewrite_goal
 from magnetar.bookie.storage.disk import DiskGauge
 from magnetar.bookie.storage.entry_store import EntryStore, RewriteGoal, StillOnDisk, StoreStalled
+from magnetar.ledger.pacing.pacer import Pacer, Work
 from magnetar.metadata.model.codec import decode_counter, encode_counter
 
 PURGED = "purged"
@@ -35,7 +36,9 @@ class Space:
         metrics: BookieMetrics,
         now_us: Callable[[], int],
         purge_deleted_s: float,
+        pacer: Pacer,
     ) -> None:
+        self._pacer = pacer
         self._store = store
         self._gauge = gauge
         self._save = save
@@ -108,11 +111,13 @@ class Space:
 
     def _goal(self) -> RewriteGoal:
         due_us = due_until_us(self._now_us(), self._purge_deleted_s)
-        return rewrite_goal(self._store.usage(), self._gauge(), due_us, after_moves=self._after_moves)
+        usage, pause_factor = self._store.usage(), self._pacer.rewriting_pause_factor()
+        return rewrite_goal(usage, self._gauge(), due_us, after_moves=self._after_moves, pause_factor=pause_factor)
 
     async def _timed(self, work: Awaitable[bool | None]) -> bool:
         started = time.monotonic()
         try:
-            return bool(await work)
+            with self._pacer.doing(Work.REWRITE):
+                return bool(await work)
         finally:
             self._metrics.rewriting.inc(time.monotonic() - started)

@@ -39,6 +39,7 @@ from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.loss_task import Substitute, accept_loss
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.ledger.moved_entries import bring_moved_entries
+from magnetar.ledger.pacing.traffic_reports import TrafficReports
 from magnetar.ledger.priority import Priority
 from magnetar.ledger.quorum import Quorum
 from magnetar.ledger.reader import ReadLimits, SlowBookies
@@ -124,6 +125,7 @@ class LedgerClient:
         self._read_limits = ReadLimits(hedge_s=self.settings.hedge_s)
         self._slow = SlowBookies()
         self.priority = Priority(self._metrics.background_wait.inc)
+        self.traffic = TrafficReports(bookies, now_us)
 
     @property
     def bookies(self) -> Bookies:

@@ -80,4 +80,4 @@ def copies_to_make(record: LedgerRecord, missed: Iterable[Unreplicated], now_us:
     ]
     if any(VACANT in fragment.bookies for fragment in record.fragments):
         tasks.append(CopyTask(record.ledger_id, VACANT, "", CopyReason.UNREPLICATED, created_us=now_us))
-    return tuple(tasks)
+    return tuple(replace(task, size_bytes=max(1, record.length)) for task in tasks)

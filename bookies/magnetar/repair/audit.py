@@ -28,9 +28,9 @@ the move. Otherwise the slot may stay on its bookie.
    copy instead.
 6. While repair is disabled, no tasks are created or assigned. Unneeded tasks are still removed.
 
-The auditor keeps at most TASKS_MAX copy tasks, and at most TARGET_TASKS_MAX per target. The remaining work stays in the
-per-bookie ledger index, which is read again as tasks finish. A lost bookie with a million ledgers therefore does not
-flood the metadata store.
+The auditor keeps at most TASKS_MAX copy tasks, and at most TARGET_TASKS_MAX per target, where a small ledger counts as
+a fraction (see `window.py`). The remaining work stays in the per-bookie ledger index, which is read again as
+tasks finish. A lost bookie with a million ledgers therefore does not flood the metadata store.
 
 A task belongs to a replica slot, not to a reason, so a bookie that is lost during its drain is copied only once. Repair
 neither waits for a rack nor restores the spread, because every restart of a rack's only bookie would then cause
@@ -42,8 +42,8 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from magnetar.ledger.ensemble import Randomness, choose_replacements, unreachable
@@ -63,6 +63,7 @@ from magnetar.metadata.model.records import (
 from magnetar.metadata.txns.copies import fragments_to_fill, is_named
 from magnetar.repair.space import NO_SPACE, copy_bytes, headroom_bytes, room_bytes
 from magnetar.repair.urgency import may_wait
+from magnetar.repair.window import weight_of
 
 TASKS_MAX = 512
 TARGET_TASKS_MAX = 64
@@ -77,6 +78,9 @@ NO_ROOM = (
 NO_ROUTE = "the brokers cannot reach the bookies that could accept this copy: see `magnetar cluster health`"
 BLOCKED_TASKS_MAX = TASKS_MAX // 2
 """Once this many tasks have no possible target, the rest of TASKS_MAX is kept for other ledgers."""
+
+Load = MutableMapping[str, float]
+"""The weight of each target's tasks. It is 0 for any other bookie."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,19 +163,22 @@ def emptied(cluster: AuditSnapshot) -> dict[str, CopyReason]:
 # Tasks.
 
 
-def load_of(tasks: Iterable[CopyTask]) -> Counter[str]:
-    """Returns the number of copies that each target has to make.
+def load_of(tasks: Iterable[CopyTask]) -> Load:
+    """Returns the weight of the copies that each target has to make.
 
     Tasks that fill gaps in a bookie's existing copy are not counted. Brokers create those tasks when they close
     ledgers. Rebalancing moves are not counted either, because they have the lowest priority and can wait for the other
     tasks.
     """
-    must = (task for task in tasks if task.target and not task.completes)
-    return Counter(task.target for task in must if task.reason is not CopyReason.REBALANCE)
+    load = defaultdict[str, float](float)
+    for task in tasks:
+        if task.target and not task.completes and task.reason is not CopyReason.REBALANCE:
+            load[task.target] += weight_of(task)
+    return load
 
 
-def capacity_for(tasks: Iterable[CopyTask]) -> int:
-    """Returns how many more tasks the auditor may create.
+def capacity_for(tasks: Iterable[CopyTask]) -> float:
+    """Returns the weight of the further tasks that the auditor may create.
 
     Only the auditor's own tasks count, so that other tasks cannot delay the replacement of a lost bookie. Tasks that
     have no possible target count only up to BLOCKED_TASKS_MAX, although more of them can exist. When a rack is lost,
@@ -179,7 +186,7 @@ def capacity_for(tasks: Iterable[CopyTask]) -> int:
     """
     own = [task for task in tasks if task.reason in _MADE_HERE]
     uncounted = max(0, sum(task.problem == NO_RACK for task in own) - BLOCKED_TASKS_MAX)
-    return max(0, TASKS_MAX - len(own) + uncounted)
+    return max(0.0, TASKS_MAX - sum(map(weight_of, own)) + uncounted)
 
 
 def is_blocked(task: CopyTask) -> bool:
@@ -199,7 +206,7 @@ def decide(
     cluster: AuditSnapshot,
     task: CopyTask,
     record: LedgerRecord,
-    load: Counter[str],
+    load: Load,
     rng: Randomness,
     others: Sequence[CopyTask] = (),
 ) -> CopyTask | None:
@@ -228,7 +235,7 @@ def new_task(
     record: LedgerRecord,
     replica_slot: str,
     reason: CopyReason,
-    load: Counter[str],
+    load: Load,
     rng: Randomness,
     others: Sequence[CopyTask] = (),
 ) -> CopyTask:
@@ -295,6 +302,7 @@ def _completion(cluster: AuditSnapshot, task: CopyTask, record: LedgerRecord) ->
         first_entry=first,
         last_entry=last,
         created_us=task.created_us,
+        size_bytes=max(1, record.length),
     )
 
 
@@ -302,7 +310,7 @@ def _assigned(
     cluster: AuditSnapshot,
     task: CopyTask,
     record: LedgerRecord,
-    load: Counter[str],
+    load: Load,
     rng: Randomness,
     others: Sequence[CopyTask],
 ) -> CopyTask:
@@ -327,8 +335,9 @@ def _assigned(
     if not free:
         return replace(task, target="", problem="")
     target = _choose(cluster, task.replica_slot, record, free, rng)
-    load[target] += 1
-    return replace(task, target=target, problem="")
+    assigned = replace(task, target=target, problem="", size_bytes=max(1, record.length))
+    load[target] += weight_of(assigned)
+    return assigned
 
 
 def _has_room(bookie: BookieRegistration, task: CopyTask, record: LedgerRecord) -> bool:

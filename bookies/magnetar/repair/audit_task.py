@@ -13,6 +13,8 @@ A pass runs after each change to the relevant records, and every few seconds:
 4. For each bookie whose copies must be moved, read its ledgers from the bookie's ledger index in the metadata store.
    Create a task for each closed ledger that has none, up to the limit. Open ledgers are left for their owners to close.
 
+Steps 3 and 4 handle many ledgers at once, so that their requests share batches, and handle repair before drains.
+
 A sweep over the records of all closed ledgers finds what the index and the watched changes do not reveal: vacant
 replica slots without a task, unknown bookies, and claims without a task. The sweep also counts the ledgers that span
 fewer racks or hosts than possible. Only a rebalancing moves those ledgers (see `rebalance/planner.py`).
@@ -25,9 +27,11 @@ election only avoids duplicate work.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -72,15 +76,21 @@ from magnetar.metadata.txns import copies
 from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, StoredTask
 from magnetar.metadata.watch_prefix import Follower
 from magnetar.repair import audit
-from magnetar.repair.audit import AuditSnapshot
+from magnetar.repair.audit import AuditSnapshot, Load
+from magnetar.repair.copy_queue import URGENCY
+from magnetar.repair.groups import GROUP_MAX, in_groups
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.urgency import WANTING, endangering
+from magnetar.repair.window import is_small, weight_of
 from magnetar.runtime.supervisor import Supervisor
 
 ELECTION = "auditor"
 PASS_S = 5.0
 GROUP_S = 0.5
-"""Changes arrive in bursts, so a pass starts this long after the first change."""
+"""Changes arrive in bursts, so a pass starts this long after the first change. A drain starts at once."""
+PAUSE_GROWTH = 1.5
+"""No watch reports that an open ledger was closed. While a bookie is emptied, the pause between two passes therefore
+starts at GROUP_S after each change, and grows by this factor."""
 SWEEP_S = 300.0
 INDEX_KEYS_PER_PASS = 4_000
 """The number of index keys per bookie that a pass reads to find ledgers without a task. The next pass resumes there."""
@@ -138,6 +148,9 @@ class AuditTask:
         self._election = Election(store, keyspace, ELECTION, candidate, rng=self._rng)
         self._term_holds = absent(keyspace.election(ELECTION))
         self._changed = asyncio.Event()
+        self._drains_changed = asyncio.Event()
+        self._pause_s = PASS_S
+        self._is_emptying = False
         self.supervisor = Supervisor(log)
         self._root: asyncio.Task[None] | None = None
         self._swept_at = 0.0
@@ -195,6 +208,7 @@ class AuditTask:
                 await follower.start()
             while self._election.leader:
                 self._changed.clear()
+                self._drains_changed.clear()
                 await self._wait_for_changes(await self._pass())
                 self.supervisor.forget(self)
         except MetadataUnavailable as reason:
@@ -210,19 +224,28 @@ class AuditTask:
     def _followers(self) -> list[Follower]:
         keys = self._keyspace
         prefixes = (keys.bookies_prefix(), keys.cookies_prefix(), keys.bookie_drains_prefix(), keys.copies_prefix())
-        return [
-            Follower(self._store, prefix, lambda _: self._changed.set(), lambda _: self._changed.set(), list_keys=False)
-            for prefix in (*prefixes, keys.repair())
-        ]
+        callbacks = {prefix: partial(self._on_change, prefix) for prefix in (*prefixes, keys.repair())}
+        return [Follower(self._store, prefix, call, call, list_keys=False) for prefix, call in callbacks.items()]
+
+    def _on_change(self, prefix: str, _changes: object) -> None:
+        self._changed.set()
+        if prefix == self._keyspace.bookie_drains_prefix():
+            self._drains_changed.set()
 
     async def _wait_for_changes(self, due_us: int | None) -> None:
-        pause_s = PASS_S if due_us is None else min(PASS_S, max(0.0, (due_us - self._now_us()) / 1e6))
+        pause_s = min(self._pause_s, PASS_S) if self._is_emptying else PASS_S
+        if due_us is not None:
+            pause_s = min(pause_s, (due_us - self._now_us()) / 1e6)
         try:
             async with asyncio.timeout(max(GROUP_S, pause_s)):
                 await self._changed.wait()
         except TimeoutError:
+            self._pause_s = min(PASS_S, self._pause_s * PAUSE_GROWTH)
             return
-        await asyncio.sleep(GROUP_S)
+        self._pause_s = GROUP_S
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GROUP_S):
+                await self._drains_changed.wait()
 
     async def _pass(self) -> int | None:
         """Runs one pass, logging metadata errors. Returns when the auditor will next give up on a bookie."""
@@ -250,10 +273,10 @@ class AuditTask:
         tasks = await self._tasks()
         load = audit.load_of(stored.task for stored in tasks.values())
         self._blocked = 0
-        for stored in list(tasks.values()):
-            if audit.needs_decision(cluster, stored.task):
-                await self._decide(cluster, stored, tasks, load)
-        for bookie, reason in sorted(audit.emptied(cluster).items()):
+        await self._decide_all(cluster, tasks, load)
+        emptied = audit.emptied(cluster)
+        self._is_emptying = bool(emptied)
+        for bookie, reason in sorted(emptied.items(), key=lambda item: (URGENCY.index(item[1]), item[0])):
             await self._empty(cluster, bookie, reason, tasks, load)
         loop_time = asyncio.get_running_loop().time()
         if not self._swept_at or loop_time - self._swept_at >= SWEEP_S:
@@ -340,8 +363,21 @@ class AuditTask:
             if self._missed.pop(bookie)[1]:
                 log.warning("bookie is back, or was removed", bookie=bookie)
 
+    async def _decide_all(self, cluster: AuditSnapshot, tasks: dict[Key, StoredTask], load: Load) -> None:
+        """The tasks of one ledger are decided one after the other, because each decision depends on the others."""
+        undecided: dict[int, list[StoredTask]] = {}
+        for stored in sorted(tasks.values(), key=lambda one: URGENCY.index(one.task.reason)):
+            if audit.needs_decision(cluster, stored.task):
+                undecided.setdefault(stored.task.ledger_id, []).append(stored)
+
+        async def decide(of_ledger: list[StoredTask]) -> None:
+            for stored in of_ledger:
+                await self._decide(cluster, stored, tasks, load)
+
+        await in_groups(decide, list(undecided.values()))
+
     async def _decide(
-        self, cluster: AuditSnapshot, stored: StoredTask, tasks: dict[Key, StoredTask], load: Counter[str]
+        self, cluster: AuditSnapshot, stored: StoredTask, tasks: dict[Key, StoredTask], load: Load
     ) -> None:
         task = stored.task
         ledger = await self._records.closed_ledger(task.ledger_id)
@@ -350,7 +386,7 @@ class AuditTask:
             tasks.pop((task.ledger_id, task.replica_slot), None)
             return
         new_task = audit.decide(
-            cluster, task, ledger.record, load, self._rng, _others(tasks, task.ledger_id, task.replica_slot)
+            cluster, task, ledger.record, load, self._rng, _others(tasks, ledger.record, task.replica_slot)
         )
         if new_task is not None and audit.is_blocked(new_task):
             # Postponing deletes the task, and a later pass creates it again. A task that records a range of missing
@@ -378,7 +414,7 @@ class AuditTask:
             )
 
     async def _empty(
-        self, cluster: AuditSnapshot, bookie: str, reason: CopyReason, tasks: dict[Key, StoredTask], load: Counter[str]
+        self, cluster: AuditSnapshot, bookie: str, reason: CopyReason, tasks: dict[Key, StoredTask], load: Load
     ) -> None:
         """Creates tasks for the ledgers of a bookie whose copies must be moved, up to the limit."""
         if not cluster.settings.enabled:
@@ -390,44 +426,64 @@ class AuditTask:
         keys_read = self._postponed = 0
         position = self._index_position.pop(bookie, "")
         follows_postponed = bool(position) and self._blocked >= audit.BLOCKED_TASKS_MAX
+        create = partial(self._create_for, cluster, bookie, reason, tasks, load)
         async for page in listing.pages(self._store, prefix, after=position):
-            for item in page.items:
-                ledger_id = self._keyspace.parse_index(item.key)[1]
-                if capacity <= 0:
+            ledger_ids = [self._keyspace.parse_index(item.key)[1] for item in page.items]
+            left = [ledger_id for ledger_id in ledger_ids if (ledger_id, bookie) not in tasks]
+            while left and capacity > 0:
+                size = min(GROUP_MAX, math.ceil(capacity), POSTPONED_PER_PASS - self._postponed)
+                group, left = left[:size], left[size:]
+                weights = await in_groups(create, group)
+                capacity -= sum(filter(None, weights))
+                is_full = capacity <= 0 and (self._postponed or follows_postponed)
+                if is_full or self._postponed >= POSTPONED_PER_PASS or set(weights) == {None}:
+                    self._index_position[bookie] = self._keyspace.index(bookie, group[-1])
                     return
-                if (ledger_id, bookie) not in tasks:
-                    ledger = await self._records.closed_ledger(ledger_id)
-                    if ledger is not None and copies.is_named(ledger.record, bookie):
-                        capacity -= await self._create(cluster, ledger, bookie, reason, tasks, load)
-                if self._postponed >= POSTPONED_PER_PASS or (capacity <= 0 and (self._postponed or follows_postponed)):
-                    self._index_position[bookie] = item.key
-                    return
+            if capacity <= 0:
+                return
             keys_read += len(page.items)
             if keys_read >= INDEX_KEYS_PER_PASS:
                 self._index_position[bookie] = page.items[-1].key
                 return
 
-    async def _create(
+    async def _create_for(
         self,
         cluster: AuditSnapshot,
-        ledger: StoredLedger,
-        replica_slot: str,
+        bookie: str,
         reason: CopyReason,
         tasks: dict[Key, StoredTask],
-        load: Counter[str],
+        load: Load,
+        ledger_id: int,
+    ) -> float | None:
+        """Creates the task that moves a ledger off the bookie, and returns its weight, or 0 if none was created.
+
+        Returns None if the ledger is small and its targets are busy. A task that waits for a target would cost more
+        than the copy, so a later pass creates it.
+        """
+        ledger = await self._records.closed_ledger(ledger_id)
+        if ledger is None or not copies.is_named(ledger.record, bookie):
+            return 0.0
+        record = ledger.record
+        task = audit.new_task(cluster, record, bookie, reason, load, self._rng, _others(tasks, record, bookie))
+        if not task.target and not task.problem and is_small(max(1, record.length)):
+            self._postponed += 1
+            return None
+        return weight_of(task) * await self._create(cluster, ledger, task, tasks)
+
+    async def _create(
+        self, cluster: AuditSnapshot, ledger: StoredLedger, task: CopyTask, tasks: dict[Key, StoredTask]
     ) -> bool:
-        others = _others(tasks, ledger.record.ledger_id, replica_slot)
-        task = audit.new_task(cluster, ledger.record, replica_slot, reason, load, self._rng, others)
         if self._must_postpone(ledger.record, task):
             self._postponed += 1
             return False
         txn = copies.create_task(self._keyspace, ledger, task)
-        txn.compares += self._because(cluster, replica_slot, reason)
-        created = await self._send(txn)
-        if created:
-            tasks[task.ledger_id, replica_slot] = StoredTask(task, 0)
-            self._blocked += audit.is_blocked(task)
-        return created
+        txn.compares += self._because(cluster, task.replica_slot, task.reason)
+        self._blocked += audit.is_blocked(task)  # The other ledgers of the group are decided before the response.
+        if await self._send(txn):
+            tasks[task.ledger_id, task.replica_slot] = StoredTask(task, 0)
+            return True
+        self._blocked -= audit.is_blocked(task)
+        return False
 
     def _must_postpone(self, record: LedgerRecord, task: CopyTask) -> bool:
         """Returns whether to postpone a task that has no possible target, to leave room for tasks that have one.
@@ -462,7 +518,7 @@ class AuditTask:
 
     # --- all records ---
 
-    async def _sweep(self, cluster: AuditSnapshot, tasks: dict[Key, StoredTask], load: Counter[str]) -> None:
+    async def _sweep(self, cluster: AuditSnapshot, tasks: dict[Key, StoredTask], load: Load) -> None:
         capacity = audit.capacity_for(stored.task for stored in tasks.values())
         racks = cluster.racks
         hosts = hosts_of([cluster.bookies[name] for name in racks])
@@ -474,17 +530,19 @@ class AuditTask:
             capacity -= await self._sweep_ledger(cluster, ledger, tasks, load, capacity)
         self._metrics.lacking_racks.set(lacking_racks)
         self._metrics.lacking_hosts.set(sharing_hosts)
-        for stored in list(tasks.values()):
-            if stored.revision and await self._records.closed_ledger(stored.task.ledger_id) is None:
-                await self._send(copies.drop_orphan(self._keyspace, stored))
+        await in_groups(self._drop_if_orphaned, [stored for stored in tasks.values() if stored.revision])
+
+    async def _drop_if_orphaned(self, stored: StoredTask) -> None:
+        if await self._records.closed_ledger(stored.task.ledger_id) is None:
+            await self._send(copies.drop_orphan(self._keyspace, stored))
 
     async def _sweep_ledger(
         self,
         cluster: AuditSnapshot,
         ledger: StoredLedger,
         tasks: dict[Key, StoredTask],
-        load: Counter[str],
-        capacity: int,
+        load: Load,
+        capacity: float,
     ) -> int:
         """Creates the tasks that one ledger needs, and returns how many were created."""
         record = ledger.record
@@ -496,7 +554,10 @@ class AuditTask:
         made = 0
         for replica_slot, reason in audit.slots_in_need(cluster, record).items():
             if (record.ledger_id, replica_slot) not in tasks and made < capacity:
-                made += await self._create(cluster, ledger, replica_slot, reason, tasks, load)
+                task = audit.new_task(
+                    cluster, record, replica_slot, reason, load, self._rng, _others(tasks, record, replica_slot)
+                )
+                made += await self._create(cluster, ledger, task, tasks)
         return made
 
     async def _drop_stray_claim(self, ledger: StoredLedger) -> None:
@@ -539,6 +600,7 @@ class AuditTask:
         return len(found)
 
 
-def _others(tasks: Mapping[Key, StoredTask], ledger_id: int, replica_slot: str) -> list[CopyTask]:
+def _others(tasks: Mapping[Key, StoredTask], record: LedgerRecord, replica_slot: str) -> list[CopyTask]:
     """Returns the ledger's tasks for other replica slots."""
-    return [stored.task for key, stored in tasks.items() if key[0] == ledger_id and key[1] != replica_slot]
+    keys = [(record.ledger_id, slot) for slot in sorted({VACANT, *record.bookies()} - {replica_slot})]
+    return [tasks[key].task for key in keys if key in tasks]

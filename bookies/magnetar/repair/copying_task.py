@@ -36,6 +36,7 @@ from magnetar.repair.copying import (
     runs_of,
     verified_prefix,
 )
+from magnetar.wire.envelope import HEADER_SIZE
 
 CHUNK_S = 0.025
 CHUNK_BYTES_MIN = 256 << 10
@@ -189,6 +190,7 @@ class CopyingTask:
         return first_group(self._record.ledger_id, first, result.responses)
 
     def _read(self, first: int, last: int, max_bytes: int, *, headers_only: bool = False) -> ReadGroup:
+        """Bookies reserve memory for `max_bytes`, so small ledgers ask for less, and many share a frame."""
         record = self._record
         return ReadGroup(
             record.ledger_id,
@@ -196,7 +198,7 @@ class CopyingTask:
             record.token,
             first,
             last,
-            max_bytes=max_bytes,
+            max_bytes=min(max_bytes, record.length + HEADER_SIZE * (last - first + 1)),
             headers_only=headers_only,
         )
 

@@ -28,6 +28,11 @@ class RepairMetrics:
             ("bookie",),
             registry=registry,
         )
+        self.rate = gauge("rate_bytes_per_second", "The recent rate of the most urgent background work", "bookie")
+        self.limited = gauge("limited", "1 for what limits the rate of that work", "bookie", "by")
+        self.remaining = gauge(
+            "remaining_seconds", "Estimated time for the copies that are assigned to this bookie", "bookie"
+        )
         self.tasks = gauge("tasks", "Copies still to be made, as seen by the elected auditor", "reason")
         self.failing_tasks = gauge("failing_tasks", "Kinds of background tasks that keep failing", "bookie")
         self.unassigned = gauge("unassigned_tasks", "Copies that no bookie can accept")

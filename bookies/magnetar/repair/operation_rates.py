@@ -1,4 +1,4 @@
-"""Computes the rate at which a bookie makes the copies of each rebalancing operation.
+"""Computes the limits within which a bookie makes the copies of each rebalancing operation.
 
 An operation's rate is divided evenly among all targets that have tasks of the operation. Each rebalancing has its own
 throttle: its copies do not count against the repair rate, and repair does not count against the operation's rate.
@@ -8,47 +8,71 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import Counter
 
+from magnetar.ledger.pacing.controller import FLOOR
+from magnetar.ledger.pacing.throttle import Throttle
 from magnetar.metadata.model.records import CopyOperation, CopyTask, Operation
-from magnetar.repair.throttle import Throttle
 
 CATCH_UP_S = 3.0
 """How much lost time a copy may make up after it has waited for a busy disk, so that the operation keeps its average
 rate.
 """
+OPERATOR_FLOOR = 50_000_000
+"""The total rate of an operator's rebalance that clients cannot lower."""
 
 
 class OperationRates:
-    """The throttles of all stored operations. Call `keep` and `forget` as operations change in the metadata store."""
+    """The throttles of all stored operations. Tell it of each change of an operation or a task."""
 
     def __init__(self) -> None:
-        self._bytes_per_s: dict[str, int] = {}
+        self._operations: dict[str, CopyOperation] = {}
         self._throttles: dict[str, Throttle] = {}
+        self._tasks: dict[str, Counter[str]] = {}
+        """The number of tasks of each operation, by target."""
+
+    def __contains__(self, operation_id: str) -> bool:
+        return operation_id in self._operations
 
     def keep(self, operation: Operation) -> None:
         if isinstance(operation, CopyOperation):
-            self._bytes_per_s[operation.operation_id] = operation.bytes_per_s
+            self._operations[operation.operation_id] = operation
 
     def forget(self, operation_id: str) -> None:
-        self._bytes_per_s.pop(operation_id, None)
+        self._operations.pop(operation_id, None)
         self._throttles.pop(operation_id, None)
 
     def forget_all(self) -> None:
-        self._bytes_per_s.clear()
+        self._operations.clear()
         self._throttles.clear()
 
-    def throttle(self, operation_id: str, tasks: Iterable[CopyTask], now: float) -> Throttle | None:
-        """Returns the operation's throttle, set to this bookie's current share, or None for an unknown operation.
+    def count(self, task: CopyTask, change: int) -> None:
+        """Records that a task was added (1) or removed (-1)."""
+        if task.operation and task.target:
+            targets = self._tasks.setdefault(task.operation, Counter())
+            targets[task.target] += change
+            if not targets[task.target]:
+                del targets[task.target]
+            if not targets:
+                del self._tasks[task.operation]
 
-        `tasks` must contain all tasks that belong to an operation.
-        """
-        rate = self._bytes_per_s.get(operation_id)
-        if rate is None:
+    def throttle(self, operation_id: str, now: float) -> Throttle | None:
+        """Returns the operation's throttle, set to this bookie's share, or None if it is unknown or has no limit."""
+        operation = self._operations.get(operation_id)
+        if operation is None or operation.adaptive:
             return None
-        targets = {task.target for task in tasks if task.operation == operation_id and task.target}
-        share = max(1, rate // max(1, len(targets)))
+        share = self._share(operation_id, operation.bytes_per_s)
         throttle = self._throttles.setdefault(operation_id, Throttle(share, now, CATCH_UP_S))
         if throttle.bytes_per_s != share:
             throttle.set_rate(share, now)
         return throttle
+
+    def floor(self, operation_id: str) -> float:
+        """Returns the rate of the operation's copies to this bookie that clients cannot lower."""
+        operation = self._operations.get(operation_id)
+        if operation is None or operation.trigger:
+            return FLOOR
+        return max(FLOOR, self._share(operation_id, OPERATOR_FLOOR))
+
+    def _share(self, operation_id: str, bytes_per_s: int) -> int:
+        return max(1, bytes_per_s // max(1, len(self._tasks.get(operation_id, ()))))

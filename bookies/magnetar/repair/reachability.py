@@ -51,6 +51,9 @@ class Reachability:
             self._confirmed_at = {name: at for name, at in self._confirmed_at.items() if now - at < REACHED_S}
         self._confirmed_at[broker] = now
 
+    def brokers(self) -> list[str]:
+        return [*self._known_since, *self._older]
+
     @property
     def has_brokers(self) -> bool:
         return bool(self._known_since or self._older)

@@ -1,4 +1,4 @@
-"""The replicator, which makes the copies whose target is this bookie, a few at a time and at a limited rate.
+"""The replicator, which makes the copies whose target is this bookie, as fast as clients permit.
 
 Each task goes through these steps (see `metadata/txns/copies.py` for the rules):
 
@@ -21,19 +21,25 @@ checked before the claim and before step 4. Without their word, the bookie reads
 address. If a condition fails, the copy gives up its claim, so that it cannot block a repair of the ledger. A copy
 that cannot wait is made anyway, but does not reach step 4 while this bookie is unreachable. Its claim protects it.
 
-The target does the copying, so one process limits the rate of all copies to its disk.
+The target does the copying, so one process limits the rate of all copies to its disk (see `ledger/pacing/`). It
+copies many small ledgers at once, so that each step of all of them takes one call to the metadata store.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 import structlog
 
 from magnetar.ledger import ensemble
+from magnetar.ledger.pacing.controller import UNLIMITED as UNLIMITED_RATE
+from magnetar.ledger.pacing.pacer import LIMITS, Pacer, Work, work_of
+from magnetar.ledger.pacing.throttle import Throttle
 from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies, EntryOutcome, ReadGroup
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -55,14 +61,11 @@ from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.operation_rates import OperationRates
 from magnetar.repair.reachability import Reachability, not_reached
 from magnetar.repair.space import NO_SPACE, UNLIMITED, copy_bytes, headroom_bytes
-from magnetar.repair.throttle import Throttle
 from magnetar.repair.urgency import WANTING, may_wait
+from magnetar.repair.window import COPY_COST, Rates, has_room, weight_of
 from magnetar.runtime.supervisor import Supervisor
 
-COPIES_AT_ONCE = 2
 UNREPLICATED_DELAY_US = 10_000_000
-RATE_CHECK_S = 0.25
-"""How often a throttled copy checks whether the rate limit has changed."""
 MARK_BYTES = 16
 
 log = structlog.get_logger("magnetar.repair")
@@ -85,6 +88,7 @@ class Replicator:
         room: Returns how many bytes drains and rebalances may still copy to this bookie.
         priority: Makes copies give way to this bookie's live traffic.
         reachability: Knows which brokers reach this bookie. None if brokers send no probes.
+        pacer: Decides how fast the copies run.
     """
 
     def __init__(
@@ -101,7 +105,9 @@ class Replicator:
         room: Callable[[], int] = lambda: UNLIMITED,
         priority: Priority | None = None,
         reachability: Reachability | None = None,
+        pacer: Pacer | None = None,
     ) -> None:
+        self.pacer = pacer or Pacer(priority)
         self._reachability = reachability
         self._room = room
         self._expected: dict[Key, int] = {}
@@ -117,15 +123,18 @@ class Replicator:
         self._rng = rng or random.Random()
         self.settings = RepairSettings()
         self._tasks: dict[Key, CopyTask] = {}
-        self._moves: dict[Key, CopyTask] = {}
-        """The subset of `_tasks` that belongs to rebalancing operations. It is small."""
+        self.backlog = 0.0
+        """The total weight of the tasks whose target is this bookie (see `window.py`)."""
+        self._own_tasks = 0
         self._queue = CopyQueue()
         """The copies that this bookie has to make."""
         self._running: dict[Key, asyncio.Task[None]] = {}
+        self._sizes: dict[Key, tuple[Work, int]] = {}
+        """The kind of each running copy, and the size of its ledger."""
         self._changed = asyncio.Event()
         self._is_following = False
         self._writer = ChunkWriter(priority or Priority())
-        self._throttle = Throttle(self.settings.bytes_per_s, 0.0)
+        self._throttle = Throttle(UNLIMITED_RATE, 0.0)
         self._operation_rates = OperationRates()
         self.supervisor = Supervisor(log)
         self._root: asyncio.Task[None] | None = None
@@ -136,6 +145,7 @@ class Replicator:
         )
 
     def start(self) -> None:
+        self._export_pace()
         self._root = self.supervisor.keep_running(self._run, "copy ledgers", bookie=self._bookie_id)
 
     async def stop(self) -> None:
@@ -167,14 +177,31 @@ class Replicator:
             return []
         return [f"the bookie is still copying {number_of(lacking, 'ledger')}: wait, or see `magnetar cluster repair`"]
 
+    def repair_throttle(self) -> Throttle | None:
+        """Returns the throttle for the operator's limit on repair and drains, or None if there is no such limit."""
+        return None if self.settings.bytes_per_s is None else self._throttle
+
+    def _export_pace(self) -> None:
+        metrics, name, pace = self._metrics, self._bookie_id, self.pacer.pace
+        metrics.rate.labels(name).set_function(lambda: pace().bytes_per_s)
+        for limit in LIMITS:
+            metrics.limited.labels(name, limit).set_function(partial(lambda one: pace().limit == one, limit))
+        metrics.remaining.labels(name).set_function(self._remaining_s)
+
+    def _remaining_s(self) -> float:
+        pace = self.pacer.pace()
+        left = self._own_tasks + pace.unchecked
+        return left / pace.copies_per_s if pace.copies_per_s else math.nan if left else 0.0
+
     # --- changes in the metadata store ---
 
     def _task(self, item: KeyValue) -> tuple[Key, CopyTask]:
         return self._keyspace.parse_copy(item.key), decode_copy(item.value)
 
     def _tasks_listed(self, found: Sequence[tuple[Key, CopyTask]]) -> None:
+        for task in self._tasks.values():
+            self._tally(task, -1)
         self._tasks.clear()
-        self._moves.clear()
         self._queue = CopyQueue()
         for key, task in found:
             self._remember(key, task)
@@ -188,10 +215,10 @@ class Replicator:
 
     def _remember(self, key: Key, task: CopyTask | None) -> None:
         before = self._tasks.pop(key, None)
-        self._moves.pop(key, None)
-        if task is not None and task.operation:
-            self._moves[key] = task
+        if before is not None:
+            self._tally(before, -1)
         if task is not None:
+            self._tally(task, 1)
             self._tasks[key] = task
             if before is not None and replace(before, problem="") == replace(task, problem=""):
                 return  # Only the task's `problem` has changed.
@@ -202,6 +229,12 @@ class Replicator:
         else:
             self._queue.put(key, task.reason)
             self._delay(key, task)
+
+    def _tally(self, task: CopyTask, change: int) -> None:
+        self._operation_rates.count(task, change)
+        if task.target == self._bookie_id:
+            self._own_tasks += change
+            self.backlog += change * weight_of(task)
 
     def _settings_listed(self, items: Sequence[KeyValue]) -> None:
         self._set(decode_repair(items[0].value) if items else RepairSettings())
@@ -224,7 +257,7 @@ class Replicator:
 
     def _set(self, settings: RepairSettings) -> None:
         self.settings = settings
-        self._throttle.set_rate(settings.bytes_per_s, self._now())
+        self._throttle.set_rate(settings.bytes_per_s or UNLIMITED_RATE, self._now())
         self._changed.set()
 
     # --- which task is next ---
@@ -235,8 +268,9 @@ class Replicator:
         while True:
             self._changed.clear()
             while (key := self._next()) is not None:
-                work = asyncio.create_task(self._work(key, self._tasks[key]), name=f"copy of ledger {key[0]}")
-                self._running[key] = work
+                task = self._tasks[key]
+                work = asyncio.create_task(self._work(key, task), name=f"copy of ledger {key[0]}")
+                self._running[key], self._sizes[key] = work, (work_of(task.reason), task.size_bytes)
                 work.add_done_callback(lambda _, key=key: self._ended(key))  # type: ignore[misc]
             try:
                 async with asyncio.timeout(self._until_next_pause_ends()):
@@ -259,20 +293,24 @@ class Replicator:
 
     def _ended(self, key: Key) -> None:
         self._running.pop(key, None)
+        self._sizes.pop(key, None)
         self._expected.pop(key, None)
         self._changed.set()
-
-    @property
-    def _may_begin(self) -> bool:
-        return self.settings.enabled and len(self._running) < COPIES_AT_ONCE
 
     def _next(self) -> Key | None:
         """Returns the most urgent task that can start.
 
-        A ledger that already has a running copy is skipped, because a second copy could not claim it.
+        A ledger that already has a running copy is skipped, because a second copy could not claim it. Less
+        urgent copies do not hold a task back, because a throttle may keep them running for a long time.
         """
         busy = {ledger_id for ledger_id, _ in self._running}
-        return self._queue.next(self._now(), busy) if self._may_begin else None
+        key = self._queue.next(self._now(), busy)
+        if key is None or not self.settings.enabled:
+            return None
+        task = self._tasks[key]
+        work = work_of(task.reason)
+        running = [size_bytes for other, size_bytes in self._sizes.values() if other <= work]
+        return key if has_room(running, task.size_bytes, self._rates(task)) else None
 
     def _delay(self, key: Key, task: CopyTask) -> None:
         """Delays a copy that was created when its ledger was closed.
@@ -284,11 +322,8 @@ class Replicator:
             self._queue.pause(key, self._now() + min(delay_us, UNREPLICATED_DELAY_US) / 1e6)
 
     def _until_next_pause_ends(self) -> float | None:
-        """Returns the seconds until the next pause ends.
-
-        Returns None if another copy can only start after a change or after a running copy finishes.
-        """
-        end = self._queue.next_end() if self._may_begin else None
+        """Returns the seconds until the next pause ends, or None if no copy is paused or none may start."""
+        end = self._queue.next_end() if self.settings.enabled else None
         return None if end is None else max(0.01, end - self._now())
 
     # --- one task ---
@@ -299,7 +334,10 @@ class Replicator:
         The copy task may have been changed or removed since it was scheduled.
         """
         try:
-            await self._do(key)
+            with self.pacer.doing(work_of(task.reason)):
+                await self._do(key)
+            if self._tasks.get(key) is task:
+                self._retry_later(key)  # The watch will deliver the change. Until then, the copy must not start again.
         except CopyStalled as stalled:
             self._retry_later(key)
             self._count(task, "stalled")
@@ -346,7 +384,7 @@ class Replicator:
                 if (problem := self._unconfirmed(task.task)) and self._may_wait(ledger.record, task.task):
                     raise MustWait(problem)
                 ledger = await self._claim(ledger, task)
-            await self._copying_task(ledger, task.task).run()
+            await self._copy(ledger, task.task)
             await self._check_reachable(ledger.record, task.task)
         except MustWait:
             if copies.is_claim_of(ledger.record, task.task):
@@ -439,39 +477,54 @@ class Replicator:
             )
         return ensemble.loses_rack(record, task.replica_slot, task.target, racks)
 
-    def _copying_task(self, ledger: StoredLedger, task: CopyTask) -> CopyingTask:
+    async def _copy(self, ledger: StoredLedger, task: CopyTask) -> None:
         key = (task.ledger_id, task.replica_slot)
+        total_bytes, share_left = max(1, self._expected[key]), 1.0
 
         async def pace(entries: int, size_bytes: int) -> None:
-            self._throttle_of(task).spend(size_bytes, self._now())
+            nonlocal share_left
+            share = min(share_left, size_bytes / total_bytes)
+            share_left -= share
             self._metrics.copied_entries.labels(self._bookie_id, task.reason.name.lower()).inc(entries)
             self._metrics.copied_bytes.labels(self._bookie_id, task.reason.name.lower()).inc(size_bytes)
             self._expected[key] = max(0, self._expected.get(key, 0) - size_bytes)
-            await self._wait_for_rate(task)
+            await self._pay(self._tasks.get(key, task), size_bytes, share)
             current = self._tasks.get(key, task)
             if self._expected[key] and self._room_for(current) <= 0 and self._may_wait(ledger.record, current):
                 raise MustWait(NO_SPACE)
 
         def rate() -> float:
-            return self._throttle_of(task).bytes_per_s
+            rates = self._rates(self._tasks.get(key, task))
+            return min(rates.adaptive, rates.ceiling)
 
         def is_needed() -> bool:
             current = self._tasks.get(key)
             return current is not None and current.target == self._bookie_id
 
-        return CopyingTask(ledger.record, task, self._target, self._bookies, self._writer, rate, pace, is_needed)
+        await CopyingTask(ledger.record, task, self._target, self._bookies, self._writer, rate, pace, is_needed).run()
+        if share_left > 0:
+            await self._pay(task, 0, share_left)
 
-    async def _wait_for_rate(self, task: CopyTask) -> None:
-        pause_s = self._throttle_of(task).wait_s(self._now())
-        while pause_s > 0:
-            await asyncio.sleep(min(pause_s, RATE_CHECK_S))
-            pause_s = self._throttle_of(task).wait_s(self._now())
+    async def _pay(self, task: CopyTask, size_bytes: int, share: float) -> None:
+        """Charges the bytes, which are this share of the task's copy, and waits until more may be copied."""
+        work = work_of(task.reason)
+        if (ceiling := self._ceiling_of(task)) is not None:
+            ceiling.spend(size_bytes, self._now())
+        self.pacer.count(work, size_bytes, share)
+        floor = self._operation_rates.floor(task.operation)
+        await self.pacer.pay(work, size_bytes + share * COPY_COST, floor, partial(self._ceiling_of, task))
 
-    def _throttle_of(self, task: CopyTask) -> Throttle:
-        """Returns the throttle of the task's operation, or the repair throttle if the task belongs to no operation."""
-        current = self._tasks.get((task.ledger_id, task.replica_slot), task)
-        own = self._operation_rates.throttle(current.operation, self._moves.values(), self._now())
-        return self._throttle if own is None else own
+    def _rates(self, task: CopyTask) -> Rates:
+        adaptive = self.pacer.rate(work_of(task.reason), self._operation_rates.floor(task.operation))
+        ceiling = self._ceiling_of(task)
+        return Rates(adaptive, UNLIMITED_RATE if ceiling is None else ceiling.bytes_per_s, self.pacer.measured_rate())
+
+    def _ceiling_of(self, task: CopyTask) -> Throttle | None:
+        """Returns the throttle for the limit of the task's operation, or of repair if it belongs to no operation."""
+        operation = self._tasks.get((task.ledger_id, task.replica_slot), task).operation
+        if operation in self._operation_rates:
+            return self._operation_rates.throttle(operation, self._now())
+        return self.repair_throttle()
 
     async def _claim(self, ledger: StoredLedger, task: StoredTask) -> StoredLedger:
         """Claims the copy and returns the ledger with the claim.
@@ -483,12 +536,13 @@ class Replicator:
         if not copies.can_claim(ledger.record, task.task):
             assert ledger.record.copy is not None
             raise CopyStalled(f"another copy of this ledger is in progress (target=`{ledger.record.copy.target}`)")
-        mark = self._rng.randbytes(MARK_BYTES)
-        txn = copies.claim(self._keyspace, ledger, task, mark, self._now_us())
+        mark, now_us = self._rng.randbytes(MARK_BYTES), self._now_us()
+        txn = copies.claim(self._keyspace, ledger, task, mark, now_us)
         try:
             result = await self._store.txn(txn.compares, txn.operations)
             if not result.succeeded:
                 raise TaskChanged("the copy task or its ledger changed before this bookie could claim the task")
+            return StoredLedger(copies.claimed(ledger.record, task.task, mark, now_us), result.revision)
         except MetadataUnavailable:
             log.info(
                 "the outcome of a copy claim is unknown: reading the record again",

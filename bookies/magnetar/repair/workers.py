@@ -14,6 +14,7 @@ from functools import partial
 import structlog
 from prometheus_client import CollectorRegistry
 
+from magnetar.ledger.pacing.pacer import Pacer
 from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
 from magnetar.metadata.model.keyspace import Keyspace
@@ -26,7 +27,7 @@ from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.reachability import Reachability
 from magnetar.repair.rebalance.operations_task import OperationsTask
 from magnetar.repair.replicator import Replicator
-from magnetar.repair.scrub import Scrubber
+from magnetar.repair.scrub import Scrubber, StoredPosition
 from magnetar.repair.space import UNLIMITED
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.runtime.supervisor import Supervisor
@@ -44,6 +45,8 @@ class RepairWorkers:
         priority: Makes copies give way to this bookie's live traffic.
         lifetimes: The lifetimes of segments. Without them, this bookie does not balance automatically.
         reachability: Knows which brokers reach this bookie. None if brokers send no probes.
+        pacer: Decides how fast copies and the scrub run.
+        scrub_position: Keeps the scrub's position across restarts.
     """
 
     def __init__(
@@ -64,6 +67,8 @@ class RepairWorkers:
         lifetimes: Lifetimes | None = None,
         now_us: Callable[[], int] = wall_clock_us,
         reachability: Reachability | None = None,
+        pacer: Pacer | None = None,
+        scrub_position: StoredPosition | None = None,
     ) -> None:
         self._bookies = bookies
         self._last_seen: dict[str, BookieRegistration] = {}
@@ -82,6 +87,7 @@ class RepairWorkers:
             room=room,
             priority=priority,
             reachability=reachability,
+            pacer=pacer,
         )
         self.scrubber = Scrubber(
             bookie_id,
@@ -92,6 +98,7 @@ class RepairWorkers:
             metrics,
             unknown_below=unknown_below,
             note_gaps=note_gaps,
+            stored=scrub_position,
             now_us=now_us,
         )
         self.displaced_copies = DisplacedCopies(

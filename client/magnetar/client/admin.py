@@ -84,6 +84,7 @@ from magnetar.client._core.epochs import take_next_epoch
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import checked_filter, checked_name, checked_namespace, full_topic
 from magnetar.client._core.text_forms import Duration, seconds_of
+from magnetar.client._core.throttles import AUTO, BOOKIE_THROTTLE_DEFAULT, Throttle, check_lifted, rate_of
 from magnetar.client._schema.registry import Schemas
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
@@ -969,7 +970,7 @@ class Cluster(PolicyCalls):
         *,
         enabled: bool | None = None,
         delay: float | None = None,
-        throttle: int | None = None,
+        throttle: Throttle | None = None,
         forget_unknown: bool = False,
         keep_deleted: Duration | None = None,
         dry_run: bool = False,
@@ -979,17 +980,22 @@ class Cluster(PolicyCalls):
         Args:
             enabled: If false, no new copies are started.
             delay: Seconds to wait before a single lost bookie is replaced.
-            throttle: The copy rate limit of each bookie, in bytes per second.
+            throttle: The copy rate limit of each bookie, in bytes per second. "auto" lifts the limit, so that bookies
+                copy as fast as their clients permit.
             forget_unknown: Applies after the metadata was restored from a backup. If true, bookies delete the ledgers
                 that the restored metadata does not list.
             keep_deleted: How long all bookies keep deleted data, which a restore from a metadata backup may need.
             dry_run: If true, nothing is changed.
 
         Raises:
-            MagnetarError: The broker is too old to support `forget_unknown` or `keep_deleted`.
+            MagnetarError: The broker is too old to support `forget_unknown`, `keep_deleted` or "auto".
         """
         request = repair_pb2.ConfigureRepairRequest(
-            delay_s=delay, bytes_per_s=throttle, forget_unknown=forget_unknown, dry_run=dry_run
+            delay_s=delay,
+            bytes_per_s=rate_of(throttle, BOOKIE_THROTTLE_DEFAULT),
+            adaptive=throttle == AUTO,
+            forget_unknown=forget_unknown,
+            dry_run=dry_run,
         )
         if enabled is not None:
             request.enabled = enabled
@@ -1000,6 +1006,7 @@ class Cluster(PolicyCalls):
             raise MagnetarError("the broker is too old to support keep_deleted: upgrade all brokers first")
         if forget_unknown and not response.forgets_unknown:
             raise MagnetarError("the broker is too old to support forget_unknown: upgrade all brokers first")
+        check_lifted(throttle, response.settings.adaptive)
         return repair_status(response)
 
     async def undo_window(

@@ -26,17 +26,17 @@ from magnetar.v1 import common_pb2 as magnetar_dot_v1_dot_common__pb2
 from magnetar.v1 import metadata_pb2 as magnetar_dot_v1_dot_metadata__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18magnetar/v1/bookie.proto\x12\x0bmagnetar.v1\x1a\x18magnetar/v1/common.proto\x1a\x1amagnetar/v1/metadata.proto\"\xc2\x01\n\x11\x41\x64\x64\x45ntriesRequest\x12!\n\x05hello\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Hello\x12\x12\n\nrequest_id\x18\x02 \x01(\x04\x12\x12\n\nledger_ids\x18\x03 \x03(\x04\x12\x0e\n\x06\x65pochs\x18\x04 \x03(\x04\x12\x0e\n\x06tokens\x18\x05 \x03(\x0c\x12\x10\n\x08recovery\x18\x06 \x03(\x08\x12\x0e\n\x06\x63ounts\x18\x07 \x03(\r\x12\x0f\n\x07\x65ntries\x18\x08 \x03(\x0c\x12\x0f\n\x07reserve\x18\t \x03(\x08\"\x98\x01\n\x12\x41\x64\x64\x45ntriesResponse\x12&\n\x05hello\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.HelloReply\x12\'\n\x07results\x18\x02 \x03(\x0b\x32\x16.magnetar.v1.AddResult\x12!\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x12.magnetar.v1.Error\x12\x0e\n\x06stored\x18\x04 \x03(\x04\"X\n\tAddResult\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12&\n\x06status\x18\x02 \x01(\x0e\x32\x16.magnetar.v1.AddStatus\x12\x0f\n\x07message\x18\x03 \x01(\t\"_\n\x12ReadEntriesRequest\x12!\n\x05hello\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Hello\x12&\n\x06groups\x18\x02 \x03(\x0b\x32\x16.magnetar.v1.ReadGroup\"\xb1\x01\n\tReadGroup\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x11\n\tledger_id\x18\x02 \x01(\x04\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\r\n\x05token\x18\x04 \x01(\x0c\x12\r\n\x05\x66\x65nce\x18\x05 \x01(\x08\x12\x13\n\x0b\x66irst_entry\x18\x06 \x01(\x04\x12\x12\n\nlast_entry\x18\x07 \x01(\x04\x12\x11\n\tmax_bytes\x18\x08 \x01(\r\x12\x14\n\x0cheaders_only\x18\t \x01(\x08\"\x8a\x01\n\x13ReadEntriesResponse\x12&\n\x05hello\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.HelloReply\x12(\n\x07results\x18\x02 \x03(\x0b\x32\x17.magnetar.v1.ReadResult\x12!\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x12.magnetar.v1.Error\"o\n\nReadResult\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12+\n\x08outcomes\x18\x02 \x03(\x0e\x32\x19.magnetar.v1.EntryOutcome\x12\x0f\n\x07\x65ntries\x18\x03 \x03(\x0c\x12\x0f\n\x07message\x18\x04 \x01(\t\"[\n\x0eReadLacRequest\x12!\n\x05hello\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Hello\x12&\n\x07queries\x18\x02 \x03(\x0b\x32\x15.magnetar.v1.LacQuery\"\x9b\x01\n\x08LacQuery\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x11\n\tledger_id\x18\x02 \x01(\x04\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\r\n\x05token\x18\x04 \x01(\x0c\x12\r\n\x05\x66\x65nce\x18\x05 \x01(\x08\x12\x10\n\x07session\x18\xe6\x01 \x01(\x04\x12\x10\n\x07suspect\x18\xe7\x01 \x01(\x04\x12\x17\n\x0eneeds_revision\x18\xfc\x02 \x01(\x04\"\x85\x01\n\x0fReadLacResponse\x12&\n\x05hello\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.HelloReply\x12\'\n\x07results\x18\x02 \x03(\x0b\x32\x16.magnetar.v1.LacResult\x12!\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x12.magnetar.v1.Error\"\xf5\x01\n\tLacResult\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12*\n\x07outcome\x18\x02 \x01(\x0e\x32\x19.magnetar.v1.EntryOutcome\x12\x0b\n\x03lac\x18\x03 \x01(\x12\x12\x12\n\nlast_entry\x18\x04 \x01(\x12\x12\x0e\n\x06\x66\x65nced\x18\x05 \x01(\x08\x12\r\n\x05\x65poch\x18\x06 \x01(\x04\x12\x0f\n\x07message\x18\x07 \x01(\t\x12\x0f\n\x07time_us\x18\x08 \x01(\x04\x12\x13\n\nsilence_ms\x18\xe6\x01 \x01(\x04\x12\x17\n\x0eslow_commit_ms\x18\xf0\x01 \x01(\x04\x12\x18\n\x0f\x63opied_revision\x18\xfc\x02 \x01(\x04\"\x14\n\x12ListLedgersRequest\"A\n\x13ListLedgersResponse\x12*\n\x07ledgers\x18\x01 \x03(\x0b\x32\x19.magnetar.v1.StoredLedger\"O\n\x0cStoredLedger\x12\x11\n\tledger_id\x18\x01 \x01(\x04\x12\x0e\n\x06\x66\x65nced\x18\x02 \x01(\x08\x12\r\n\x05limbo\x18\x03 \x01(\x08\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\"\x0f\n\rStatusRequest\"\xcc\x01\n\x0eStatusResponse\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\'\n\x05state\x18\x02 \x01(\x0e\x32\x18.magnetar.v1.BookieState\x12\x17\n\x0f\x64isk_free_bytes\x18\x03 \x01(\x04\x12\x18\n\x10\x64isk_total_bytes\x18\x04 \x01(\x04\x12\x14\n\x0cstored_bytes\x18\x05 \x01(\x04\x12\x15\n\rgarbage_bytes\x18\x06 \x01(\x04\x12\x0f\n\x07ledgers\x18\x07 \x01(\x04\x12\r\n\x05limbo\x18\x08 \x01(\x08\"\xdc\x02\n\nCopyHeader\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\t\x12\x12\n\nrestore_id\x18\x03 \x01(\t\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x0f\n\x07time_us\x18\x05 \x01(\x03\x12\x17\n\x0fhistory_from_us\x18\x06 \x01(\x03\x12\"\n\x04gaps\x18\x07 \x03(\x0b\x32\x14.magnetar.v1.CopyGap\x12\x0e\n\x06\x66rozen\x18\x08 \x01(\x08\x12\x1b\n\x13\x66ollowed_restore_id\x18\t \x01(\t\x12\x12\n\nwritten_us\x18\n \x01(\x03\x12\x15\n\rlast_revision\x18\x0b \x01(\x04\x12\x13\n\x0blast_digest\x18\x0c \x01(\r\x12\x16\n\x0eversions_ended\x18\r \x01(\x04\x12\x18\n\x10versions_dropped\x18\x0e \x01(\x04\x12\x15\n\rhistory_bytes\x18\x0f \x01(\x04\",\n\x07\x43opyGap\x12\x0f\n\x07\x66rom_us\x18\x01 \x01(\x03\x12\x10\n\x08until_us\x18\x02 \x01(\x03\"\x15\n\x13\x44\x65scribeCopyRequest\"?\n\x14\x44\x65scribeCopyResponse\x12\'\n\x06status\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.CopyStatus\"#\n\x11\x46reezeCopyRequest\x12\x0e\n\x06\x66rozen\x18\x01 \x01(\x08\"=\n\x12\x46reezeCopyResponse\x12\'\n\x06status\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.CopyStatus\"\xb0\x01\n\nCopyStatus\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\'\n\x06header\x18\x02 \x01(\x0b\x32\x17.magnetar.v1.CopyHeader\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12\x15\n\rfollows_store\x18\x04 \x01(\x08\x12\x12\n\ngeneration\x18\x05 \x01(\x04\x12*\n\x07\x62ookies\x18\x06 \x03(\x0b\x32\x19.magnetar.v1.CopiedBookie\"_\n\x0c\x43opiedBookie\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x18\n\x10internal_address\x18\x03 \x01(\t\x12\x11\n\twatermark\x18\x04 \x01(\x04\"X\n\x0fReadCopyRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\r\n\x05\x61t_us\x18\x02 \x01(\x03\x12\x14\n\x0c\x61ll_versions\x18\x03 \x01(\x08\x12\x10\n\x08position\x18\x04 \x01(\x0c\"\x8b\x01\n\x10ReadCopyResponse\x12*\n\x08versions\x18\x01 \x03(\x0b\x32\x18.magnetar.v1.CopyVersion\x12\x10\n\x08position\x18\x02 \x01(\x0c\x12\x10\n\x08\x61s_of_us\x18\x03 \x01(\x03\x12\'\n\x06header\x18\x04 \x01(\x0b\x32\x17.magnetar.v1.CopyHeader\"^\n\x0b\x43opyVersion\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0f\n\x07\x66rom_us\x18\x04 \x01(\x03\x12\x10\n\x08until_us\x18\x05 \x01(\x03*\x9c\x02\n\tAddStatus\x12\x1a\n\x16\x41\x44\x44_STATUS_UNSPECIFIED\x10\x00\x12\x11\n\rADD_STATUS_OK\x10\x01\x12\x15\n\x11\x41\x44\x44_STATUS_FENCED\x10\x02\x12\x1a\n\x16\x41\x44\x44_STATUS_STALE_EPOCH\x10\x03\x12\x18\n\x14\x41\x44\x44_STATUS_READ_ONLY\x10\x04\x12\x16\n\x12\x41\x44\x44_STATUS_REFUSED\x10\x05\x12\x13\n\x0f\x41\x44\x44_STATUS_BUSY\x10\x06\x12\x17\n\x13\x41\x44\x44_STATUS_CONFLICT\x10\x07\x12\x1a\n\x16\x41\x44\x44_STATUS_WRONG_TOKEN\x10\x08\x12\x18\n\x14\x41\x44\x44_STATUS_MALFORMED\x10\t\x12\x17\n\x13\x41\x44\x44_STATUS_IO_ERROR\x10\n*\x80\x01\n\x0c\x45ntryOutcome\x12\x1d\n\x19\x45NTRY_OUTCOME_UNSPECIFIED\x10\x00\x12\x16\n\x12\x45NTRY_OUTCOME_HAVE\x10\x01\x12\x1e\n\x1a\x45NTRY_OUTCOME_PROVABLY_NOT\x10\x02\x12\x19\n\x15\x45NTRY_OUTCOME_UNKNOWN\x10\x03\x32\x99\x03\n\rBookieService\x12Q\n\nAddEntries\x12\x1e.magnetar.v1.AddEntriesRequest\x1a\x1f.magnetar.v1.AddEntriesResponse(\x01\x30\x01\x12T\n\x0bReadEntries\x12\x1f.magnetar.v1.ReadEntriesRequest\x1a .magnetar.v1.ReadEntriesResponse(\x01\x30\x01\x12H\n\x07ReadLac\x12\x1b.magnetar.v1.ReadLacRequest\x1a\x1c.magnetar.v1.ReadLacResponse(\x01\x30\x01\x12R\n\x0bListLedgers\x12\x1f.magnetar.v1.ListLedgersRequest\x1a .magnetar.v1.ListLedgersResponse0\x01\x12\x41\n\x06Status\x12\x1a.magnetar.v1.StatusRequest\x1a\x1b.magnetar.v1.StatusResponse2\x82\x02\n\x13MetadataCopyService\x12S\n\x0c\x44\x65scribeCopy\x12 .magnetar.v1.DescribeCopyRequest\x1a!.magnetar.v1.DescribeCopyResponse\x12G\n\x08ReadCopy\x12\x1c.magnetar.v1.ReadCopyRequest\x1a\x1d.magnetar.v1.ReadCopyResponse\x12M\n\nFreezeCopy\x12\x1e.magnetar.v1.FreezeCopyRequest\x1a\x1f.magnetar.v1.FreezeCopyResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18magnetar/v1/bookie.proto\x12\x0bmagnetar.v1\x1a\x18magnetar/v1/common.proto\x1a\x1amagnetar/v1/metadata.proto\"\xc2\x01\n\x11\x41\x64\x64\x45ntriesRequest\x12!\n\x05hello\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Hello\x12\x12\n\nrequest_id\x18\x02 \x01(\x04\x12\x12\n\nledger_ids\x18\x03 \x03(\x04\x12\x0e\n\x06\x65pochs\x18\x04 \x03(\x04\x12\x0e\n\x06tokens\x18\x05 \x03(\x0c\x12\x10\n\x08recovery\x18\x06 \x03(\x08\x12\x0e\n\x06\x63ounts\x18\x07 \x03(\r\x12\x0f\n\x07\x65ntries\x18\x08 \x03(\x0c\x12\x0f\n\x07reserve\x18\t \x03(\x08\"\x98\x01\n\x12\x41\x64\x64\x45ntriesResponse\x12&\n\x05hello\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.HelloReply\x12\'\n\x07results\x18\x02 \x03(\x0b\x32\x16.magnetar.v1.AddResult\x12!\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x12.magnetar.v1.Error\x12\x0e\n\x06stored\x18\x04 \x03(\x04\"X\n\tAddResult\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12&\n\x06status\x18\x02 \x01(\x0e\x32\x16.magnetar.v1.AddStatus\x12\x0f\n\x07message\x18\x03 \x01(\t\"_\n\x12ReadEntriesRequest\x12!\n\x05hello\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Hello\x12&\n\x06groups\x18\x02 \x03(\x0b\x32\x16.magnetar.v1.ReadGroup\"\xb1\x01\n\tReadGroup\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x11\n\tledger_id\x18\x02 \x01(\x04\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\r\n\x05token\x18\x04 \x01(\x0c\x12\r\n\x05\x66\x65nce\x18\x05 \x01(\x08\x12\x13\n\x0b\x66irst_entry\x18\x06 \x01(\x04\x12\x12\n\nlast_entry\x18\x07 \x01(\x04\x12\x11\n\tmax_bytes\x18\x08 \x01(\r\x12\x14\n\x0cheaders_only\x18\t \x01(\x08\"\x8a\x01\n\x13ReadEntriesResponse\x12&\n\x05hello\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.HelloReply\x12(\n\x07results\x18\x02 \x03(\x0b\x32\x17.magnetar.v1.ReadResult\x12!\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x12.magnetar.v1.Error\"o\n\nReadResult\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12+\n\x08outcomes\x18\x02 \x03(\x0e\x32\x19.magnetar.v1.EntryOutcome\x12\x0f\n\x07\x65ntries\x18\x03 \x03(\x0c\x12\x0f\n\x07message\x18\x04 \x01(\t\"[\n\x0eReadLacRequest\x12!\n\x05hello\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Hello\x12&\n\x07queries\x18\x02 \x03(\x0b\x32\x15.magnetar.v1.LacQuery\"\xc5\x01\n\x08LacQuery\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x11\n\tledger_id\x18\x02 \x01(\x04\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\r\n\x05token\x18\x04 \x01(\x0c\x12\r\n\x05\x66\x65nce\x18\x05 \x01(\x08\x12\x10\n\x07session\x18\xe6\x01 \x01(\x04\x12\x10\n\x07suspect\x18\xe7\x01 \x01(\x04\x12\x17\n\x0eneeds_revision\x18\xfc\x02 \x01(\x04\x12(\n\x05timed\x18\xe9\x02 \x01(\x0b\x32\x18.magnetar.v1.TimedWrites\"+\n\x0bTimedWrites\x12\x0e\n\x06writes\x18\x01 \x01(\x04\x12\x0c\n\x04slow\x18\x02 \x01(\x04\"\x85\x01\n\x0fReadLacResponse\x12&\n\x05hello\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.HelloReply\x12\'\n\x07results\x18\x02 \x03(\x0b\x32\x16.magnetar.v1.LacResult\x12!\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x12.magnetar.v1.Error\"\x9d\x02\n\tLacResult\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12*\n\x07outcome\x18\x02 \x01(\x0e\x32\x19.magnetar.v1.EntryOutcome\x12\x0b\n\x03lac\x18\x03 \x01(\x12\x12\x12\n\nlast_entry\x18\x04 \x01(\x12\x12\x0e\n\x06\x66\x65nced\x18\x05 \x01(\x08\x12\r\n\x05\x65poch\x18\x06 \x01(\x04\x12\x0f\n\x07message\x18\x07 \x01(\t\x12\x0f\n\x07time_us\x18\x08 \x01(\x04\x12\x13\n\nsilence_ms\x18\xe6\x01 \x01(\x04\x12\x17\n\x0eslow_commit_ms\x18\xf0\x01 \x01(\x04\x12\x18\n\x0f\x63opied_revision\x18\xfc\x02 \x01(\x04\x12&\n\x04pace\x18\xe9\x02 \x01(\x0b\x32\x17.magnetar.v1.BookiePace\"\x14\n\x12ListLedgersRequest\"A\n\x13ListLedgersResponse\x12*\n\x07ledgers\x18\x01 \x03(\x0b\x32\x19.magnetar.v1.StoredLedger\"O\n\x0cStoredLedger\x12\x11\n\tledger_id\x18\x01 \x01(\x04\x12\x0e\n\x06\x66\x65nced\x18\x02 \x01(\x08\x12\r\n\x05limbo\x18\x03 \x01(\x08\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\"\x0f\n\rStatusRequest\"\xcc\x01\n\x0eStatusResponse\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\'\n\x05state\x18\x02 \x01(\x0e\x32\x18.magnetar.v1.BookieState\x12\x17\n\x0f\x64isk_free_bytes\x18\x03 \x01(\x04\x12\x18\n\x10\x64isk_total_bytes\x18\x04 \x01(\x04\x12\x14\n\x0cstored_bytes\x18\x05 \x01(\x04\x12\x15\n\rgarbage_bytes\x18\x06 \x01(\x04\x12\x0f\n\x07ledgers\x18\x07 \x01(\x04\x12\r\n\x05limbo\x18\x08 \x01(\x08\"\xdc\x02\n\nCopyHeader\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\t\x12\x12\n\nrestore_id\x18\x03 \x01(\t\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x0f\n\x07time_us\x18\x05 \x01(\x03\x12\x17\n\x0fhistory_from_us\x18\x06 \x01(\x03\x12\"\n\x04gaps\x18\x07 \x03(\x0b\x32\x14.magnetar.v1.CopyGap\x12\x0e\n\x06\x66rozen\x18\x08 \x01(\x08\x12\x1b\n\x13\x66ollowed_restore_id\x18\t \x01(\t\x12\x12\n\nwritten_us\x18\n \x01(\x03\x12\x15\n\rlast_revision\x18\x0b \x01(\x04\x12\x13\n\x0blast_digest\x18\x0c \x01(\r\x12\x16\n\x0eversions_ended\x18\r \x01(\x04\x12\x18\n\x10versions_dropped\x18\x0e \x01(\x04\x12\x15\n\rhistory_bytes\x18\x0f \x01(\x04\",\n\x07\x43opyGap\x12\x0f\n\x07\x66rom_us\x18\x01 \x01(\x03\x12\x10\n\x08until_us\x18\x02 \x01(\x03\"\x15\n\x13\x44\x65scribeCopyRequest\"?\n\x14\x44\x65scribeCopyResponse\x12\'\n\x06status\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.CopyStatus\"#\n\x11\x46reezeCopyRequest\x12\x0e\n\x06\x66rozen\x18\x01 \x01(\x08\"=\n\x12\x46reezeCopyResponse\x12\'\n\x06status\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.CopyStatus\"\xb0\x01\n\nCopyStatus\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\'\n\x06header\x18\x02 \x01(\x0b\x32\x17.magnetar.v1.CopyHeader\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12\x15\n\rfollows_store\x18\x04 \x01(\x08\x12\x12\n\ngeneration\x18\x05 \x01(\x04\x12*\n\x07\x62ookies\x18\x06 \x03(\x0b\x32\x19.magnetar.v1.CopiedBookie\"_\n\x0c\x43opiedBookie\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x18\n\x10internal_address\x18\x03 \x01(\t\x12\x11\n\twatermark\x18\x04 \x01(\x04\"X\n\x0fReadCopyRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\r\n\x05\x61t_us\x18\x02 \x01(\x03\x12\x14\n\x0c\x61ll_versions\x18\x03 \x01(\x08\x12\x10\n\x08position\x18\x04 \x01(\x0c\"\x8b\x01\n\x10ReadCopyResponse\x12*\n\x08versions\x18\x01 \x03(\x0b\x32\x18.magnetar.v1.CopyVersion\x12\x10\n\x08position\x18\x02 \x01(\x0c\x12\x10\n\x08\x61s_of_us\x18\x03 \x01(\x03\x12\'\n\x06header\x18\x04 \x01(\x0b\x32\x17.magnetar.v1.CopyHeader\"^\n\x0b\x43opyVersion\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0f\n\x07\x66rom_us\x18\x04 \x01(\x03\x12\x10\n\x08until_us\x18\x05 \x01(\x03*\x9c\x02\n\tAddStatus\x12\x1a\n\x16\x41\x44\x44_STATUS_UNSPECIFIED\x10\x00\x12\x11\n\rADD_STATUS_OK\x10\x01\x12\x15\n\x11\x41\x44\x44_STATUS_FENCED\x10\x02\x12\x1a\n\x16\x41\x44\x44_STATUS_STALE_EPOCH\x10\x03\x12\x18\n\x14\x41\x44\x44_STATUS_READ_ONLY\x10\x04\x12\x16\n\x12\x41\x44\x44_STATUS_REFUSED\x10\x05\x12\x13\n\x0f\x41\x44\x44_STATUS_BUSY\x10\x06\x12\x17\n\x13\x41\x44\x44_STATUS_CONFLICT\x10\x07\x12\x1a\n\x16\x41\x44\x44_STATUS_WRONG_TOKEN\x10\x08\x12\x18\n\x14\x41\x44\x44_STATUS_MALFORMED\x10\t\x12\x17\n\x13\x41\x44\x44_STATUS_IO_ERROR\x10\n*\x80\x01\n\x0c\x45ntryOutcome\x12\x1d\n\x19\x45NTRY_OUTCOME_UNSPECIFIED\x10\x00\x12\x16\n\x12\x45NTRY_OUTCOME_HAVE\x10\x01\x12\x1e\n\x1a\x45NTRY_OUTCOME_PROVABLY_NOT\x10\x02\x12\x19\n\x15\x45NTRY_OUTCOME_UNKNOWN\x10\x03\x32\x99\x03\n\rBookieService\x12Q\n\nAddEntries\x12\x1e.magnetar.v1.AddEntriesRequest\x1a\x1f.magnetar.v1.AddEntriesResponse(\x01\x30\x01\x12T\n\x0bReadEntries\x12\x1f.magnetar.v1.ReadEntriesRequest\x1a .magnetar.v1.ReadEntriesResponse(\x01\x30\x01\x12H\n\x07ReadLac\x12\x1b.magnetar.v1.ReadLacRequest\x1a\x1c.magnetar.v1.ReadLacResponse(\x01\x30\x01\x12R\n\x0bListLedgers\x12\x1f.magnetar.v1.ListLedgersRequest\x1a .magnetar.v1.ListLedgersResponse0\x01\x12\x41\n\x06Status\x12\x1a.magnetar.v1.StatusRequest\x1a\x1b.magnetar.v1.StatusResponse2\x82\x02\n\x13MetadataCopyService\x12S\n\x0c\x44\x65scribeCopy\x12 .magnetar.v1.DescribeCopyRequest\x1a!.magnetar.v1.DescribeCopyResponse\x12G\n\x08ReadCopy\x12\x1c.magnetar.v1.ReadCopyRequest\x1a\x1d.magnetar.v1.ReadCopyResponse\x12M\n\nFreezeCopy\x12\x1e.magnetar.v1.FreezeCopyRequest\x1a\x1f.magnetar.v1.FreezeCopyResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'magnetar.v1.bookie_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ADDSTATUS']._serialized_start=3287
-  _globals['_ADDSTATUS']._serialized_end=3571
-  _globals['_ENTRYOUTCOME']._serialized_start=3574
-  _globals['_ENTRYOUTCOME']._serialized_end=3702
+  _globals['_ADDSTATUS']._serialized_start=3414
+  _globals['_ADDSTATUS']._serialized_end=3698
+  _globals['_ENTRYOUTCOME']._serialized_start=3701
+  _globals['_ENTRYOUTCOME']._serialized_end=3829
   _globals['_ADDENTRIESREQUEST']._serialized_start=96
   _globals['_ADDENTRIESREQUEST']._serialized_end=290
   _globals['_ADDENTRIESRESPONSE']._serialized_start=293
@@ -54,45 +54,47 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_READLACREQUEST']._serialized_start=1068
   _globals['_READLACREQUEST']._serialized_end=1159
   _globals['_LACQUERY']._serialized_start=1162
-  _globals['_LACQUERY']._serialized_end=1317
-  _globals['_READLACRESPONSE']._serialized_start=1320
-  _globals['_READLACRESPONSE']._serialized_end=1453
-  _globals['_LACRESULT']._serialized_start=1456
-  _globals['_LACRESULT']._serialized_end=1701
-  _globals['_LISTLEDGERSREQUEST']._serialized_start=1703
-  _globals['_LISTLEDGERSREQUEST']._serialized_end=1723
-  _globals['_LISTLEDGERSRESPONSE']._serialized_start=1725
-  _globals['_LISTLEDGERSRESPONSE']._serialized_end=1790
-  _globals['_STOREDLEDGER']._serialized_start=1792
-  _globals['_STOREDLEDGER']._serialized_end=1871
-  _globals['_STATUSREQUEST']._serialized_start=1873
-  _globals['_STATUSREQUEST']._serialized_end=1888
-  _globals['_STATUSRESPONSE']._serialized_start=1891
-  _globals['_STATUSRESPONSE']._serialized_end=2095
-  _globals['_COPYHEADER']._serialized_start=2098
-  _globals['_COPYHEADER']._serialized_end=2446
-  _globals['_COPYGAP']._serialized_start=2448
-  _globals['_COPYGAP']._serialized_end=2492
-  _globals['_DESCRIBECOPYREQUEST']._serialized_start=2494
-  _globals['_DESCRIBECOPYREQUEST']._serialized_end=2515
-  _globals['_DESCRIBECOPYRESPONSE']._serialized_start=2517
-  _globals['_DESCRIBECOPYRESPONSE']._serialized_end=2580
-  _globals['_FREEZECOPYREQUEST']._serialized_start=2582
-  _globals['_FREEZECOPYREQUEST']._serialized_end=2617
-  _globals['_FREEZECOPYRESPONSE']._serialized_start=2619
-  _globals['_FREEZECOPYRESPONSE']._serialized_end=2680
-  _globals['_COPYSTATUS']._serialized_start=2683
-  _globals['_COPYSTATUS']._serialized_end=2859
-  _globals['_COPIEDBOOKIE']._serialized_start=2861
-  _globals['_COPIEDBOOKIE']._serialized_end=2956
-  _globals['_READCOPYREQUEST']._serialized_start=2958
-  _globals['_READCOPYREQUEST']._serialized_end=3046
-  _globals['_READCOPYRESPONSE']._serialized_start=3049
-  _globals['_READCOPYRESPONSE']._serialized_end=3188
-  _globals['_COPYVERSION']._serialized_start=3190
-  _globals['_COPYVERSION']._serialized_end=3284
-  _globals['_BOOKIESERVICE']._serialized_start=3705
-  _globals['_BOOKIESERVICE']._serialized_end=4114
-  _globals['_METADATACOPYSERVICE']._serialized_start=4117
-  _globals['_METADATACOPYSERVICE']._serialized_end=4375
+  _globals['_LACQUERY']._serialized_end=1359
+  _globals['_TIMEDWRITES']._serialized_start=1361
+  _globals['_TIMEDWRITES']._serialized_end=1404
+  _globals['_READLACRESPONSE']._serialized_start=1407
+  _globals['_READLACRESPONSE']._serialized_end=1540
+  _globals['_LACRESULT']._serialized_start=1543
+  _globals['_LACRESULT']._serialized_end=1828
+  _globals['_LISTLEDGERSREQUEST']._serialized_start=1830
+  _globals['_LISTLEDGERSREQUEST']._serialized_end=1850
+  _globals['_LISTLEDGERSRESPONSE']._serialized_start=1852
+  _globals['_LISTLEDGERSRESPONSE']._serialized_end=1917
+  _globals['_STOREDLEDGER']._serialized_start=1919
+  _globals['_STOREDLEDGER']._serialized_end=1998
+  _globals['_STATUSREQUEST']._serialized_start=2000
+  _globals['_STATUSREQUEST']._serialized_end=2015
+  _globals['_STATUSRESPONSE']._serialized_start=2018
+  _globals['_STATUSRESPONSE']._serialized_end=2222
+  _globals['_COPYHEADER']._serialized_start=2225
+  _globals['_COPYHEADER']._serialized_end=2573
+  _globals['_COPYGAP']._serialized_start=2575
+  _globals['_COPYGAP']._serialized_end=2619
+  _globals['_DESCRIBECOPYREQUEST']._serialized_start=2621
+  _globals['_DESCRIBECOPYREQUEST']._serialized_end=2642
+  _globals['_DESCRIBECOPYRESPONSE']._serialized_start=2644
+  _globals['_DESCRIBECOPYRESPONSE']._serialized_end=2707
+  _globals['_FREEZECOPYREQUEST']._serialized_start=2709
+  _globals['_FREEZECOPYREQUEST']._serialized_end=2744
+  _globals['_FREEZECOPYRESPONSE']._serialized_start=2746
+  _globals['_FREEZECOPYRESPONSE']._serialized_end=2807
+  _globals['_COPYSTATUS']._serialized_start=2810
+  _globals['_COPYSTATUS']._serialized_end=2986
+  _globals['_COPIEDBOOKIE']._serialized_start=2988
+  _globals['_COPIEDBOOKIE']._serialized_end=3083
+  _globals['_READCOPYREQUEST']._serialized_start=3085
+  _globals['_READCOPYREQUEST']._serialized_end=3173
+  _globals['_READCOPYRESPONSE']._serialized_start=3176
+  _globals['_READCOPYRESPONSE']._serialized_end=3315
+  _globals['_COPYVERSION']._serialized_start=3317
+  _globals['_COPYVERSION']._serialized_end=3411
+  _globals['_BOOKIESERVICE']._serialized_start=3832
+  _globals['_BOOKIESERVICE']._serialized_end=4241
+  _globals['_METADATACOPYSERVICE']._serialized_start=4244
+  _globals['_METADATACOPYSERVICE']._serialized_end=4502
 # @@protoc_insertion_point(module_scope)

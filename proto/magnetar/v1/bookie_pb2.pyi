@@ -150,7 +150,7 @@ class ReadLacRequest(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., queries: _Optional[_Iterable[_Union[LacQuery, _Mapping]]] = ...) -> None: ...
 
 class LacQuery(_message.Message):
-    __slots__ = ("request_id", "ledger_id", "epoch", "token", "fence", "session", "suspect", "needs_revision")
+    __slots__ = ("request_id", "ledger_id", "epoch", "token", "fence", "session", "suspect", "needs_revision", "timed")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     LEDGER_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -159,6 +159,7 @@ class LacQuery(_message.Message):
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SUSPECT_FIELD_NUMBER: _ClassVar[int]
     NEEDS_REVISION_FIELD_NUMBER: _ClassVar[int]
+    TIMED_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     ledger_id: int
     epoch: int
@@ -167,7 +168,16 @@ class LacQuery(_message.Message):
     session: int
     suspect: int
     needs_revision: int
-    def __init__(self, request_id: _Optional[int] = ..., ledger_id: _Optional[int] = ..., epoch: _Optional[int] = ..., token: _Optional[bytes] = ..., fence: bool = ..., session: _Optional[int] = ..., suspect: _Optional[int] = ..., needs_revision: _Optional[int] = ...) -> None: ...
+    timed: TimedWrites
+    def __init__(self, request_id: _Optional[int] = ..., ledger_id: _Optional[int] = ..., epoch: _Optional[int] = ..., token: _Optional[bytes] = ..., fence: bool = ..., session: _Optional[int] = ..., suspect: _Optional[int] = ..., needs_revision: _Optional[int] = ..., timed: _Optional[_Union[TimedWrites, _Mapping]] = ...) -> None: ...
+
+class TimedWrites(_message.Message):
+    __slots__ = ("writes", "slow")
+    WRITES_FIELD_NUMBER: _ClassVar[int]
+    SLOW_FIELD_NUMBER: _ClassVar[int]
+    writes: int
+    slow: int
+    def __init__(self, writes: _Optional[int] = ..., slow: _Optional[int] = ...) -> None: ...
 
 class ReadLacResponse(_message.Message):
     __slots__ = ("hello", "results", "error")
@@ -180,7 +190,7 @@ class ReadLacResponse(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., results: _Optional[_Iterable[_Union[LacResult, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class LacResult(_message.Message):
-    __slots__ = ("request_id", "outcome", "lac", "last_entry", "fenced", "epoch", "message", "time_us", "silence_ms", "slow_commit_ms", "copied_revision")
+    __slots__ = ("request_id", "outcome", "lac", "last_entry", "fenced", "epoch", "message", "time_us", "silence_ms", "slow_commit_ms", "copied_revision", "pace")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     LAC_FIELD_NUMBER: _ClassVar[int]
@@ -192,6 +202,7 @@ class LacResult(_message.Message):
     SILENCE_MS_FIELD_NUMBER: _ClassVar[int]
     SLOW_COMMIT_MS_FIELD_NUMBER: _ClassVar[int]
     COPIED_REVISION_FIELD_NUMBER: _ClassVar[int]
+    PACE_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     outcome: EntryOutcome
     lac: int
@@ -203,7 +214,8 @@ class LacResult(_message.Message):
     silence_ms: int
     slow_commit_ms: int
     copied_revision: int
-    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[EntryOutcome, str]] = ..., lac: _Optional[int] = ..., last_entry: _Optional[int] = ..., fenced: bool = ..., epoch: _Optional[int] = ..., message: _Optional[str] = ..., time_us: _Optional[int] = ..., silence_ms: _Optional[int] = ..., slow_commit_ms: _Optional[int] = ..., copied_revision: _Optional[int] = ...) -> None: ...
+    pace: _metadata_pb2.BookiePace
+    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[EntryOutcome, str]] = ..., lac: _Optional[int] = ..., last_entry: _Optional[int] = ..., fenced: bool = ..., epoch: _Optional[int] = ..., message: _Optional[str] = ..., time_us: _Optional[int] = ..., silence_ms: _Optional[int] = ..., slow_commit_ms: _Optional[int] = ..., copied_revision: _Optional[int] = ..., pace: _Optional[_Union[_metadata_pb2.BookiePace, _Mapping]] = ...) -> None: ...
 
 class ListLedgersRequest(_message.Message):
     __slots__ = ()

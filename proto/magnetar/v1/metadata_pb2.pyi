@@ -426,7 +426,7 @@ class CopyClaim(_message.Message):
     def __init__(self, target: _Optional[str] = ..., replaces: _Optional[str] = ..., mark: _Optional[bytes] = ..., since_us: _Optional[int] = ...) -> None: ...
 
 class CopyTask(_message.Message):
-    __slots__ = ("ledger_id", "place", "target", "reason", "operation", "first_entry", "last_entry", "created_us", "problem")
+    __slots__ = ("ledger_id", "place", "target", "reason", "operation", "first_entry", "last_entry", "created_us", "problem", "size_bytes")
     LEDGER_ID_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
@@ -436,6 +436,7 @@ class CopyTask(_message.Message):
     LAST_ENTRY_FIELD_NUMBER: _ClassVar[int]
     CREATED_US_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     ledger_id: int
     place: str
     target: str
@@ -445,7 +446,8 @@ class CopyTask(_message.Message):
     last_entry: int
     created_us: int
     problem: str
-    def __init__(self, ledger_id: _Optional[int] = ..., place: _Optional[str] = ..., target: _Optional[str] = ..., reason: _Optional[_Union[CopyReason, str]] = ..., operation: _Optional[str] = ..., first_entry: _Optional[int] = ..., last_entry: _Optional[int] = ..., created_us: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
+    size_bytes: int
+    def __init__(self, ledger_id: _Optional[int] = ..., place: _Optional[str] = ..., target: _Optional[str] = ..., reason: _Optional[_Union[CopyReason, str]] = ..., operation: _Optional[str] = ..., first_entry: _Optional[int] = ..., last_entry: _Optional[int] = ..., created_us: _Optional[int] = ..., problem: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class Drain(_message.Message):
     __slots__ = ("bookie_id", "since_us", "operation")
@@ -472,7 +474,7 @@ class Loss(_message.Message):
     def __init__(self, bookie_id: _Optional[str] = ..., since_us: _Optional[int] = ..., given_up: bool = ..., address: _Optional[str] = ..., rack: _Optional[str] = ...) -> None: ...
 
 class RepairSettings(_message.Message):
-    __slots__ = ("enabled", "delay_s", "bytes_per_s", "maintenance_until_us", "keep_deleted_s")
+    __slots__ = ("enabled", "delay_s", "bytes_per_s", "maintenance_until_us", "keep_deleted_s", "adaptive")
     class MaintenanceUntilUsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -485,15 +487,33 @@ class RepairSettings(_message.Message):
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     MAINTENANCE_UNTIL_US_FIELD_NUMBER: _ClassVar[int]
     KEEP_DELETED_S_FIELD_NUMBER: _ClassVar[int]
+    ADAPTIVE_FIELD_NUMBER: _ClassVar[int]
     enabled: bool
     delay_s: float
     bytes_per_s: int
     maintenance_until_us: _containers.ScalarMap[str, int]
     keep_deleted_s: int
-    def __init__(self, enabled: bool = ..., delay_s: _Optional[float] = ..., bytes_per_s: _Optional[int] = ..., maintenance_until_us: _Optional[_Mapping[str, int]] = ..., keep_deleted_s: _Optional[int] = ...) -> None: ...
+    adaptive: bool
+    def __init__(self, enabled: bool = ..., delay_s: _Optional[float] = ..., bytes_per_s: _Optional[int] = ..., maintenance_until_us: _Optional[_Mapping[str, int]] = ..., keep_deleted_s: _Optional[int] = ..., adaptive: bool = ...) -> None: ...
+
+class BookiePace(_message.Message):
+    __slots__ = ("work", "limit", "bytes_per_s", "copies_per_s", "above_floor", "unchecked")
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    COPIES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    ABOVE_FLOOR_FIELD_NUMBER: _ClassVar[int]
+    UNCHECKED_FIELD_NUMBER: _ClassVar[int]
+    work: str
+    limit: str
+    bytes_per_s: int
+    copies_per_s: float
+    above_floor: bool
+    unchecked: int
+    def __init__(self, work: _Optional[str] = ..., limit: _Optional[str] = ..., bytes_per_s: _Optional[int] = ..., copies_per_s: _Optional[float] = ..., above_floor: bool = ..., unchecked: _Optional[int] = ...) -> None: ...
 
 class Operation(_message.Message):
-    __slots__ = ("operation_id", "goal", "state", "bytes_per_s", "revision", "moves", "size_bytes", "pages", "mark", "rollback_of", "created_us", "updated_us", "ended_us", "moves_done", "bytes_done", "moves_skipped", "bytes_skipped", "rate", "problems", "trigger")
+    __slots__ = ("operation_id", "goal", "state", "bytes_per_s", "revision", "moves", "size_bytes", "pages", "mark", "rollback_of", "created_us", "updated_us", "ended_us", "moves_done", "bytes_done", "moves_skipped", "bytes_skipped", "rate", "problems", "trigger", "adaptive")
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     GOAL_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -514,6 +534,7 @@ class Operation(_message.Message):
     RATE_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     TRIGGER_FIELD_NUMBER: _ClassVar[int]
+    ADAPTIVE_FIELD_NUMBER: _ClassVar[int]
     operation_id: str
     goal: Goal
     state: OperationState
@@ -534,7 +555,8 @@ class Operation(_message.Message):
     rate: int
     problems: _containers.RepeatedScalarFieldContainer[str]
     trigger: str
-    def __init__(self, operation_id: _Optional[str] = ..., goal: _Optional[_Union[Goal, str]] = ..., state: _Optional[_Union[OperationState, str]] = ..., bytes_per_s: _Optional[int] = ..., revision: _Optional[int] = ..., moves: _Optional[int] = ..., size_bytes: _Optional[int] = ..., pages: _Optional[int] = ..., mark: _Optional[bytes] = ..., rollback_of: _Optional[str] = ..., created_us: _Optional[int] = ..., updated_us: _Optional[int] = ..., ended_us: _Optional[int] = ..., moves_done: _Optional[int] = ..., bytes_done: _Optional[int] = ..., moves_skipped: _Optional[int] = ..., bytes_skipped: _Optional[int] = ..., rate: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., trigger: _Optional[str] = ...) -> None: ...
+    adaptive: bool
+    def __init__(self, operation_id: _Optional[str] = ..., goal: _Optional[_Union[Goal, str]] = ..., state: _Optional[_Union[OperationState, str]] = ..., bytes_per_s: _Optional[int] = ..., revision: _Optional[int] = ..., moves: _Optional[int] = ..., size_bytes: _Optional[int] = ..., pages: _Optional[int] = ..., mark: _Optional[bytes] = ..., rollback_of: _Optional[str] = ..., created_us: _Optional[int] = ..., updated_us: _Optional[int] = ..., ended_us: _Optional[int] = ..., moves_done: _Optional[int] = ..., bytes_done: _Optional[int] = ..., moves_skipped: _Optional[int] = ..., bytes_skipped: _Optional[int] = ..., rate: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., trigger: _Optional[str] = ..., adaptive: bool = ...) -> None: ...
 
 class MovePage(_message.Message):
     __slots__ = ("bookies", "moves")

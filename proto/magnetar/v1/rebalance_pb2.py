@@ -25,15 +25,15 @@ _sym_db = _symbol_database.Default()
 from magnetar.v1 import metadata_pb2 as magnetar_dot_v1_dot_metadata__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bmagnetar/v1/rebalance.proto\x12\x0bmagnetar.v1\x1a\x1amagnetar/v1/metadata.proto\"\xad\x01\n\rRebalanceMove\x12\x11\n\tledger_id\x18\x01 \x01(\x04\x12\x0e\n\x06source\x18\x02 \x01(\t\x12\x0e\n\x06target\x18\x03 \x01(\t\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12%\n\x05state\x18\x05 \x01(\x0e\x32\x16.magnetar.v1.MoveState\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x10\n\x08shard_id\x18\x07 \x01(\x04\x12\x0c\n\x04load\x18\x08 \x01(\x01\"\xa1\x01\n\x0b\x42ookieShare\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\x04\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x04\x12\x0c\n\x04\x65ven\x18\x04 \x01(\x01\x12\x19\n\x0bused_before\x18\xe6\x01 \x01(\x01H\x00\x88\x01\x01\x12\x18\n\nused_after\x18\xe7\x01 \x01(\x01H\x01\x88\x01\x01\x42\x0e\n\x0c_used_beforeB\r\n\x0b_used_after\"x\n\rBrokerBalance\x12\x11\n\tbroker_id\x18\x01 \x01(\t\x12\x15\n\rshards_before\x18\x02 \x01(\x04\x12\x14\n\x0cshards_after\x18\x03 \x01(\x04\x12\x13\n\x0bload_before\x18\x04 \x01(\x01\x12\x12\n\nload_after\x18\x05 \x01(\x01\"|\n\x14PlanRebalanceRequest\x12\x1f\n\x04goal\x18\x01 \x01(\x0e\x32\x11.magnetar.v1.Goal\x12\x16\n\tmax_bytes\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\r\n\x05topic\x18\x03 \x01(\t\x12\x0e\n\x05\x64rain\x18\xe6\x01 \x03(\tB\x0c\n\n_max_bytes\"\x95\x02\n\x15PlanRebalanceResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x1f\n\x04goal\x18\x02 \x01(\x0e\x32\x11.magnetar.v1.Goal\x12)\n\x05moves\x18\x03 \x03(\x0b\x32\x1a.magnetar.v1.RebalanceMove\x12)\n\x07\x62ookies\x18\x04 \x03(\x0b\x32\x18.magnetar.v1.BookieShare\x12\x13\n\x0bskew_before\x18\x05 \x01(\x01\x12\x12\n\nskew_after\x18\x06 \x01(\x01\x12\r\n\x05notes\x18\x07 \x03(\t\x12+\n\x07\x62rokers\x18\x08 \x03(\x0b\x32\x1a.magnetar.v1.BrokerBalance\x12\x0e\n\x05\x64rain\x18\xe6\x01 \x03(\t\"\xb9\x01\n\x15\x41pplyRebalanceRequest\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x1f\n\x04goal\x18\x02 \x01(\x0e\x32\x11.magnetar.v1.Goal\x12)\n\x05moves\x18\x03 \x03(\x0b\x32\x1a.magnetar.v1.RebalanceMove\x12\x13\n\x0b\x62ytes_per_s\x18\x04 \x01(\x04\x12\x0c\n\x04mark\x18\x05 \x01(\x0c\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\x12\x0e\n\x05\x64rain\x18\xe6\x01 \x03(\t\"]\n\x16\x41pplyRebalanceResponse\x12\x34\n\toperation\x18\x01 \x01(\x0b\x32!.magnetar.v1.RebalanceDescription\x12\r\n\x05notes\x18\x02 \x03(\t\"d\n\x18RollBackRebalanceRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12\x13\n\x0b\x62ytes_per_s\x18\x02 \x01(\x04\x12\x0c\n\x04mark\x18\x03 \x01(\x0c\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\"`\n\x19RollBackRebalanceResponse\x12\x34\n\toperation\x18\x01 \x01(\x0b\x32!.magnetar.v1.RebalanceDescription\x12\r\n\x05notes\x18\x02 \x03(\t\"\x80\x01\n\x16\x43hangeRebalanceRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12*\n\x05state\x18\x02 \x01(\x0e\x32\x1b.magnetar.v1.OperationState\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\"D\n\x17\x43hangeRebalanceResponse\x12)\n\toperation\x18\x01 \x01(\x0b\x32\x16.magnetar.v1.Operation\"\x17\n\x15ListRebalancesRequest\"D\n\x16ListRebalancesResponse\x12*\n\noperations\x18\x01 \x03(\x0b\x32\x16.magnetar.v1.Operation\"0\n\x18\x44\x65scribeRebalanceRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\"Q\n\x19\x44\x65scribeRebalanceResponse\x12\x34\n\toperation\x18\x01 \x01(\x0b\x32!.magnetar.v1.RebalanceDescription\"\xe0\x01\n\x14RebalanceDescription\x12)\n\toperation\x18\x01 \x01(\x0b\x32\x16.magnetar.v1.Operation\x12+\n\x07\x62ookies\x18\x02 \x03(\x0b\x32\x1a.magnetar.v1.BookieTraffic\x12+\n\x07skipped\x18\x03 \x03(\x0b\x32\x1a.magnetar.v1.RebalanceMove\x12+\n\x07\x62rokers\x18\x04 \x03(\x0b\x32\x1a.magnetar.v1.BrokerTraffic\x12\x16\n\rmoves_deleted\x18\xe6\x01 \x01(\x04\"z\n\rBrokerTraffic\x12\x11\n\tbroker_id\x18\x01 \x01(\t\x12\x11\n\tshards_in\x18\x02 \x01(\x04\x12\x16\n\x0eshards_in_done\x18\x03 \x01(\x04\x12\x12\n\nshards_out\x18\x04 \x01(\x04\x12\x17\n\x0fshards_out_done\x18\x05 \x01(\x04\"v\n\rBookieTraffic\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x10\n\x08\x62ytes_in\x18\x02 \x01(\x04\x12\x15\n\rbytes_in_done\x18\x03 \x01(\x04\x12\x11\n\tbytes_out\x18\x04 \x01(\x04\x12\x16\n\x0e\x62ytes_out_done\x18\x05 \x01(\x04\"^\n\x19ListRebalanceMovesRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12\x0c\n\x04skip\x18\x02 \x01(\r\x12\r\n\x05limit\x18\x03 \x01(\r\x12\x0e\n\x06\x61\x63tive\x18\x04 \x01(\x08\"U\n\x1aListRebalanceMovesResponse\x12)\n\x05moves\x18\x01 \x03(\x0b\x32\x1a.magnetar.v1.RebalanceMove\x12\x0c\n\x04more\x18\x02 \x01(\x08\"a\n\x11\x42\x61lancingSettings\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x13\n\x0b\x62ytes_per_s\x18\x02 \x01(\x04\x12\x0f\n\x07\x64\x65lay_s\x18\x03 \x01(\x01\x12\x15\n\rresumed_after\x18\x04 \x01(\x04\"z\n\x0f\x42\x61lancingStatus\x12*\n\x05state\x18\x01 \x01(\x0e\x32\x1b.magnetar.v1.BalancingState\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x11\n\x04skew\x18\x03 \x01(\x01H\x00\x88\x01\x01\x12\x0f\n\x07settled\x18\x04 \x01(\x04\x42\x07\n\x05_skew\"\x9a\x01\n\x19\x43onfigureBalancingRequest\x12\x14\n\x07\x65nabled\x18\x01 \x01(\x08H\x00\x88\x01\x01\x12\x18\n\x0b\x62ytes_per_s\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x14\n\x07\x64\x65lay_s\x18\x03 \x01(\x01H\x02\x88\x01\x01\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\x42\n\n\x08_enabledB\x0e\n\x0c_bytes_per_sB\n\n\x08_delay_s\"|\n\x1a\x43onfigureBalancingResponse\x12\x30\n\x08settings\x18\x01 \x01(\x0b\x32\x1e.magnetar.v1.BalancingSettings\x12,\n\x06status\x18\x02 \x01(\x0b\x32\x1c.magnetar.v1.BalancingStatus\"=\n\x13VerifyLedgerRequest\x12\x11\n\tledger_id\x18\x01 \x01(\x04\x12\x13\n\x0b\x66irst_entry\x18\x02 \x01(\x04\"}\n\x14VerifyLedgerResponse\x12\x12\n\nnext_entry\x18\x01 \x01(\x04\x12\x0f\n\x07\x65ntries\x18\x02 \x01(\x04\x12\x0e\n\x06\x63opies\x18\x03 \x01(\x04\x12\r\n\x05\x62ytes\x18\x04 \x01(\x04\x12\x0f\n\x07\x62ookies\x18\x05 \x03(\t\x12\x10\n\x08problems\x18\x06 \x03(\t*\xd4\x01\n\x0e\x42\x61lancingState\x12\x1f\n\x1b\x42\x41LANCING_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13\x42\x41LANCING_STATE_OFF\x10\x01\x12\x1b\n\x17\x42\x41LANCING_STATE_WAITING\x10\x02\x12\x18\n\x14\x42\x41LANCING_STATE_IDLE\x10\x03\x12\x1a\n\x16\x42\x41LANCING_STATE_MOVING\x10\x04\x12\x18\n\x14\x42\x41LANCING_STATE_HELD\x10\x05\x12\x1b\n\x17\x42\x41LANCING_STATE_BLOCKED\x10\x06\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bmagnetar/v1/rebalance.proto\x12\x0bmagnetar.v1\x1a\x1amagnetar/v1/metadata.proto\"\xad\x01\n\rRebalanceMove\x12\x11\n\tledger_id\x18\x01 \x01(\x04\x12\x0e\n\x06source\x18\x02 \x01(\t\x12\x0e\n\x06target\x18\x03 \x01(\t\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12%\n\x05state\x18\x05 \x01(\x0e\x32\x16.magnetar.v1.MoveState\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x10\n\x08shard_id\x18\x07 \x01(\x04\x12\x0c\n\x04load\x18\x08 \x01(\x01\"\xa1\x01\n\x0b\x42ookieShare\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\x04\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x04\x12\x0c\n\x04\x65ven\x18\x04 \x01(\x01\x12\x19\n\x0bused_before\x18\xe6\x01 \x01(\x01H\x00\x88\x01\x01\x12\x18\n\nused_after\x18\xe7\x01 \x01(\x01H\x01\x88\x01\x01\x42\x0e\n\x0c_used_beforeB\r\n\x0b_used_after\"x\n\rBrokerBalance\x12\x11\n\tbroker_id\x18\x01 \x01(\t\x12\x15\n\rshards_before\x18\x02 \x01(\x04\x12\x14\n\x0cshards_after\x18\x03 \x01(\x04\x12\x13\n\x0bload_before\x18\x04 \x01(\x01\x12\x12\n\nload_after\x18\x05 \x01(\x01\"|\n\x14PlanRebalanceRequest\x12\x1f\n\x04goal\x18\x01 \x01(\x0e\x32\x11.magnetar.v1.Goal\x12\x16\n\tmax_bytes\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\r\n\x05topic\x18\x03 \x01(\t\x12\x0e\n\x05\x64rain\x18\xe6\x01 \x03(\tB\x0c\n\n_max_bytes\"\x95\x02\n\x15PlanRebalanceResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x1f\n\x04goal\x18\x02 \x01(\x0e\x32\x11.magnetar.v1.Goal\x12)\n\x05moves\x18\x03 \x03(\x0b\x32\x1a.magnetar.v1.RebalanceMove\x12)\n\x07\x62ookies\x18\x04 \x03(\x0b\x32\x18.magnetar.v1.BookieShare\x12\x13\n\x0bskew_before\x18\x05 \x01(\x01\x12\x12\n\nskew_after\x18\x06 \x01(\x01\x12\r\n\x05notes\x18\x07 \x03(\t\x12+\n\x07\x62rokers\x18\x08 \x03(\x0b\x32\x1a.magnetar.v1.BrokerBalance\x12\x0e\n\x05\x64rain\x18\xe6\x01 \x03(\t\"\xcc\x01\n\x15\x41pplyRebalanceRequest\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x1f\n\x04goal\x18\x02 \x01(\x0e\x32\x11.magnetar.v1.Goal\x12)\n\x05moves\x18\x03 \x03(\x0b\x32\x1a.magnetar.v1.RebalanceMove\x12\x13\n\x0b\x62ytes_per_s\x18\x04 \x01(\x04\x12\x0c\n\x04mark\x18\x05 \x01(\x0c\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\x12\x0e\n\x05\x64rain\x18\xe6\x01 \x03(\t\x12\x11\n\x08\x61\x64\x61ptive\x18\xe9\x02 \x01(\x08\"]\n\x16\x41pplyRebalanceResponse\x12\x34\n\toperation\x18\x01 \x01(\x0b\x32!.magnetar.v1.RebalanceDescription\x12\r\n\x05notes\x18\x02 \x03(\t\"w\n\x18RollBackRebalanceRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12\x13\n\x0b\x62ytes_per_s\x18\x02 \x01(\x04\x12\x0c\n\x04mark\x18\x03 \x01(\x0c\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\x12\x11\n\x08\x61\x64\x61ptive\x18\xe9\x02 \x01(\x08\"`\n\x19RollBackRebalanceResponse\x12\x34\n\toperation\x18\x01 \x01(\x0b\x32!.magnetar.v1.RebalanceDescription\x12\r\n\x05notes\x18\x02 \x03(\t\"\x93\x01\n\x16\x43hangeRebalanceRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12*\n\x05state\x18\x02 \x01(\x0e\x32\x1b.magnetar.v1.OperationState\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\x12\x11\n\x08\x61\x64\x61ptive\x18\xe9\x02 \x01(\x08\"D\n\x17\x43hangeRebalanceResponse\x12)\n\toperation\x18\x01 \x01(\x0b\x32\x16.magnetar.v1.Operation\"\x17\n\x15ListRebalancesRequest\"D\n\x16ListRebalancesResponse\x12*\n\noperations\x18\x01 \x03(\x0b\x32\x16.magnetar.v1.Operation\"0\n\x18\x44\x65scribeRebalanceRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\"Q\n\x19\x44\x65scribeRebalanceResponse\x12\x34\n\toperation\x18\x01 \x01(\x0b\x32!.magnetar.v1.RebalanceDescription\"\xe0\x01\n\x14RebalanceDescription\x12)\n\toperation\x18\x01 \x01(\x0b\x32\x16.magnetar.v1.Operation\x12+\n\x07\x62ookies\x18\x02 \x03(\x0b\x32\x1a.magnetar.v1.BookieTraffic\x12+\n\x07skipped\x18\x03 \x03(\x0b\x32\x1a.magnetar.v1.RebalanceMove\x12+\n\x07\x62rokers\x18\x04 \x03(\x0b\x32\x1a.magnetar.v1.BrokerTraffic\x12\x16\n\rmoves_deleted\x18\xe6\x01 \x01(\x04\"z\n\rBrokerTraffic\x12\x11\n\tbroker_id\x18\x01 \x01(\t\x12\x11\n\tshards_in\x18\x02 \x01(\x04\x12\x16\n\x0eshards_in_done\x18\x03 \x01(\x04\x12\x12\n\nshards_out\x18\x04 \x01(\x04\x12\x17\n\x0fshards_out_done\x18\x05 \x01(\x04\"v\n\rBookieTraffic\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x10\n\x08\x62ytes_in\x18\x02 \x01(\x04\x12\x15\n\rbytes_in_done\x18\x03 \x01(\x04\x12\x11\n\tbytes_out\x18\x04 \x01(\x04\x12\x16\n\x0e\x62ytes_out_done\x18\x05 \x01(\x04\"^\n\x19ListRebalanceMovesRequest\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12\x0c\n\x04skip\x18\x02 \x01(\r\x12\r\n\x05limit\x18\x03 \x01(\r\x12\x0e\n\x06\x61\x63tive\x18\x04 \x01(\x08\"U\n\x1aListRebalanceMovesResponse\x12)\n\x05moves\x18\x01 \x03(\x0b\x32\x1a.magnetar.v1.RebalanceMove\x12\x0c\n\x04more\x18\x02 \x01(\x08\"t\n\x11\x42\x61lancingSettings\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x13\n\x0b\x62ytes_per_s\x18\x02 \x01(\x04\x12\x0f\n\x07\x64\x65lay_s\x18\x03 \x01(\x01\x12\x15\n\rresumed_after\x18\x04 \x01(\x04\x12\x11\n\x08\x61\x64\x61ptive\x18\xe9\x02 \x01(\x08\"z\n\x0f\x42\x61lancingStatus\x12*\n\x05state\x18\x01 \x01(\x0e\x32\x1b.magnetar.v1.BalancingState\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x11\n\x04skew\x18\x03 \x01(\x01H\x00\x88\x01\x01\x12\x0f\n\x07settled\x18\x04 \x01(\x04\x42\x07\n\x05_skew\"\xad\x01\n\x19\x43onfigureBalancingRequest\x12\x14\n\x07\x65nabled\x18\x01 \x01(\x08H\x00\x88\x01\x01\x12\x18\n\x0b\x62ytes_per_s\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x14\n\x07\x64\x65lay_s\x18\x03 \x01(\x01H\x02\x88\x01\x01\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\x12\x11\n\x08\x61\x64\x61ptive\x18\xe9\x02 \x01(\x08\x42\n\n\x08_enabledB\x0e\n\x0c_bytes_per_sB\n\n\x08_delay_s\"|\n\x1a\x43onfigureBalancingResponse\x12\x30\n\x08settings\x18\x01 \x01(\x0b\x32\x1e.magnetar.v1.BalancingSettings\x12,\n\x06status\x18\x02 \x01(\x0b\x32\x1c.magnetar.v1.BalancingStatus\"=\n\x13VerifyLedgerRequest\x12\x11\n\tledger_id\x18\x01 \x01(\x04\x12\x13\n\x0b\x66irst_entry\x18\x02 \x01(\x04\"}\n\x14VerifyLedgerResponse\x12\x12\n\nnext_entry\x18\x01 \x01(\x04\x12\x0f\n\x07\x65ntries\x18\x02 \x01(\x04\x12\x0e\n\x06\x63opies\x18\x03 \x01(\x04\x12\r\n\x05\x62ytes\x18\x04 \x01(\x04\x12\x0f\n\x07\x62ookies\x18\x05 \x03(\t\x12\x10\n\x08problems\x18\x06 \x03(\t*\xd4\x01\n\x0e\x42\x61lancingState\x12\x1f\n\x1b\x42\x41LANCING_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13\x42\x41LANCING_STATE_OFF\x10\x01\x12\x1b\n\x17\x42\x41LANCING_STATE_WAITING\x10\x02\x12\x18\n\x14\x42\x41LANCING_STATE_IDLE\x10\x03\x12\x1a\n\x16\x42\x41LANCING_STATE_MOVING\x10\x04\x12\x18\n\x14\x42\x41LANCING_STATE_HELD\x10\x05\x12\x1b\n\x17\x42\x41LANCING_STATE_BLOCKED\x10\x06\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'magnetar.v1.rebalance_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_BALANCINGSTATE']._serialized_start=3203
-  _globals['_BALANCINGSTATE']._serialized_end=3415
+  _globals['_BALANCINGSTATE']._serialized_start=3298
+  _globals['_BALANCINGSTATE']._serialized_end=3510
   _globals['_REBALANCEMOVE']._serialized_start=73
   _globals['_REBALANCEMOVE']._serialized_end=246
   _globals['_BOOKIESHARE']._serialized_start=249
@@ -45,45 +45,45 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PLANREBALANCERESPONSE']._serialized_start=661
   _globals['_PLANREBALANCERESPONSE']._serialized_end=938
   _globals['_APPLYREBALANCEREQUEST']._serialized_start=941
-  _globals['_APPLYREBALANCEREQUEST']._serialized_end=1126
-  _globals['_APPLYREBALANCERESPONSE']._serialized_start=1128
-  _globals['_APPLYREBALANCERESPONSE']._serialized_end=1221
-  _globals['_ROLLBACKREBALANCEREQUEST']._serialized_start=1223
-  _globals['_ROLLBACKREBALANCEREQUEST']._serialized_end=1323
-  _globals['_ROLLBACKREBALANCERESPONSE']._serialized_start=1325
-  _globals['_ROLLBACKREBALANCERESPONSE']._serialized_end=1421
-  _globals['_CHANGEREBALANCEREQUEST']._serialized_start=1424
-  _globals['_CHANGEREBALANCEREQUEST']._serialized_end=1552
-  _globals['_CHANGEREBALANCERESPONSE']._serialized_start=1554
-  _globals['_CHANGEREBALANCERESPONSE']._serialized_end=1622
-  _globals['_LISTREBALANCESREQUEST']._serialized_start=1624
-  _globals['_LISTREBALANCESREQUEST']._serialized_end=1647
-  _globals['_LISTREBALANCESRESPONSE']._serialized_start=1649
-  _globals['_LISTREBALANCESRESPONSE']._serialized_end=1717
-  _globals['_DESCRIBEREBALANCEREQUEST']._serialized_start=1719
-  _globals['_DESCRIBEREBALANCEREQUEST']._serialized_end=1767
-  _globals['_DESCRIBEREBALANCERESPONSE']._serialized_start=1769
-  _globals['_DESCRIBEREBALANCERESPONSE']._serialized_end=1850
-  _globals['_REBALANCEDESCRIPTION']._serialized_start=1853
-  _globals['_REBALANCEDESCRIPTION']._serialized_end=2077
-  _globals['_BROKERTRAFFIC']._serialized_start=2079
-  _globals['_BROKERTRAFFIC']._serialized_end=2201
-  _globals['_BOOKIETRAFFIC']._serialized_start=2203
-  _globals['_BOOKIETRAFFIC']._serialized_end=2321
-  _globals['_LISTREBALANCEMOVESREQUEST']._serialized_start=2323
-  _globals['_LISTREBALANCEMOVESREQUEST']._serialized_end=2417
-  _globals['_LISTREBALANCEMOVESRESPONSE']._serialized_start=2419
-  _globals['_LISTREBALANCEMOVESRESPONSE']._serialized_end=2504
-  _globals['_BALANCINGSETTINGS']._serialized_start=2506
-  _globals['_BALANCINGSETTINGS']._serialized_end=2603
-  _globals['_BALANCINGSTATUS']._serialized_start=2605
-  _globals['_BALANCINGSTATUS']._serialized_end=2727
-  _globals['_CONFIGUREBALANCINGREQUEST']._serialized_start=2730
-  _globals['_CONFIGUREBALANCINGREQUEST']._serialized_end=2884
-  _globals['_CONFIGUREBALANCINGRESPONSE']._serialized_start=2886
-  _globals['_CONFIGUREBALANCINGRESPONSE']._serialized_end=3010
-  _globals['_VERIFYLEDGERREQUEST']._serialized_start=3012
-  _globals['_VERIFYLEDGERREQUEST']._serialized_end=3073
-  _globals['_VERIFYLEDGERRESPONSE']._serialized_start=3075
-  _globals['_VERIFYLEDGERRESPONSE']._serialized_end=3200
+  _globals['_APPLYREBALANCEREQUEST']._serialized_end=1145
+  _globals['_APPLYREBALANCERESPONSE']._serialized_start=1147
+  _globals['_APPLYREBALANCERESPONSE']._serialized_end=1240
+  _globals['_ROLLBACKREBALANCEREQUEST']._serialized_start=1242
+  _globals['_ROLLBACKREBALANCEREQUEST']._serialized_end=1361
+  _globals['_ROLLBACKREBALANCERESPONSE']._serialized_start=1363
+  _globals['_ROLLBACKREBALANCERESPONSE']._serialized_end=1459
+  _globals['_CHANGEREBALANCEREQUEST']._serialized_start=1462
+  _globals['_CHANGEREBALANCEREQUEST']._serialized_end=1609
+  _globals['_CHANGEREBALANCERESPONSE']._serialized_start=1611
+  _globals['_CHANGEREBALANCERESPONSE']._serialized_end=1679
+  _globals['_LISTREBALANCESREQUEST']._serialized_start=1681
+  _globals['_LISTREBALANCESREQUEST']._serialized_end=1704
+  _globals['_LISTREBALANCESRESPONSE']._serialized_start=1706
+  _globals['_LISTREBALANCESRESPONSE']._serialized_end=1774
+  _globals['_DESCRIBEREBALANCEREQUEST']._serialized_start=1776
+  _globals['_DESCRIBEREBALANCEREQUEST']._serialized_end=1824
+  _globals['_DESCRIBEREBALANCERESPONSE']._serialized_start=1826
+  _globals['_DESCRIBEREBALANCERESPONSE']._serialized_end=1907
+  _globals['_REBALANCEDESCRIPTION']._serialized_start=1910
+  _globals['_REBALANCEDESCRIPTION']._serialized_end=2134
+  _globals['_BROKERTRAFFIC']._serialized_start=2136
+  _globals['_BROKERTRAFFIC']._serialized_end=2258
+  _globals['_BOOKIETRAFFIC']._serialized_start=2260
+  _globals['_BOOKIETRAFFIC']._serialized_end=2378
+  _globals['_LISTREBALANCEMOVESREQUEST']._serialized_start=2380
+  _globals['_LISTREBALANCEMOVESREQUEST']._serialized_end=2474
+  _globals['_LISTREBALANCEMOVESRESPONSE']._serialized_start=2476
+  _globals['_LISTREBALANCEMOVESRESPONSE']._serialized_end=2561
+  _globals['_BALANCINGSETTINGS']._serialized_start=2563
+  _globals['_BALANCINGSETTINGS']._serialized_end=2679
+  _globals['_BALANCINGSTATUS']._serialized_start=2681
+  _globals['_BALANCINGSTATUS']._serialized_end=2803
+  _globals['_CONFIGUREBALANCINGREQUEST']._serialized_start=2806
+  _globals['_CONFIGUREBALANCINGREQUEST']._serialized_end=2979
+  _globals['_CONFIGUREBALANCINGRESPONSE']._serialized_start=2981
+  _globals['_CONFIGUREBALANCINGRESPONSE']._serialized_end=3105
+  _globals['_VERIFYLEDGERREQUEST']._serialized_start=3107
+  _globals['_VERIFYLEDGERREQUEST']._serialized_end=3168
+  _globals['_VERIFYLEDGERRESPONSE']._serialized_start=3170
+  _globals['_VERIFYLEDGERRESPONSE']._serialized_end=3295
 # @@protoc_insertion_point(module_scope)

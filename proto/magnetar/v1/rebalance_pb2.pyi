@@ -110,7 +110,7 @@ class PlanRebalanceResponse(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., goal: _Optional[_Union[_metadata_pb2.Goal, str]] = ..., moves: _Optional[_Iterable[_Union[RebalanceMove, _Mapping]]] = ..., bookies: _Optional[_Iterable[_Union[BookieShare, _Mapping]]] = ..., skew_before: _Optional[float] = ..., skew_after: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ..., brokers: _Optional[_Iterable[_Union[BrokerBalance, _Mapping]]] = ..., drain: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ApplyRebalanceRequest(_message.Message):
-    __slots__ = ("revision", "goal", "moves", "bytes_per_s", "mark", "dry_run", "drain")
+    __slots__ = ("revision", "goal", "moves", "bytes_per_s", "mark", "dry_run", "drain", "adaptive")
     REVISION_FIELD_NUMBER: _ClassVar[int]
     GOAL_FIELD_NUMBER: _ClassVar[int]
     MOVES_FIELD_NUMBER: _ClassVar[int]
@@ -118,6 +118,7 @@ class ApplyRebalanceRequest(_message.Message):
     MARK_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     DRAIN_FIELD_NUMBER: _ClassVar[int]
+    ADAPTIVE_FIELD_NUMBER: _ClassVar[int]
     revision: int
     goal: _metadata_pb2.Goal
     moves: _containers.RepeatedCompositeFieldContainer[RebalanceMove]
@@ -125,7 +126,8 @@ class ApplyRebalanceRequest(_message.Message):
     mark: bytes
     dry_run: bool
     drain: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, revision: _Optional[int] = ..., goal: _Optional[_Union[_metadata_pb2.Goal, str]] = ..., moves: _Optional[_Iterable[_Union[RebalanceMove, _Mapping]]] = ..., bytes_per_s: _Optional[int] = ..., mark: _Optional[bytes] = ..., dry_run: bool = ..., drain: _Optional[_Iterable[str]] = ...) -> None: ...
+    adaptive: bool
+    def __init__(self, revision: _Optional[int] = ..., goal: _Optional[_Union[_metadata_pb2.Goal, str]] = ..., moves: _Optional[_Iterable[_Union[RebalanceMove, _Mapping]]] = ..., bytes_per_s: _Optional[int] = ..., mark: _Optional[bytes] = ..., dry_run: bool = ..., drain: _Optional[_Iterable[str]] = ..., adaptive: bool = ...) -> None: ...
 
 class ApplyRebalanceResponse(_message.Message):
     __slots__ = ("operation", "notes")
@@ -136,16 +138,18 @@ class ApplyRebalanceResponse(_message.Message):
     def __init__(self, operation: _Optional[_Union[RebalanceDescription, _Mapping]] = ..., notes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RollBackRebalanceRequest(_message.Message):
-    __slots__ = ("operation_id", "bytes_per_s", "mark", "dry_run")
+    __slots__ = ("operation_id", "bytes_per_s", "mark", "dry_run", "adaptive")
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     MARK_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    ADAPTIVE_FIELD_NUMBER: _ClassVar[int]
     operation_id: str
     bytes_per_s: int
     mark: bytes
     dry_run: bool
-    def __init__(self, operation_id: _Optional[str] = ..., bytes_per_s: _Optional[int] = ..., mark: _Optional[bytes] = ..., dry_run: bool = ...) -> None: ...
+    adaptive: bool
+    def __init__(self, operation_id: _Optional[str] = ..., bytes_per_s: _Optional[int] = ..., mark: _Optional[bytes] = ..., dry_run: bool = ..., adaptive: bool = ...) -> None: ...
 
 class RollBackRebalanceResponse(_message.Message):
     __slots__ = ("operation", "notes")
@@ -156,16 +160,18 @@ class RollBackRebalanceResponse(_message.Message):
     def __init__(self, operation: _Optional[_Union[RebalanceDescription, _Mapping]] = ..., notes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ChangeRebalanceRequest(_message.Message):
-    __slots__ = ("operation_id", "state", "bytes_per_s", "dry_run")
+    __slots__ = ("operation_id", "state", "bytes_per_s", "dry_run", "adaptive")
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    ADAPTIVE_FIELD_NUMBER: _ClassVar[int]
     operation_id: str
     state: _metadata_pb2.OperationState
     bytes_per_s: int
     dry_run: bool
-    def __init__(self, operation_id: _Optional[str] = ..., state: _Optional[_Union[_metadata_pb2.OperationState, str]] = ..., bytes_per_s: _Optional[int] = ..., dry_run: bool = ...) -> None: ...
+    adaptive: bool
+    def __init__(self, operation_id: _Optional[str] = ..., state: _Optional[_Union[_metadata_pb2.OperationState, str]] = ..., bytes_per_s: _Optional[int] = ..., dry_run: bool = ..., adaptive: bool = ...) -> None: ...
 
 class ChangeRebalanceResponse(_message.Message):
     __slots__ = ("operation",)
@@ -258,16 +264,18 @@ class ListRebalanceMovesResponse(_message.Message):
     def __init__(self, moves: _Optional[_Iterable[_Union[RebalanceMove, _Mapping]]] = ..., more: bool = ...) -> None: ...
 
 class BalancingSettings(_message.Message):
-    __slots__ = ("enabled", "bytes_per_s", "delay_s", "resumed_after")
+    __slots__ = ("enabled", "bytes_per_s", "delay_s", "resumed_after", "adaptive")
     ENABLED_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     DELAY_S_FIELD_NUMBER: _ClassVar[int]
     RESUMED_AFTER_FIELD_NUMBER: _ClassVar[int]
+    ADAPTIVE_FIELD_NUMBER: _ClassVar[int]
     enabled: bool
     bytes_per_s: int
     delay_s: float
     resumed_after: int
-    def __init__(self, enabled: bool = ..., bytes_per_s: _Optional[int] = ..., delay_s: _Optional[float] = ..., resumed_after: _Optional[int] = ...) -> None: ...
+    adaptive: bool
+    def __init__(self, enabled: bool = ..., bytes_per_s: _Optional[int] = ..., delay_s: _Optional[float] = ..., resumed_after: _Optional[int] = ..., adaptive: bool = ...) -> None: ...
 
 class BalancingStatus(_message.Message):
     __slots__ = ("state", "reason", "skew", "settled")
@@ -282,16 +290,18 @@ class BalancingStatus(_message.Message):
     def __init__(self, state: _Optional[_Union[BalancingState, str]] = ..., reason: _Optional[str] = ..., skew: _Optional[float] = ..., settled: _Optional[int] = ...) -> None: ...
 
 class ConfigureBalancingRequest(_message.Message):
-    __slots__ = ("enabled", "bytes_per_s", "delay_s", "dry_run")
+    __slots__ = ("enabled", "bytes_per_s", "delay_s", "dry_run", "adaptive")
     ENABLED_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     DELAY_S_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    ADAPTIVE_FIELD_NUMBER: _ClassVar[int]
     enabled: bool
     bytes_per_s: int
     delay_s: float
     dry_run: bool
-    def __init__(self, enabled: bool = ..., bytes_per_s: _Optional[int] = ..., delay_s: _Optional[float] = ..., dry_run: bool = ...) -> None: ...
+    adaptive: bool
+    def __init__(self, enabled: bool = ..., bytes_per_s: _Optional[int] = ..., delay_s: _Optional[float] = ..., dry_run: bool = ..., adaptive: bool = ...) -> None: ...
 
 class ConfigureBalancingResponse(_message.Message):
     __slots__ = ("settings", "status")

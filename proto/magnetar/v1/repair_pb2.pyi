@@ -88,23 +88,25 @@ class SetMaintenanceResponse(_message.Message):
     def __init__(self, until_us: _Optional[int] = ..., warning: _Optional[str] = ...) -> None: ...
 
 class ConfigureRepairRequest(_message.Message):
-    __slots__ = ("enabled", "delay_s", "bytes_per_s", "dry_run", "forget_unknown", "keep_deleted_s")
+    __slots__ = ("enabled", "delay_s", "bytes_per_s", "dry_run", "forget_unknown", "keep_deleted_s", "adaptive")
     ENABLED_FIELD_NUMBER: _ClassVar[int]
     DELAY_S_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     FORGET_UNKNOWN_FIELD_NUMBER: _ClassVar[int]
     KEEP_DELETED_S_FIELD_NUMBER: _ClassVar[int]
+    ADAPTIVE_FIELD_NUMBER: _ClassVar[int]
     enabled: bool
     delay_s: float
     bytes_per_s: int
     dry_run: bool
     forget_unknown: bool
     keep_deleted_s: int
-    def __init__(self, enabled: bool = ..., delay_s: _Optional[float] = ..., bytes_per_s: _Optional[int] = ..., dry_run: bool = ..., forget_unknown: bool = ..., keep_deleted_s: _Optional[int] = ...) -> None: ...
+    adaptive: bool
+    def __init__(self, enabled: bool = ..., delay_s: _Optional[float] = ..., bytes_per_s: _Optional[int] = ..., dry_run: bool = ..., forget_unknown: bool = ..., keep_deleted_s: _Optional[int] = ..., adaptive: bool = ...) -> None: ...
 
 class ConfigureRepairResponse(_message.Message):
-    __slots__ = ("settings", "copies", "problems", "lost", "stalled_bookies", "unknown_copies", "unknown_bytes", "unknown_uncounted", "forgets_unknown", "unknown_archives")
+    __slots__ = ("settings", "copies", "problems", "lost", "stalled_bookies", "unknown_copies", "unknown_bytes", "unknown_uncounted", "forgets_unknown", "unknown_archives", "paces", "draining", "eta_s")
     class StalledBookiesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -112,6 +114,20 @@ class ConfigureRepairResponse(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class PacesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: _metadata_pb2.BookiePace
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[_metadata_pb2.BookiePace, _Mapping]] = ...) -> None: ...
+    class DrainingEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
@@ -122,6 +138,9 @@ class ConfigureRepairResponse(_message.Message):
     UNKNOWN_UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     FORGETS_UNKNOWN_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_ARCHIVES_FIELD_NUMBER: _ClassVar[int]
+    PACES_FIELD_NUMBER: _ClassVar[int]
+    DRAINING_FIELD_NUMBER: _ClassVar[int]
+    ETA_S_FIELD_NUMBER: _ClassVar[int]
     settings: _metadata_pb2.RepairSettings
     copies: _containers.RepeatedCompositeFieldContainer[WaitingCopies]
     problems: _containers.RepeatedScalarFieldContainer[str]
@@ -132,7 +151,10 @@ class ConfigureRepairResponse(_message.Message):
     unknown_uncounted: bool
     forgets_unknown: bool
     unknown_archives: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, settings: _Optional[_Union[_metadata_pb2.RepairSettings, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[WaitingCopies, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., lost: _Optional[_Iterable[_Union[_metadata_pb2.Loss, _Mapping]]] = ..., stalled_bookies: _Optional[_Mapping[str, str]] = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., unknown_uncounted: bool = ..., forgets_unknown: bool = ..., unknown_archives: _Optional[_Iterable[str]] = ...) -> None: ...
+    paces: _containers.MessageMap[str, _metadata_pb2.BookiePace]
+    draining: _containers.ScalarMap[str, int]
+    eta_s: float
+    def __init__(self, settings: _Optional[_Union[_metadata_pb2.RepairSettings, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[WaitingCopies, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., lost: _Optional[_Iterable[_Union[_metadata_pb2.Loss, _Mapping]]] = ..., stalled_bookies: _Optional[_Mapping[str, str]] = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., unknown_uncounted: bool = ..., forgets_unknown: bool = ..., unknown_archives: _Optional[_Iterable[str]] = ..., paces: _Optional[_Mapping[str, _metadata_pb2.BookiePace]] = ..., draining: _Optional[_Mapping[str, int]] = ..., eta_s: _Optional[float] = ...) -> None: ...
 
 class WaitingCopies(_message.Message):
     __slots__ = ("reason", "copies", "stalled")

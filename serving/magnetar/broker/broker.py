@@ -136,6 +136,8 @@ from magnetar.v1 import (
 )
 
 FORGET_INTERVAL_S = 60.0
+LEAVE_AFTER_S = 0.5
+"""By this time, a drained bookie has registered its new state, so that new ledgers avoid it."""
 REPLACED_INTERVAL_S = 2.0
 """How often a broker without a session checks whether another broker has taken over its shards."""
 STOP_GRACE_S = 0.5
@@ -312,6 +314,7 @@ class Broker:
     ) -> LogParts:
         settings = self.settings
         ledgers = LedgerClient(bookies, now_us=now_us, rng=rng, settings=_ledger_settings(settings), registry=registry)
+        self.traffic = ledgers.traffic
         cache = ReadCache(settings.cache_bytes)
         self._compaction = CompactionService(
             self.topics, self._owners, self._served_shards, registry, lambda: OLDER_VALUES in self.features
@@ -346,7 +349,7 @@ class Broker:
     ) -> None:
         """Creates the components that track cluster-wide settings: feature level, bookie drains, access and schemas."""
         self.features = EnabledFeatures(store, keyspace, lambda: self._native.level_raised())
-        self._leaving = LeavingBookies(store, keyspace)
+        self._leaving = LeavingBookies(store, keyspace, lambda: self.tasks.spawn(self._leave_soon, "leave bookies"))
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
         self.access = AccessView(store, keyspace, now_us, audit, self.settings.access_max_age_s)
         self.access.identity_provider = identity_provider
@@ -768,6 +771,16 @@ class Broker:
         await self.idle_shards.close_unused(self.settings.rest_after_s, self.placement.hand_off_task.is_handing_off)
         await self.idle_shards.open_due()
         self.served.free_closed()
+
+    async def _leave_soon(self) -> None:
+        """Ends the open ledgers on a drained bookie, so that a short drain need not wait for the next trim round."""
+
+        async def leave(shard: ServedShard) -> None:
+            if not shard.released.is_set():
+                shard.log.leave_bookies(self._leaving.bookies())
+
+        await asyncio.sleep(LEAVE_AFTER_S)
+        await self.served.for_each(leave)
 
     async def _check_replaced(self) -> None:
         """Polls the bookies for fenced shards while there is no session, since no watch reports takeovers then."""

@@ -394,6 +394,8 @@ class Appender:
         if not entries:
             return
         self._chain.open_first_time_us = self._first_time_us
+        now_us = self._shard.now_us()
+        self._shard.client.traffic.latency.observe((now_us - entries[0].publish_time_us) / 1e6, now_us / 1e6)
         for entry in entries:
             offset = entry.first_offset
             for batch in entry.batches:

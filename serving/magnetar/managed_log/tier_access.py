@@ -17,12 +17,12 @@ from typing import TypeVar
 
 from prometheus_client import CollectorRegistry
 
+from magnetar.ledger.pacing.throttle import Throttle
 from magnetar.managed_log.metrics import TierMetrics
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import parse_record
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Operation, Put, unchanged
-from magnetar.repair.throttle import Throttle
 from magnetar.tier.location import InvalidLocation, open_store
 from magnetar.tier.names import cluster_name
 from magnetar.tier.objects import PART_BYTES, ObjectHead

@@ -6,7 +6,7 @@ copied, so the brokers that own their shards must close them first.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from magnetar.metadata.model.codec import decode_loss
 from magnetar.metadata.model.keyspace import Keyspace
@@ -16,7 +16,10 @@ from magnetar.runtime.supervisor import Supervisor
 
 
 class LeavingBookies:
-    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+    """`on_drain` is called when a drain has started."""
+
+    def __init__(self, store: MetadataStore, keyspace: Keyspace, on_drain: Callable[[], object]) -> None:
+        self._on_drain = on_drain
         self._keyspace = keyspace
         self._drained: set[str] = set()
         self._given_up: set[str] = set()
@@ -43,6 +46,8 @@ class LeavingBookies:
     def _drains_changed(self, changes: Sequence[Change]) -> None:
         for change in changes:
             _set(self._drained, self._keyspace.parse_bookie_drain(change.key), change.current is not None)
+        if any(change.current is not None for change in changes):
+            self._on_drain()
 
     def _losses_listed(self, items: Sequence[KeyValue]) -> None:
         self._given_up = {self._keyspace.parse_loss(item.key) for item in items if decode_loss(item.value).given_up}

@@ -147,6 +147,7 @@ async def follow_reachability(bookie: Bookie, store: MetadataStore, keyspace: Ke
     """Starts to track which brokers reach the bookie. The caller must close the result."""
     reachability = Reachability(store, keyspace)
     bookie.handlers.on_reached, bookie.unreached_by = reachability.confirm, reachability.unreached_by
+    bookie.pacer.brokers = reachability.brokers
     await reachability.start()
     return reachability
 
@@ -175,6 +176,8 @@ def repair_workers(
         priority=bookie.priority,
         lifetimes=lambda: segment_lifetimes(store, keyspace),
         reachability=reachability,
+        pacer=bookie.pacer,
+        scrub_position=bookie.scrub_position,
     )
     bookie.failing_tasks = workers.tasks.problems
     bookie.is_refilling = workers.replicator.is_refilling

@@ -51,6 +51,7 @@ from magnetar.rpc.version import VERSION
 if TYPE_CHECKING:
     from magnetar.node.tls import ServerCertificate
     from magnetar.roles.standalone_security import StandaloneSecurity
+from magnetar.runtime.supervisor import Supervisor
 
 CLUSTER = "standalone"
 SECURITY_FOLDER = "security"
@@ -247,6 +248,9 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         protocols=[one for one in (kafka, pulsar) if one],
         identity_provider=await identity_provider(settings, registry, parts),
     )
+    reports = Supervisor(log)
+    reports.keep_running(lambda: broker.traffic.run(settings.id), "report to the bookies")
+    parts.push_tasks("reports", reports)
     broker.tasks.adopt(*parts.supervisors)
     parts.push("broker", broker.stop)
     parts.stop_s = broker.stop_s

@@ -10,10 +10,11 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.admin.repair import RepairAdmin
+from magnetar.ledger.transport.bookie_rpc import Pace
 from magnetar.managed_log.tier_access import TierAccess, TierSettings
-from magnetar.metadata.model.codec import decode_repair, encode_copy, encode_loss
+from magnetar.metadata.model.codec import decode_repair, encode_copy, encode_drain, encode_loss
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import CopyReason, CopyTask, Loss, RepairSettings
+from magnetar.metadata.model.records import CopyReason, CopyTask, Drain, Loss, RepairSettings
 from magnetar.metadata.store import Put
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2, metadata_pb2
@@ -29,17 +30,18 @@ async def store() -> AsyncIterator[MemoryStore]:
         yield store
 
 
-async def configure(store: MemoryStore, **changes: Any) -> pb.ConfigureRepairResponse:
+async def configure(
+    store: MemoryStore, paces: dict[str, Pace] | None = None, **changes: Any
+) -> pb.ConfigureRepairResponse:
     request = pb.ConfigureRepairRequest(**changes)
     operator: Any = SimpleNamespace(check=lambda *_: None)
-    admin = RepairAdmin(store, KEYS, TierAccess(store, KEYS, TierSettings(), CollectorRegistry()))
+    admin = RepairAdmin(store, KEYS, TierAccess(store, KEYS, TierSettings(), CollectorRegistry()), paces)
     return await admin.configure_repair(request, operator)
 
 
 async def test_repair_is_shown_and_changed(store: MemoryStore) -> None:
     shown = await configure(store)
-    default = RepairSettings()
-    assert (shown.settings.enabled, shown.settings.bytes_per_s) == (True, default.bytes_per_s)
+    assert (shown.settings.enabled, shown.settings.adaptive, shown.settings.bytes_per_s) == (True, True, 10_000_000)
     assert (await configure(store, enabled=False, dry_run=True)).settings.enabled is False
     assert await store.get(KEYS.repair()) is None
     await configure(store, enabled=False)
@@ -50,6 +52,32 @@ async def test_repair_is_shown_and_changed(store: MemoryStore) -> None:
         with pytest.raises(RpcError) as refused:
             await configure(store, **wrong)
         assert refused.value.reason == common_pb2.ERROR_REASON_INVALID_ARGUMENT
+
+
+async def test_a_rate_that_an_earlier_release_stored_is_a_limit_until_it_is_lifted(store: MemoryStore) -> None:
+    async def limit() -> int | None:
+        return decode_repair((await store.get(KEYS.repair())).value).bytes_per_s
+
+    await configure(store, delay_s=5.0)
+    assert await limit() is None
+    older = metadata_pb2.RepairSettings(enabled=True, delay_s=5.0, bytes_per_s=10_000_000)
+    await store.txn([], [Put(KEYS.repair(), older.SerializeToString())])
+    assert not (await configure(store, delay_s=6.0)).settings.adaptive
+    assert await limit() == 10_000_000
+    assert (await configure(store, bytes_per_s=10_000_000, adaptive=True)).settings.adaptive
+    assert await limit() is None
+
+
+async def test_the_time_left_includes_the_ledgers_that_have_no_task_yet(store: MemoryStore) -> None:
+    tasks = CopyTask(1, "a", "d", CopyReason.DRAINING), CopyTask(99, "", "e", CopyReason.UNREPLICATED)
+    await store.txn([], [Put(KEYS.copy(task.ledger_id, task.replica_slot), encode_copy(task)) for task in tasks])
+    await store.txn([], [Put(KEYS.index("a", ledger_id), b"") for ledger_id in range(1, 31)])
+    await store.txn([], [Put(KEYS.bookie_drain("a"), encode_drain(Drain("a")))])
+    assert not (await configure(store)).HasField("eta_s")
+    paces = {"b": Pace(), "d": Pace("drain", "clients", 7, 3.0), "e": Pace("repair", "capacity", 8, 1.0, unchecked=9)}
+    shown = await configure(store, paces)
+    assert (dict(shown.draining), shown.eta_s) == ({"a": 30}, (30 + 1 + 9) / 4)
+    assert {name: pace.limit for name, pace in shown.paces.items()} == {"d": "clients", "e": "capacity"}
 
 
 async def test_repair_shows_pending_copies_and_why_they_are_stalled(store: MemoryStore) -> None:

@@ -183,7 +183,7 @@ async def test_an_upgraded_cluster_shows_how_to_turn_automatic_balancing_on(
 ) -> None:
     await cluster.store.txn([], [Delete(cluster.keyspace.balancing())])
     page = await text_of(browser, "/storage")
-    assert "off unknown 10.0 MB/s" in page
+    assert "off unknown auto" in page
     assert "magnetar rebalance auto --on" in page
     assert "magnetar rebalance auto --on" in str((await client.admin.cluster.health()).notices)
     await client.admin.rebalance.auto(enabled=False)

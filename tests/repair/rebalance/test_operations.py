@@ -29,6 +29,7 @@ from magnetar.metadata.txns.copies import StoredLedger, StoredTask, moved
 from magnetar.repair.rebalance.operations import LOOK_MAX, Observed, OperationStep, RunningOperation
 from magnetar.repair.rebalance.progress import NEGLECTED_US, PROBLEMS_MAX, neglected, paged, reverse
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
+from magnetar.repair.window import SMALL_WEIGHT
 
 MIB = 1 << 20
 REVISION = 5
@@ -138,8 +139,8 @@ def test_a_target_gets_only_what_it_can_copy_until_the_next_step() -> None:
     assert all(t.reason is CopyReason.REBALANCE and t.operation == "rebalance-1" for t in world.tasks.values())
     slow = World.of(100, bytes_per_s=10)
     assert len(slow.step().create) == 2
-    fast = World.of(100, bytes_per_s=1 << 40)
-    assert len(fast.step().create) == LOOK_MAX
+    fast = World.of(1100, bytes_per_s=1 << 40)
+    assert len(fast.step().create) == LOOK_MAX / SMALL_WEIGHT
 
 
 def test_the_rate_is_shared_by_the_targets_that_have_something_to_do() -> None:

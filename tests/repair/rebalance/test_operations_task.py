@@ -26,8 +26,8 @@ from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.rebalance import computing
 from magnetar.repair.rebalance.operations_task import OperationsTask
 from magnetar.repair.rebalance.requests import InvalidOperation, RebalanceRequests
-from magnetar.repair.replicator import COPIES_AT_ONCE
 from magnetar.repair.space import NO_SPACE
+from magnetar.repair.window import COPIES_AT_ONCE
 from testing.broker_world import eventually
 from testing.faulty_store import FaultyStore
 from testing.repair_world import MIB, RepairWorld, closed_ledger

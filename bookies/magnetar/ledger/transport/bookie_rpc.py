@@ -169,6 +169,24 @@ class ReadResult:
         return [response.entry for response in self.responses if response.entry is not None]
 
 
+class TimedWrites(NamedTuple):
+    """The writes that a broker has timed since its previous report, and how many were much slower than usual."""
+
+    writes: int
+    slow: int
+
+
+class Pace(NamedTuple):
+    """How fast the most urgent background work of a bookie runs. `BookiePace` in `metadata.proto` has the details."""
+
+    work: str = ""
+    limit: str = ""
+    bytes_per_s: int = 0
+    copies_per_s: float = 0.0
+    is_above_floor: bool = False
+    unchecked: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class LacQuery:
     ledger_id: int
@@ -181,6 +199,8 @@ class LacQuery:
     """In a heartbeat, another broker's session about which the bookie is asked as a witness."""
     needs_revision: int = 0
     """If not 0, the query reads no ledger, and waits a moment for the bookie's copy of the metadata to reach it."""
+    timed: TimedWrites | None = None
+    """If set, the query reads no ledger, and is a report of the broker whose id is the token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,6 +216,7 @@ class LacResult:
         silence_ms: The time since the last heartbeat of the query's suspect, or 0 if the bookie knows of none.
         slow_commit_ms: For a probe, how long the bookie's commits take if its disk is slow or hangs, and otherwise 0.
         copied_revision: For a query with `needs_revision`, the revision of the bookie's copy, or 0 if it has none.
+        pace: The response to a query with `timed`, unless the bookie is older.
     """
 
     outcome: EntryOutcome
@@ -208,6 +229,7 @@ class LacResult:
     silence_ms: int = 0
     slow_commit_ms: int = 0
     copied_revision: int = 0
+    pace: Pace | None = None
 
 
 class PendingResult(Protocol[T_co]):

@@ -20,10 +20,13 @@ from magnetar.ledger.transport.bookie_rpc import (
     EntryReply,
     LacQuery,
     LacResult,
+    Pace,
     ReadGroup,
     ReadResult,
+    TimedWrites,
 )
 from magnetar.v1 import bookie_pb2 as pb
+from magnetar.v1 import metadata_pb2
 from magnetar.wire.framing import Pieces, bytes_fields, many_bytes_fields, message_field
 
 PROTOCOL_MIN = 2
@@ -233,6 +236,7 @@ def frame_of_lac_queries(first_request: int, queries: Sequence[LacQuery]) -> byt
             session=query.session,
             suspect=query.suspect,
             needs_revision=query.needs_revision,
+            timed=None if query.timed is None else pb.TimedWrites(writes=query.timed.writes, slow=query.timed.slow),
         )
     return frame.SerializeToString()
 
@@ -246,6 +250,7 @@ def lac_from_message(message: pb.LacQuery) -> LacQuery:
         message.session,
         message.suspect,
         message.needs_revision,
+        TimedWrites(message.timed.writes, message.timed.slow) if message.HasField("timed") else None,
     )
 
 
@@ -262,6 +267,7 @@ def encode_lac_result(request_id: int, result: LacResult) -> Pieces:
         silence_ms=result.silence_ms,
         slow_commit_ms=result.slow_commit_ms,
         copied_revision=result.copied_revision,
+        pace=None if result.pace is None else pace_message(result.pace),
     )
     return [message.SerializeToString()]
 
@@ -284,4 +290,20 @@ def lac_result_from_message(message: pb.LacResult) -> LacResult:
         message.silence_ms,
         message.slow_commit_ms,
         message.copied_revision,
+        _pace_from_message(message.pace) if message.HasField("pace") else None,
     )
+
+
+def pace_message(pace: Pace) -> metadata_pb2.BookiePace:
+    return metadata_pb2.BookiePace(
+        work=pace.work,
+        limit=pace.limit,
+        bytes_per_s=pace.bytes_per_s,
+        copies_per_s=pace.copies_per_s,
+        above_floor=pace.is_above_floor,
+        unchecked=pace.unchecked,
+    )
+
+
+def _pace_from_message(pace: metadata_pb2.BookiePace) -> Pace:
+    return Pace(pace.work, pace.limit, pace.bytes_per_s, pace.copies_per_s, pace.above_floor, pace.unchecked)

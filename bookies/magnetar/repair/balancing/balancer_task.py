@@ -28,7 +28,7 @@ from magnetar.metadata.model.balancing import BalancingSettings, BalancingState,
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BALANCING
-from magnetar.metadata.model.records import CopyMove, CopyOperation, Goal, MoveState, OperationState
+from magnetar.metadata.model.records import COPY_BYTES_PER_S, CopyMove, CopyOperation, Goal, MoveState, OperationState
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Put, unchanged
 from magnetar.repair.balancing.balancer import Conditions
 from magnetar.repair.balancing.expiry import History
@@ -275,7 +275,8 @@ class Balancer:
         """Reads all ledgers and plans a round. Returns None if planning failed."""
         settings, clock = seen.settings, asyncio.get_running_loop().time
         self._history, started_s = self._history or {}, clock()
-        max_bytes = max(ROUND_BYTES_MIN, settings.bytes_per_s * ROUND_S * (len(seen.cluster.bookies) // 2))
+        rate = settings.bytes_per_s or COPY_BYTES_PER_S
+        max_bytes = max(ROUND_BYTES_MIN, rate * ROUND_S * (len(seen.cluster.bookies) // 2))
         try:
             given = RoundInput(
                 self._now_us(),
@@ -312,9 +313,10 @@ class Balancer:
             return
         name, moves = next_id(known), found.moves
         pairs = min(len({move.source for move in moves}), len({move.target for move in moves}))
-        rate = pairs * seen.settings.bytes_per_s
+        rate = pairs * (seen.settings.bytes_per_s or COPY_BYTES_PER_S)
         operation = new_operation(Goal.BYTES, seen.cluster.revision, moves, rate, name.encode())
         operation = replace(operation, operation_id=name, created_us=self._now_us(), trigger=found.reason)
+        operation = replace(operation, adaptive=seen.settings.bytes_per_s is None)
         txn = create_operation(self._keyspace, operation, moves, known)
         compares = [*txn.compares, self._leader, unchanged(self._keyspace.balancing(), self._settings_revision)]
         self._filling = set(filling(seen.cluster.bookies))

@@ -28,7 +28,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from math import inf
 
 from magnetar.metadata.model.records import (
     BookieState,
@@ -45,9 +45,13 @@ from magnetar.repair.reachability import not_reached
 from magnetar.repair.rebalance.move_rules import SKIPPED_DELETED, objection
 from magnetar.repair.rebalance.progress import MoveIndex, OperationProgress
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
+from magnetar.repair.window import SMALL_WEIGHT, is_small
 
 LOOK_MAX = 64
-"""The number of moves per target that a step examines. This also limits a target's tasks from one operation."""
+"""The number of moves per target that a step examines. This also limits a target's tasks from one operation.
+
+The move of a small ledger counts as a fraction (see `window.py`).
+"""
 FEED_S = 4.0
 """Each target gets this many seconds' worth of tasks, so that it does not run out of work between two steps."""
 FEED_TASKS_MIN = 2
@@ -221,7 +225,7 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
     def _feed_bytes(self) -> float:
         """Returns the total size of the tasks that each target should have at any time."""
         targets = sum(1 for indexes in self._pending.values() if indexes)
-        return FEED_S * self.operation.bytes_per_s / max(1, targets)
+        return inf if self.operation.adaptive else FEED_S * self.operation.bytes_per_s / max(1, targets)
 
     def _task(self, move: CopyMove, observed: Observed) -> CopyTask:
         return CopyTask(
@@ -231,12 +235,22 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
             reason=CopyReason.DRAINING if move.source in observed.drained else CopyReason.REBALANCE,
             operation=self.operation.operation_id,
             created_us=observed.now_us,
+            size_bytes=max(1, move.size_bytes),
         )
 
     # The moves.
 
     def _examined(self) -> dict[str, list[MoveIndex]]:
-        return {target: list(islice(indexes, LOOK_MAX)) for target, indexes in self._pending.items() if indexes}
+        return {target: self._first(indexes) for target, indexes in self._pending.items() if indexes}
+
+    def _first(self, indexes: Iterable[MoveIndex]) -> list[MoveIndex]:
+        found, weight = [], 0.0
+        for index in indexes:
+            if weight >= LOOK_MAX:
+                break
+            found.append(index)
+            weight += SMALL_WEIGHT if is_small(max(1, self.move(index).size_bytes)) else 1
+        return found
 
     def _mine(self, tasks: Iterable[StoredTask]) -> dict[int, StoredTask]:
         name = self.operation.operation_id

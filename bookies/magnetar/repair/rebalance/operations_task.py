@@ -11,7 +11,6 @@ A pass (see `operation_loop.py`) does the following for each unfinished operatio
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
@@ -20,7 +19,8 @@ import structlog
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import CopyMove, CopyOperation, OperationState
 from magnetar.metadata.store import Compare, MetadataStore
-from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, drop_orphan, give_up
+from magnetar.metadata.txns.copies import CopyTxn, drop_orphan, give_up
+from magnetar.repair.groups import in_groups
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.rebalance.operation_loop import HeldOperation, OperationLoop
 from magnetar.repair.rebalance.operation_records import BookieListing
@@ -29,7 +29,6 @@ from magnetar.repair.rebalance.operations import Observed, OperationStep, Runnin
 
 PASS_S = 0.5
 PASS_PAUSED_S = 2.0
-READS_AT_ONCE = 16
 
 log = structlog.get_logger("magnetar.repair")
 
@@ -73,24 +72,17 @@ class OperationsTask(OperationLoop[CopyOperation, CopyMove, RunningOperation]):
         )
         before = held.core.operation
         ledger_ids = held.core.to_read(seen)
-        found = await self._read(ledger_ids)
+        found = await in_groups(self._records.closed_ledger, ledger_ids)
         step = held.core.step(replace(seen, ledgers=dict(zip(ledger_ids, found, strict=True))))
         if held.core.operation == before or await self._store_progress(held, leader):
             await self._carry_out(held, step, leader)
-
-    async def _read(self, ledger_ids: Sequence[int]) -> list[StoredLedger | None]:
-        found: list[StoredLedger | None] = []
-        for start in range(0, len(ledger_ids), READS_AT_ONCE):
-            part = ledger_ids[start : start + READS_AT_ONCE]
-            found += await asyncio.gather(*(self._records.closed_ledger(ledger_id) for ledger_id in part))
-        return found
 
     async def _carry_out(self, held: HeldOperation[RunningOperation], step: OperationStep, leader: Compare) -> None:
         name = held.core.operation.operation_id
         txns = [give_up(self._keyspace, ledger, task, None) for ledger, task in step.withdraw]
         txns += [drop_orphan(self._keyspace, task) for task in step.orphans]
-        txns += create_tasks(self._keyspace, name, held.revision, step.create, leader)
-        for txn in txns:
+        await in_groups(self._send, txns)
+        for txn in create_tasks(self._keyspace, name, held.revision, step.create, leader):
             await self._send(txn)
 
     async def _send(self, txn: CopyTxn) -> None:

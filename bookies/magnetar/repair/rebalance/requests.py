@@ -108,6 +108,7 @@ class RebalanceRequests:
         bytes_per_s: int,
         mark: bytes,
         *,
+        adaptive: bool = False,
         drain: Sequence[str] = (),
         check_drain: Callable[[Sequence[str]], Awaitable[Sequence[Compare]]] | None = None,
         dry_run: bool = False,
@@ -116,6 +117,7 @@ class RebalanceRequests:
         response. Moves whose ledgers were deleted or have moved since are left out.
 
         Args:
+            adaptive: Whether `bytes_per_s` is no limit.
             drain: The bookies whose drains start with the operation.
             check_drain: Raises if they cannot be drained, and returns the conditions under which they can.
 
@@ -131,7 +133,7 @@ class RebalanceRequests:
             checked = await self._check(moves, revision, drain)
             if checked.objections or not (checked.moves or drain):
                 check_fresh([*checked.objections, *checked.obsolete])
-            operation = new_operation(goal, revision, checked.moves, bytes_per_s, mark)
+            operation = replace(new_operation(goal, revision, checked.moves, bytes_per_s, mark), adaptive=adaptive)
             return Ordered(operation, tuple(checked.moves), tuple(checked.obsolete), tuple(drain), tuple(compares))
 
         return await self._begin_copies(mark, propose, dry_run)
@@ -155,7 +157,9 @@ class RebalanceRequests:
                     await self.change(stored.operation.operation_id, state=OperationState.CANCELLED)
         return begun
 
-    async def roll_back(self, operation_id: str, bytes_per_s: int, mark: bytes, *, dry_run: bool = False) -> Ordered:
+    async def roll_back(
+        self, operation_id: str, bytes_per_s: int, mark: bytes, *, adaptive: bool = False, dry_run: bool = False
+    ) -> Ordered:
         """Starts an operation that reverses the moves of an earlier operation.
 
         If `bytes_per_s` is 0, the earlier operation's rate is used. Moves that cannot be undone are left out, with a
@@ -172,7 +176,7 @@ class RebalanceRequests:
             kept, notes = tuple(checked.moves), (*checked.obsolete, *checked.objections)
             rate = bytes_per_s or operation.bytes_per_s
             new = new_operation(operation.goal, operation.revision, kept, rate, mark, rollback_of=operation_id)
-            return Ordered(new, kept, notes)
+            return Ordered(replace(new, adaptive=adaptive if bytes_per_s else operation.adaptive), kept, notes)
 
         return await self._begin_copies(mark, propose, dry_run)
 
@@ -191,6 +195,7 @@ class RebalanceRequests:
         *,
         state: OperationState | None = None,
         bytes_per_s: int = 0,
+        adaptive: bool = False,
         dry_run: bool = False,
     ) -> Operation:
         """Pauses, resumes, cancels or throttles an operation. The change is durable on return.
@@ -203,7 +208,7 @@ class RebalanceRequests:
         backoff = ExponentialBackoff(self._rng.random)
         for _ in range(ATTEMPTS):
             stored = await self._existing(operation_id)
-            changed = _changed(stored.operation, state, bytes_per_s)
+            changed = _changed(stored.operation, state, bytes_per_s, adaptive)
             _check_changeable(stored.operation, state)
             txn = change_operation(self._keyspace, stored, changed)
             if state is OperationState.CANCELLED:
@@ -308,13 +313,13 @@ def _check_rate(bytes_per_s: int) -> None:
         raise InvalidOperation("a throttle must be above zero: to stop the operation, pause or cancel it")
 
 
-def _changed(operation: Operation, state: OperationState | None, bytes_per_s: int) -> Operation:
+def _changed(operation: Operation, state: OperationState | None, bytes_per_s: int, adaptive: bool) -> Operation:
     changed = replace(operation, state=state or operation.state)
     if not bytes_per_s:
         return changed
     if not isinstance(changed, CopyOperation):
         raise no_throttle()
-    return replace(changed, bytes_per_s=bytes_per_s)
+    return replace(changed, bytes_per_s=bytes_per_s, adaptive=adaptive)
 
 
 def _check_changeable(operation: Operation, state: OperationState | None) -> None:

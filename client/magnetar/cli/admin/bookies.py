@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
+from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -27,11 +28,16 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import Counted, Size, emit_json, human_seconds, note, number_of, plain
 from magnetar.cli.framework.quantities import parse_period
+from magnetar.text.throttles import human_pace
 
 if TYPE_CHECKING:
     from magnetar.client import BookieDescription, BookieMaintenance, BookieOrder, Client, RepairStatus
 
 POLL_S = 1.0
+POLL_S_MIN = 0.1
+"""Polls become this frequent when a drain is about to end."""
+POLL_PAUSE_FACTOR = 4
+"""The pause is at least this many times as long as a poll, because the broker counts all segments that are left."""
 MAINTENANCE_S = 3600.0
 
 BookieArgument = Annotated[str, typer.Argument(help="Id of the bookie.")]
@@ -114,22 +120,38 @@ async def _wait_until_empty(client: Client, bookie: str) -> None:
     start, most = time.monotonic(), 0
     shown = ""
     while True:
-        known = await retry_while_unavailable(client.admin.bookies.list)
-        found = next((one for one in known if one.id == bookie), None)
-        left = 0 if found is None else found.ledgers
+        asked_at = time.monotonic()
+        repair = await retry_while_unavailable(client.admin.cluster.repair)
+        left = repair.draining[bookie] if bookie in repair.draining else await _listed_ledgers(client, bookie)
         if not left:
             if sys.stderr.isatty():
                 note("")
             return
-        if found is not None and not found.draining:
-            raise CommandFailed(
-                f"the drain of {bookie} was cancelled with {number_of(left, 'segment')} left: start it again with "
-                f"`magnetar bookies drain {bookie}`"
-            )
-        problem = _problem(bookie, await retry_while_unavailable(client.admin.cluster.repair))
-        most = max(most, left)
-        shown = _show(shown, _progress(most, left, time.monotonic() - start), problem)
-        await asyncio.sleep(POLL_S)
+        most, now = max(most, left), time.monotonic()
+        shown = _show(shown, _progress(most, left, now - start) + _paces(repair), _problem(bookie, repair))
+        pause_s = POLL_S / 2 if repair.eta_s is None else min(POLL_S, repair.eta_s / 2)
+        await asyncio.sleep(max(POLL_S_MIN, pause_s, POLL_PAUSE_FACTOR * (now - asked_at)))
+
+
+async def _listed_ledgers(client: Client, bookie: str) -> int:
+    """Returns how many ledgers the bookie has if its drain has ended, or the broker is too old to count them."""
+    known = await retry_while_unavailable(client.admin.bookies.list)
+    found = next((one for one in known if one.id == bookie), None)
+    if found is not None and found.ledgers and not found.draining:
+        raise CommandFailed(
+            f"the drain of {bookie} was cancelled with {number_of(found.ledgers, 'segment')} left: start it again with "
+            f"`magnetar bookies drain {bookie}`"
+        )
+    return 0 if found is None else found.ledgers
+
+
+def _paces(repair: RepairStatus) -> str:
+    """Returns the total rate of the drains, and what limits most of their targets."""
+    paces = [pace for pace in repair.paces if pace.work == "drain"]
+    if not paces:
+        return ""
+    limit = Counter(pace.limit for pace in paces).most_common(1)[0][0]
+    return f"; {human_pace('copying', sum(pace.rate for pace in paces), limit)}"
 
 
 def _problem(bookie: str, repair: RepairStatus) -> str:
@@ -156,7 +178,7 @@ def _show(shown: str, progress: str, problem: str) -> str:
     line = f"{progress}; stalled: {problem}" if problem else progress
     change = f"{progress.partition(',')[0]} {problem}"
     if sys.stderr.isatty():
-        print(f"\r{line:<100}", end="", file=sys.stderr, flush=True)
+        print(f"\r{line:<120}", end="", file=sys.stderr, flush=True)
     elif change != shown:
         note(line)
     return change

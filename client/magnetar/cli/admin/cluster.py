@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -27,8 +27,9 @@ from magnetar.cli.framework.command import (
     run_with_client,
 )
 from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, human_seconds, note, number_of, plain
-from magnetar.cli.framework.quantities import human_rate, parse_period, parse_rate
+from magnetar.cli.framework.quantities import human_rate, parse_period, parse_throttle
 from magnetar.cli.servers.role_process import needs_server
+from magnetar.text.throttles import human_pace, human_throttle
 from magnetar.text.undo import reach_text
 
 if TYPE_CHECKING:
@@ -166,8 +167,13 @@ def repair(
         bool | None, typer.Option("--on/--off", help="Enable or disable new copies, for example during maintenance.")
     ] = None,
     throttle: Annotated[
-        int | None,
-        typer.Option("--throttle", parser=parse_rate, metavar="RATE", help="Copy rate of each bookie, such as 50MB/s."),
+        Any,
+        typer.Option(
+            "--throttle",
+            parser=parse_throttle,
+            metavar="RATE",
+            help="Limit on each bookie's copy rate, such as 50MB/s, or auto.",
+        ),
     ] = None,
     delay: Annotated[
         float | None,
@@ -212,12 +218,14 @@ def repair(
     emit_facts(
         [
             ("repair", "on" if found.enabled else "off"),
-            ("throttle", f"{human_rate(found.throttle)} per bookie"),
+            ("throttle", human_throttle(found.throttle, found.adaptive, " per bookie; lift it with `--throttle auto`")),
             ("delay", human_seconds(found.delay)),
             *([("keep deleted", human_seconds(found.keep_deleted))] if found.keep_deleted else []),
             *((f"lost {one.id}", "given up" if one.given_up else "waited for") for one in found.lost),
             *((f"copies, {reason}", copies) for reason, copies in found.copies.items()),
             ("copies, stalled", found.stalled),
+            *((one.bookie, human_pace(one.work, one.rate, one.limit)) for one in found.paces),
+            *([] if found.eta_s is None else [("time left", human_seconds(found.eta_s))]),
             *([("copies, unknown", unknown)] if unknown else []),
             *(("archived shards to delete", topic) for topic in found.unknown_archives),
             *(("problem", problem) for problem in found.problems),

@@ -32,7 +32,7 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import emit_json, note, plain
 from magnetar.cli.framework.progress import steps_bar
-from magnetar.cli.framework.quantities import human_rate, parse_rate, parse_size
+from magnetar.cli.framework.quantities import human_rate, parse_size, parse_throttle
 
 if TYPE_CHECKING:
     from magnetar.client import AutoBalancing, Client, RebalanceOperation, RebalancePlan, RebalanceVerification
@@ -64,12 +64,12 @@ DrainOption = Annotated[
     list[str] | None, typer.Option("--drain", metavar="BOOKIE", help="Also drain this bookie. Can be repeated.")
 ]
 ThrottleOption = Annotated[
-    int | None,
+    Any,
     typer.Option(
         "--throttle",
-        parser=parse_rate,
+        parser=parse_throttle,
         metavar="RATE",
-        help="Total rate of all copies. Default: the rate in the saved plan, or 50MB/s.",
+        help="Limit on the total rate of all copies, or auto. A saved plan has 50MB/s by default, a new one auto.",
     ),
 ]
 OperationArgument = Annotated[str, typer.Argument(help="Id of the operation.")]
@@ -103,7 +103,9 @@ def plan(
     from magnetar.client._admin.rebalance_results import THROTTLE_DEFAULT
 
     _check_bytes(goal, throttle, max_bytes)
-    rate = throttle or THROTTLE_DEFAULT
+    rate = throttle if isinstance(throttle, int) else THROTTLE_DEFAULT
+    if throttle == "auto" and output is Output.json:
+        raise CommandFailed("a saved plan has a fixed rate: pass --throttle auto to `apply` instead", EXIT_USAGE)
 
     async def body(client: Client) -> RebalancePlan:
         return await client.admin.rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic, drain=drain or ())
@@ -158,7 +160,7 @@ def apply(
         note("; ".join(("there is nothing to move", *started)))
 
 
-def _check_bytes(goal: GoalOption, throttle: int | None, max_bytes: int | None) -> None:
+def _check_bytes(goal: GoalOption, throttle: object, max_bytes: int | None) -> None:
     if max_bytes == 0:
         raise CommandFailed("--max-bytes 0 moves nothing: use a size such as 10GB, or leave it out", EXIT_USAGE)
     if goal is GoalChoice.brokers and not (throttle is None and max_bytes is None):
@@ -207,8 +209,13 @@ def _as_json(found: RebalanceOperation) -> dict[str, Any]:
 def auto(
     on: Annotated[bool | None, typer.Option("--on/--off", help="Turn automatic balancing on or off.")] = None,
     throttle: Annotated[
-        int | None,
-        typer.Option("--throttle", parser=parse_rate, metavar="RATE", help="Copy rate of each receiving bookie."),
+        Any,
+        typer.Option(
+            "--throttle",
+            parser=parse_throttle,
+            metavar="RATE",
+            help="Limit on each receiving bookie's copy rate, or auto.",
+        ),
     ] = None,
     delay: Annotated[
         float | None, typer.Option("--delay", min=0, help="Seconds to wait after a server has started or stopped.")
@@ -319,7 +326,9 @@ def _write_json(found: RebalanceOperation) -> None:
 
 @app.command()
 def throttle(
-    rate: Annotated[int, typer.Argument(parser=parse_rate, metavar="RATE", help="The new rate, such as 50MB/s.")],
+    rate: Annotated[
+        Any, typer.Argument(parser=parse_throttle, metavar="RATE", help="A limit such as 50MB/s, or auto.")
+    ],
     operation: LiveArgument = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
@@ -327,7 +336,7 @@ def throttle(
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Changes the total copy rate of a running operation."""
-    outcome = f"copies at {human_rate(rate)}"
+    outcome = "copies as fast as clients permit" if rate == "auto" else f"copies at {human_rate(rate)}"
 
     async def request(client: Client, name: str) -> RebalanceOperation:
         return await client.admin.rebalance.throttle(name, rate, dry_run=dry_run)
@@ -408,9 +417,12 @@ async def _live(client: Client) -> str:
 def rollback(
     operation: OperationArgument,
     throttle: Annotated[
-        int | None,
+        Any,
         typer.Option(
-            "--throttle", parser=parse_rate, metavar="RATE", help="Total copy rate. Default: the operation's rate."
+            "--throttle",
+            parser=parse_throttle,
+            metavar="RATE",
+            help="Total copy rate, or auto. Default: the operation's rate.",
         ),
     ] = None,
     dry_run: DryRunOption = False,

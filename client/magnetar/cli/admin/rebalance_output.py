@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from magnetar.cli.framework.output import Size, emit_facts, emit_table, human_bytes, human_seconds, note, number_of
 from magnetar.cli.framework.progress import progress_bar
 from magnetar.cli.framework.quantities import human_rate
+from magnetar.text.throttles import human_throttle
 
 if TYPE_CHECKING:
     from magnetar.client import (
@@ -117,7 +118,8 @@ def _show_bookie_plan(found: RebalancePlan, moves: bool) -> None:
 def show_started(started: RebalanceOperation, dry_run: bool) -> None:
     moves = _things(started, started.moves)
     if not started.of_brokers:
-        moves += f", {human_bytes(started.bytes)}, at {human_rate(started.throttle)}"
+        rate = "as fast as clients permit" if started.adaptive else f"at {human_rate(started.throttle)}"
+        moves += f", {human_bytes(started.bytes)}, {rate}"
     for text in started.notes:
         note(f"left out: {text}")
     if dry_run:
@@ -151,7 +153,7 @@ def show_automatic(found: AutoBalancing) -> None:
             ("automatic", "on" if found.enabled else "off"),
             ("state", state_of(found)),
             ("skew", _percent(found.skew)),
-            ("throttle", f"{human_rate(found.throttle)} per bookie"),
+            ("throttle", human_throttle(found.throttle, found.adaptive, " per bookie; lift it with `--throttle auto`")),
             ("delay", human_seconds(found.delay)),
         ]
     )
@@ -161,7 +163,7 @@ def show_status(found: RebalanceOperation, automatic: AutoBalancing | None = Non
     copies = () if found.of_brokers else (
         ("moved", human_bytes(found.bytes_done)),
         ("remaining", human_bytes(found.bytes_remaining)),
-        ("throttle", human_rate(found.throttle)),
+        ("throttle", human_throttle(found.throttle, found.adaptive)),
     )  # fmt: skip
     emit_facts(
         [

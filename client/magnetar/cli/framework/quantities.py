@@ -10,7 +10,7 @@ import typer
 
 from magnetar.cli.framework.output import note
 from magnetar.runtime.durations import could_mean_months
-from magnetar.text import policies, quantities
+from magnetar.text import policies, quantities, throttles
 from magnetar.text.quantities import BYTES_MAX as BYTES_MAX
 from magnetar.text.quantities import human_period as human_period
 from magnetar.text.quantities import human_rate as human_rate
@@ -59,6 +59,7 @@ def policy_parser(name: str) -> Callable[[str], object]:
 
 
 parse_rate = _of_option(_rate_or_small_number)
+parse_throttle = _of_option(lambda text: throttles.parse_throttle(text, _rate_or_small_number))
 parse_traffic = _of_option(quantities.parse_traffic)
 parse_byte_limit = _of_option(quantities.parse_byte_limit)
 parse_message_limit = _of_option(quantities.parse_message_limit)

@@ -27,6 +27,7 @@ from magnetar.client._admin.rebalance_results import BrokerBalance as BrokerBala
 from magnetar.client._admin.rebalance_results import BrokerTraffic as BrokerTraffic
 from magnetar.client._admin.rebalance_results import RebalanceMove as RebalanceMove
 from magnetar.client._core.names import full_topic
+from magnetar.client._core.throttles import AUTO, BOOKIE_THROTTLE_DEFAULT, Throttle, check_lifted, rate_of
 from magnetar.client.errors import InvalidArgument, LedgerNotFound
 from magnetar.v1 import metadata_pb2, rebalance_pb2
 
@@ -74,7 +75,7 @@ class Rebalance(LedgerVerifier):
         self,
         *,
         enabled: bool | None = None,
-        throttle: int | None = None,
+        throttle: Throttle | None = None,
         delay: float | None = None,
         dry_run: bool = False,
     ) -> AutoBalancing:
@@ -82,27 +83,33 @@ class Rebalance(LedgerVerifier):
 
         Args:
             enabled: Turns balancing on or off. True also lets it change what earlier operations have done.
-            throttle: The copy rate for each bookie that receives data, in bytes per second, from the next round on.
+            throttle: The limit on the copy rate of each bookie that receives data, in bytes per second, from the next
+                round on. "auto" lifts the limit.
             delay: The seconds for which the servers must be unchanged before segments move.
             dry_run: If true, nothing is changed.
         """
         request = rebalance_pb2.ConfigureBalancingRequest(
-            bytes_per_s=_throttle(throttle) or None, delay_s=delay, dry_run=dry_run
+            bytes_per_s=_throttle(throttle, BOOKIE_THROTTLE_DEFAULT) or None,
+            adaptive=throttle == AUTO,
+            delay_s=delay,
+            dry_run=dry_run,
         )
         if enabled is not None:
             request.enabled = enabled
         call = self._ask if (enabled, throttle, delay) == (None, None, None) else self._call
-        return balancing_of(await call("ConfigureBalancing", request, rebalance_pb2.ConfigureBalancingResponse))
+        found = balancing_of(await call("ConfigureBalancing", request, rebalance_pb2.ConfigureBalancingResponse))
+        check_lifted(throttle, found.adaptive)
+        return found
 
     async def apply(
-        self, plan: RebalancePlan, *, throttle: int | None = None, dry_run: bool = False
+        self, plan: RebalancePlan, *, throttle: Throttle | None = None, dry_run: bool = False
     ) -> RebalanceOperation:
         """Starts an operation that executes a plan. The operation continues without the client.
 
         Args:
             plan: The plan.
-            throttle: The rate limit in bytes per second. The default is the plan's throttle, or THROTTLE_DEFAULT. Does
-                not apply to shard moves.
+            throttle: The rate limit in bytes per second, or "auto" to copy as fast as clients permit. The default is a
+                saved plan's throttle, or else "auto". Does not apply to shard moves.
             dry_run: If true, nothing is changed.
 
         Returns:
@@ -111,6 +118,7 @@ class Rebalance(LedgerVerifier):
         Raises:
             OrderRefused: The cluster has changed too much since the plan was created, or a bookie lacks disk space.
         """
+        throttle = _throttle_of(plan) if throttle is None else throttle
         request = rebalance_pb2.ApplyRebalanceRequest(
             revision=plan.revision,
             drain=plan.drain,
@@ -121,7 +129,8 @@ class Rebalance(LedgerVerifier):
                 )
                 for m in plan.moves
             ],
-            bytes_per_s=_throttle(_throttle_of(plan) if throttle is None else throttle),
+            bytes_per_s=_throttle(throttle),
+            adaptive=throttle == AUTO,
             mark=secrets.token_bytes(MARK_BYTES),
             dry_run=dry_run,
         )
@@ -162,9 +171,9 @@ class Rebalance(LedgerVerifier):
         # A broker of an older version ignores `active`.
         return tuple(move for move in map(move_of, page.moves) if not active or move.state == "PENDING")
 
-    async def throttle(self, operation: str, throttle: int, *, dry_run: bool = False) -> RebalanceOperation:
-        """Changes the operation's total copy rate limit, in bytes per second."""
-        return await self._change(operation, bytes_per_s=_throttle(throttle), dry_run=dry_run)
+    async def throttle(self, operation: str, throttle: Throttle, *, dry_run: bool = False) -> RebalanceOperation:
+        """Changes the operation's total copy rate limit, in bytes per second. "auto" lifts the limit."""
+        return await self._change(operation, throttle=throttle, dry_run=dry_run)
 
     async def pause(self, operation: str, *, dry_run: bool = False) -> RebalanceOperation:
         """Pauses the operation. No new copies start, and copies in progress are completed."""
@@ -179,12 +188,13 @@ class Rebalance(LedgerVerifier):
         return await self._change(operation, metadata_pb2.OPERATION_STATE_CANCELLED, dry_run=dry_run)
 
     async def rollback(
-        self, operation: str, *, throttle: int | None = None, dry_run: bool = False
+        self, operation: str, *, throttle: Throttle | None = None, dry_run: bool = False
     ) -> RebalanceOperation:
         """Starts an operation that reverts the moves of a finished operation, by default with the same throttle."""
         request = rebalance_pb2.RollBackRebalanceRequest(
             operation_id=operation,
             bytes_per_s=_throttle(throttle),
+            adaptive=throttle == AUTO,
             mark=secrets.token_bytes(MARK_BYTES),
             dry_run=dry_run,
         )
@@ -247,18 +257,23 @@ class Rebalance(LedgerVerifier):
         operation: str,
         state: metadata_pb2.OperationState = metadata_pb2.OPERATION_STATE_UNSPECIFIED,
         *,
-        bytes_per_s: int = 0,
+        throttle: Throttle | None = None,
         dry_run: bool,
     ) -> RebalanceOperation:
         request = rebalance_pb2.ChangeRebalanceRequest(
-            operation_id=operation, state=state, bytes_per_s=bytes_per_s, dry_run=dry_run
+            operation_id=operation,
+            state=state,
+            bytes_per_s=_throttle(throttle),
+            adaptive=throttle == AUTO,
+            dry_run=dry_run,
         )
         response = await self._call("ChangeRebalance", request, rebalance_pb2.ChangeRebalanceResponse)
+        check_lifted(throttle, response.operation.adaptive or dry_run)
         return operation_of(response.operation)
 
 
-def _throttle(throttle: int | None) -> int:
-    if throttle is None:
+def _throttle(given: Throttle | None, default: int = THROTTLE_DEFAULT) -> int:
+    if (throttle := rate_of(given, default)) is None:
         return 0
     if throttle <= 0:
         raise InvalidArgument(
@@ -267,7 +282,7 @@ def _throttle(throttle: int | None) -> int:
     return throttle
 
 
-def _throttle_of(plan: RebalancePlan) -> int | None:
+def _throttle_of(plan: RebalancePlan) -> Throttle | None:
     if plan.of_brokers:
         return None
-    return THROTTLE_DEFAULT if plan.throttle is None else plan.throttle
+    return AUTO if plan.throttle is None else plan.throttle

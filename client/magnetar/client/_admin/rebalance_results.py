@@ -12,7 +12,7 @@ from magnetar.client.message import from_microseconds
 from magnetar.v1 import metadata_pb2, rebalance_pb2
 
 THROTTLE_DEFAULT = 50_000_000
-"""The default limit on an operation's total copy rate, in bytes per second."""
+"""The total copy rate of a saved plan, and the rate below which clients cannot slow down any operator's rebalance."""
 
 _GOALS: dict[str, metadata_pb2.Goal] = {
     "bytes": metadata_pb2.GOAL_BYTES,
@@ -189,6 +189,7 @@ class RebalanceOperation:
         notes: The moves of the plan that were left out when the operation started.
         trigger: Why automatic balancing started the operation. Empty if an operator started it.
         moves_deleted: How many moves were skipped because their segments were deleted. `list` leaves this at 0.
+        adaptive: Whether `throttle` is no limit, so that bookies copy as fast as their clients permit.
     """
 
     operation: str
@@ -217,6 +218,7 @@ class RebalanceOperation:
     notes: tuple[str, ...] = ()
     trigger: str = ""
     moves_deleted: int = 0
+    adaptive: bool = False
 
     @property
     def of_brokers(self) -> bool:
@@ -246,6 +248,7 @@ class AutoBalancing:
         skew: The skew of the bookies at the last check, or None if it is not known.
         throttle: The copy rate for each bookie that receives data, in bytes per second.
         delay: The seconds for which the servers must be unchanged before segments move.
+        adaptive: Whether `throttle` is no limit, so that bookies copy as fast as their clients permit.
     """
 
     enabled: bool
@@ -254,6 +257,7 @@ class AutoBalancing:
     skew: float | None
     throttle: int
     delay: float
+    adaptive: bool = False
 
 
 # --- protobuf conversions ---
@@ -297,7 +301,9 @@ def balancing_of(response: rebalance_pb2.ConfigureBalancingResponse) -> AutoBala
     settings, status = response.settings, response.status
     state = rebalance_pb2.BalancingState.Name(status.state).removeprefix("BALANCING_STATE_")
     skew = status.skew if status.HasField("skew") else None
-    return AutoBalancing(settings.enabled, state, status.reason, skew, settings.bytes_per_s, settings.delay_s)
+    return AutoBalancing(
+        settings.enabled, state, status.reason, skew, settings.bytes_per_s, settings.delay_s, settings.adaptive
+    )
 
 
 def move_of(move: rebalance_pb2.RebalanceMove) -> RebalanceMove:
@@ -360,6 +366,7 @@ def operation_of(operation: metadata_pb2.Operation) -> RebalanceOperation:
         updated=_time(operation.updated_us),
         ended=_time(operation.ended_us),
         trigger=operation.trigger,
+        adaptive=operation.adaptive,
     )
 
 

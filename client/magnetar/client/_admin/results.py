@@ -484,12 +484,30 @@ class LostBookie:
 
 
 @dataclass(frozen=True, slots=True)
+class BookiePace:
+    """How fast the most urgent background work of a bookie runs.
+
+    Attributes:
+        work: repair, drain, rebalance, rewrite or scrub.
+        rate: Bytes per second over the last few seconds. It is 0 for rewrite, which is not measured.
+        limit: What limits the rate: `clients` would be slowed down, an operator has set a `throttle`, the `capacity` of
+            the servers and the network is used up, or the clients' latency is `unmeasured` because a broker does not
+            report it.
+    """
+
+    bookie: str
+    work: str
+    rate: int
+    limit: str
+
+
+@dataclass(frozen=True, slots=True)
 class RepairStatus:
     """The settings and progress of repair.
 
     Attributes:
         delay: Seconds to wait before a single lost bookie is replaced.
-        throttle: The copy rate limit of each bookie, in bytes per second.
+        throttle: The copy rate limit of each bookie, in bytes per second. If `adaptive`, the lowest limit instead.
         copies: The number of pending copies, by reason: unreplicated, lost, draining, rebalance or scrub.
         stalled: The number of pending copies that are making no progress.
         problems: Some of the reasons why copies are stalled.
@@ -502,6 +520,10 @@ class RepairStatus:
             objects of these shards will be deleted.
         unknown_uncounted: Whether `unknown_copies` and `unknown_bytes` are too low, because bookies are still counting.
         keep_deleted: Seconds for which all bookies keep deleted data, unless their own setting is longer.
+        adaptive: Whether bookies copy as fast as their clients permit.
+        paces: The bookies that have background work.
+        draining: The number of ledgers on each draining bookie.
+        eta_s: The estimated seconds until all copies are made, or None if that is unknown.
     """
 
     enabled: bool
@@ -518,6 +540,10 @@ class RepairStatus:
     unknown_archives: tuple[str, ...] = ()
     keep_deleted: int = 0
     unknown_uncounted: bool = False
+    adaptive: bool = False
+    paces: tuple[BookiePace, ...] = ()
+    draining: Mapping[str, int] = field(default_factory=dict)
+    eta_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -746,6 +772,10 @@ def repair_status(response: repair_pb2.ConfigureRepairResponse) -> RepairStatus:
         unknown_uncounted=response.unknown_uncounted,
         unknown_archives=tuple(response.unknown_archives),
         stalled_copies={_copy_reason(one.reason): one.stalled for one in response.copies if one.stalled},
+        adaptive=response.settings.adaptive,
+        paces=tuple(BookiePace(name, p.work, p.bytes_per_s, p.limit) for name, p in sorted(response.paces.items())),
+        draining=dict(response.draining),
+        eta_s=response.eta_s if response.HasField("eta_s") else None,
     )
 
 

@@ -8,6 +8,7 @@ from enum import Enum
 from typing import cast
 
 from magnetar.metadata.model.codec import DamagedRecord, enum_of, parse_record
+from magnetar.metadata.model.records import COPY_BYTES_PER_S
 from magnetar.v1 import rebalance_pb2 as pb
 
 
@@ -16,13 +17,13 @@ class BalancingSettings:
     """The settings, which an operator changes. A cluster that was created by an older version has none stored.
 
     Attributes:
-        bytes_per_s: The copy rate for each bookie that receives data.
+        bytes_per_s: The limit on the copy rate of each bookie that receives data, or None if there is none.
         delay_s: How long the servers must be unchanged before a round starts.
         resumed_after: The number of the newest operation when balancing was last turned on.
     """
 
     enabled: bool = False
-    bytes_per_s: int = 10_000_000
+    bytes_per_s: int | None = None
     delay_s: float = 180.0
     resumed_after: int = 0
 
@@ -54,14 +55,17 @@ class BalancingStatus:
 
 
 def encode_settings(settings: BalancingSettings) -> bytes:
-    return pb.BalancingSettings(**asdict(settings)).SerializeToString(deterministic=True)
+    message = pb.BalancingSettings(**asdict(settings), adaptive=settings.bytes_per_s is None)
+    message.bytes_per_s = settings.bytes_per_s or COPY_BYTES_PER_S
+    return message.SerializeToString(deterministic=True)
 
 
 def decode_settings(data: bytes) -> BalancingSettings:
     message = parse_record(pb.BalancingSettings, data)
     if not (message.bytes_per_s > 0 and 0 <= message.delay_s < math.inf):
         raise DamagedRecord("the stored settings of automatic balancing have an invalid rate or delay")
-    return BalancingSettings(message.enabled, message.bytes_per_s, message.delay_s, message.resumed_after)
+    bytes_per_s = None if message.adaptive else message.bytes_per_s
+    return BalancingSettings(message.enabled, bytes_per_s, message.delay_s, message.resumed_after)
 
 
 def encode_status(status: BalancingStatus) -> bytes:

@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 from google.protobuf.message import DecodeError, Message
 
 from magnetar.metadata.model.records import (
+    COPY_BYTES_PER_S,
     NEVER_LINKED,
     NO_ARCHIVE,
     NO_ENTRY,
@@ -363,6 +364,7 @@ def encode_copy(task: CopyTask) -> bytes:
         last_entry=task.last_entry,
         created_us=task.created_us,
         problem=task.problem,
+        size_bytes=task.size_bytes,
     ).SerializeToString(deterministic=True)
 
 
@@ -380,6 +382,7 @@ def decode_copy(data: bytes) -> CopyTask:
         last_entry=message.last_entry,
         created_us=message.created_us,
         problem=message.problem,
+        size_bytes=message.size_bytes,
     )
 
 
@@ -411,7 +414,8 @@ def encode_repair(settings: RepairSettings) -> bytes:
     return pb.RepairSettings(
         enabled=settings.enabled,
         delay_s=settings.delay_s,
-        bytes_per_s=settings.bytes_per_s,
+        bytes_per_s=settings.bytes_per_s or COPY_BYTES_PER_S,
+        adaptive=settings.bytes_per_s is None,
         maintenance_until_us=dict(settings.maintenance),
         keep_deleted_s=settings.keep_deleted_s,
     ).SerializeToString(deterministic=True)
@@ -422,7 +426,8 @@ def decode_repair(data: bytes) -> RepairSettings:
     _check(0 <= message.delay_s < math.inf, "RepairSettings", "delay")
     _check(message.bytes_per_s > 0, "RepairSettings", "rate")
     maintenance = tuple(sorted(message.maintenance_until_us.items()))
-    return RepairSettings(message.enabled, message.delay_s, message.bytes_per_s, maintenance, message.keep_deleted_s)
+    bytes_per_s = None if message.adaptive else message.bytes_per_s
+    return RepairSettings(message.enabled, message.delay_s, bytes_per_s, maintenance, message.keep_deleted_s)
 
 
 # Rebalancing.
@@ -453,6 +458,7 @@ def encode_operation(operation: Operation) -> bytes:
         message.bytes_skipped = operation.bytes_skipped
         message.rate = operation.copied_bytes_per_s
         message.trigger = operation.trigger
+        message.adaptive = operation.adaptive
     else:
         assert isinstance(operation, ShardOperation)
         message.goal = pb.GOAL_BROKERS
@@ -491,6 +497,7 @@ def decode_operation(data: bytes) -> Operation:
         bytes_skipped=message.bytes_skipped,
         copied_bytes_per_s=message.rate,
         trigger=message.trigger,
+        adaptive=message.adaptive,
     )
 
 

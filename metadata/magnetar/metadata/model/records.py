@@ -12,7 +12,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from magnetar.wire.filters import Filter
@@ -1079,6 +1079,7 @@ class CopyTask:
         first_entry: The first entry known to be missing or damaged on the bookie.
         last_entry: The last such entry. The range is empty if this is less than `first_entry`.
         problem: Why the task is stalled; empty if it is not.
+        size_bytes: The size of the ledger, which only decides how many copies run at once; 0 if it is unknown.
     """
 
     ledger_id: int
@@ -1090,6 +1091,7 @@ class CopyTask:
     last_entry: int = NO_ENTRY
     created_us: int = 0
     problem: str = ""
+    size_bytes: int = field(default=0, compare=False)
 
     @property
     def completes(self) -> bool:
@@ -1127,6 +1129,10 @@ class Loss:
     rack: str = ""
 
 
+COPY_BYTES_PER_S = 10_000_000
+"""The rate of copies to one bookie that clients cannot lower. Older versions use it in place of an adaptive rate."""
+
+
 @dataclass(frozen=True, slots=True)
 class RepairSettings:
     """The settings for automatic repair. The defaults apply until an operator changes them.
@@ -1134,14 +1140,14 @@ class RepairSettings:
     Attributes:
         enabled: Whether new copies may start.
         delay_s: How long repair waits for a single lost bookie to return.
-        bytes_per_s: The combined rate limit for all copies to one bookie.
+        bytes_per_s: The combined rate limit for all copies to one bookie, or None if the operator has set none.
         maintenance: Bookies, sorted by id, each with the time in microseconds at which its maintenance ends or ended.
         keep_deleted_s: How long bookies keep deleted ledgers, unless their own setting is longer.
     """
 
     enabled: bool = True
     delay_s: float = 60.0
-    bytes_per_s: int = 10_000_000
+    bytes_per_s: int | None = None
     maintenance: tuple[tuple[str, int], ...] = ()
     keep_deleted_s: int = 0
 
@@ -1214,6 +1220,7 @@ class CopyOperation(Operation):
 
     Attributes:
         bytes_per_s: The combined rate limit for all copies of the operation.
+        adaptive: Whether `bytes_per_s` is no limit, except for bookies of older versions.
         copied_bytes_per_s: The rate over the last few seconds, or over the whole operation once it has ended.
         trigger: Why automatic balancing started the operation; "" if an operator started it.
     """
@@ -1224,6 +1231,7 @@ class CopyOperation(Operation):
     bytes_done: int = 0
     bytes_skipped: int = 0
     copied_bytes_per_s: int = 0
+    adaptive: bool = False
     trigger: str = ""
 
 

@@ -95,6 +95,10 @@ def moved(record: LedgerRecord, replica_slot: str, target: str) -> LedgerRecord:
     return with_racks(replace(record, fragments=tuple(fragments), copy=None), {})
 
 
+def claimed(record: LedgerRecord, task: CopyTask, mark: bytes, now_us: int) -> LedgerRecord:
+    return replace(record, copy=CopyClaim(task.target, task.replica_slot, mark, now_us))
+
+
 def is_named(record: LedgerRecord, replica_slot: str) -> bool:
     """Returns whether any fragment includes this bookie or, for VACANT, has a vacant replica slot."""
     return any(replica_slot in fragment.bookies for fragment in record.fragments)
@@ -138,9 +142,8 @@ def claim(keyspace: Keyspace, ledger: StoredLedger, task: StoredTask, mark: byte
         "the target is already in all fragments of the replica slot"
     )
     assert can_claim(ledger.record, task.task), "another copy of this ledger is in progress"
-    claimed = replace(ledger.record, copy=CopyClaim(target, task.task.replica_slot, mark, now_us))
     operations: list[Operation] = [
-        Put(keyspace.ledger(task.task.ledger_id), encode_ledger(claimed)),
+        Put(keyspace.ledger(task.task.ledger_id), encode_ledger(claimed(ledger.record, task.task, mark, now_us))),
         Put(keyspace.index(target, task.task.ledger_id), b""),
     ]
     return CopyTxn([_same(keyspace, ledger), _same_task(keyspace, task)], operations)

@@ -113,6 +113,7 @@ class RebalanceAdmin:
                 copies,
                 rate,
                 mark,
+                adaptive=request.adaptive,
                 drain=drain,
                 check_drain=self._drain_conditions,
                 dry_run=dry_run,
@@ -128,7 +129,9 @@ class RebalanceAdmin:
     async def roll_back(self, request: pb.RollBackRebalanceRequest, _context: Context) -> pb.RollBackRebalanceResponse:
         name, rate, mark = request.operation_id, request.bytes_per_s, _mark(request.mark)
         if not isinstance((await self._requests.operation(name)).operation, ShardOperation):
-            ordered = await self._requests.roll_back(name, rate, mark, dry_run=request.dry_run)
+            ordered = await self._requests.roll_back(
+                name, rate, mark, adaptive=request.adaptive, dry_run=request.dry_run
+            )
         elif rate:
             raise no_throttle()
         else:
@@ -139,7 +142,11 @@ class RebalanceAdmin:
     async def change(self, request: pb.ChangeRebalanceRequest, _context: Context) -> pb.ChangeRebalanceResponse:
         state = _new_state(request.state)
         changed = await self._requests.change(
-            request.operation_id, state=state, bytes_per_s=request.bytes_per_s, dry_run=request.dry_run
+            request.operation_id,
+            state=state,
+            bytes_per_s=request.bytes_per_s,
+            adaptive=request.adaptive,
+            dry_run=request.dry_run,
         )
         return pb.ChangeRebalanceResponse(operation=_operation(changed))
 

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
 from magnetar.broker.health.checks import unknown_copies
 from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.updates import RecordUpdater
+from magnetar.ledger.transport.bookie_rpc import Pace
+from magnetar.ledger.transport.bookie_wire import pace_message
 from magnetar.managed_log.tier_access import TierAccess
+from magnetar.metadata import listing
 from magnetar.metadata.cluster.backup_archives import unknown_archives
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker
@@ -23,10 +27,10 @@ from magnetar.metadata.model.balancing import (
     encode_settings,
     encode_status,
 )
-from magnetar.metadata.model.codec import decode_bookie, decode_copy, decode_loss, decode_repair, encode_repair
+from magnetar.metadata.model.codec import decode_bookie, decode_loss, decode_repair, encode_repair
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BALANCING, MAINTENANCE
-from magnetar.metadata.model.records import CopyTask, RepairSettings
+from magnetar.metadata.model.records import CopyTask, OperationState, RepairSettings
 from magnetar.metadata.store import Delete, MetadataStore, Put, absent
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import rpc
@@ -47,7 +51,12 @@ _SETTINGS = "enabled", "delay_s", "bytes_per_s", "keep_deleted_s"
 
 
 class RepairAdmin:
-    def __init__(self, store: MetadataStore, keyspace: Keyspace, tier: TierAccess) -> None:
+    """`paces` is kept up to date with the pace of each bookie."""
+
+    def __init__(
+        self, store: MetadataStore, keyspace: Keyspace, tier: TierAccess, paces: Mapping[str, Pace] | None = None
+    ) -> None:
+        self._paces = {} if paces is None else paces
         self._tier = tier
         self._store = store
         self._keyspace = keyspace
@@ -81,13 +90,41 @@ class RepairAdmin:
             forgets_unknown=request.forget_unknown,
             settings=metadata_pb2.RepairSettings.FromString(encode_repair(after)),
         )
-        await self._add_copies(response)
+        tasks = [stored.task for stored in await self._records.copy_tasks()]
+        _add_copies(response, tasks)
         if request.forget_unknown:
             await self._add_unknown_archives(response)
         async for item in self._records.under(self._keyspace.losses_prefix()):
             loss = decode_loss(item.value)
             response.lost.add(bookie_id=loss.bookie_id, since_us=loss.since_us, given_up=loss.given_up)
+        await self._add_progress(response, tasks)
         return response
+
+    async def _add_progress(self, response: pb.ConfigureRepairResponse, tasks: Collection[CopyTask]) -> None:
+        """Adds the paces, the drains and the remaining time. Only a part of the remaining copies has tasks."""
+        async for item in self._records.under(self._keyspace.bookie_drains_prefix()):
+            bookie = self._keyspace.parse_bookie_drain(item.key)
+            response.draining[bookie] = await self._count_ledgers(bookie)
+        paces = dict(self._paces)
+        for bookie, pace in paces.items():
+            if pace.work:
+                response.paces[bookie].CopyFrom(pace_message(pace))
+        if not (copies_per_s := sum(pace.copies_per_s for pace in paces.values())):
+            return
+        emptied = {one.bookie_id: await self._count_ledgers(one.bookie_id) for one in response.lost if one.given_up}
+        emptied.update(response.draining)
+        left = sum(emptied.values()) + sum(pace.unchecked for pace in paces.values())
+        left += sum(not task.operation and task.replica_slot not in emptied for task in tasks)
+        if left := max(left, await self._moves_left()):  # The moves may be those that empty a bookie.
+            response.eta_s = left / copies_per_s
+
+    async def _count_ledgers(self, bookie: str) -> int:
+        return sum([len(page.items) async for page in listing.pages(self._store, self._keyspace.index_prefix(bookie))])
+
+    async def _moves_left(self) -> int:
+        operations = [one.operation for one in await OperationRecords(self._store, self._keyspace).copy_operations()]
+        running = [one for one in operations if one.state is OperationState.RUNNING]
+        return sum(one.moves - one.moves_done - one.moves_skipped for one in running)
 
     @rpc(
         "ConfigureBalancing",
@@ -106,6 +143,8 @@ class RepairAdmin:
         obstacle = await feature_blocker(store, keys, BALANCING)
         if changes and obstacle:
             raise operation_refused(f"automatic balancing is not available yet: {obstacle}")
+        if request.adaptive:
+            changes["bytes_per_s"] = None
         if request.enabled:
             changes["resumed_after"] = max(map(number, await OperationRecords(store, keys).operations()), default=0)
         updater = RecordUpdater(store, keys, "setting", decode_settings, encode_settings, BalancingSettings())
@@ -145,23 +184,23 @@ class RepairAdmin:
             cause = str(error) or "the listing took too long"
             response.problems.append(f"there may be more unknown archives: see `magnetar tier list` (cause=`{cause}`)")
 
-    async def _add_copies(self, response: pb.ConfigureRepairResponse) -> None:
-        """Adds the number of pending copies for each reason, and why some of them are stalled."""
-        waiting: Counter[int] = Counter()
-        stalled: Counter[int] = Counter()
-        async for item in self._records.under(self._keyspace.copies_prefix()):
-            task = decode_copy(item.value)
-            waiting[task.reason.value] += 1
-            if task.problem:
-                stalled[task.reason.value] += 1
-                if task.replica_slot and task.replica_slot not in response.stalled_bookies:
-                    response.stalled_bookies[task.replica_slot] = _problem(task)
-                if len(response.problems) < PROBLEMS_MAX:
-                    response.problems.append(_problem(task))
-        if (unnamed := stalled.total() - len(response.problems)) > 0:
-            response.problems.append(f"and {unnamed} more")
-        for reason, copies in sorted(waiting.items()):
-            response.copies.add(reason=reason, copies=copies, stalled=stalled[reason])
+
+def _add_copies(response: pb.ConfigureRepairResponse, tasks: Collection[CopyTask]) -> None:
+    """Adds the number of pending copies for each reason, and why some of them are stalled."""
+    waiting: Counter[int] = Counter()
+    stalled: Counter[int] = Counter()
+    for task in tasks:
+        waiting[task.reason.value] += 1
+        if task.problem:
+            stalled[task.reason.value] += 1
+            if task.replica_slot and task.replica_slot not in response.stalled_bookies:
+                response.stalled_bookies[task.replica_slot] = _problem(task)
+            if len(response.problems) < PROBLEMS_MAX:
+                response.problems.append(_problem(task))
+    if (unnamed := stalled.total() - len(response.problems)) > 0:
+        response.problems.append(f"and {unnamed} more")
+    for reason, copies in sorted(waiting.items()):
+        response.copies.add(reason=reason, copies=copies, stalled=stalled[reason])
 
 
 def _names_a_change(request: pb.ConfigureRepairRequest) -> bool:
@@ -179,7 +218,7 @@ def _configured(before: RepairSettings, request: pb.ConfigureRepairRequest) -> R
     if request.HasField("bytes_per_s"):
         if not request.bytes_per_s:
             raise invalid_argument("repair would never finish at a rate of zero: switch it off instead")
-        after = replace(after, bytes_per_s=request.bytes_per_s)
+        after = replace(after, bytes_per_s=None if request.adaptive else request.bytes_per_s)
     if request.HasField("keep_deleted_s"):
         if request.keep_deleted_s > DELAY_S_MAX:
             raise invalid_argument(f"deleted data is kept for at most 7 days (seconds=`{request.keep_deleted_s}`)")
@@ -193,4 +232,4 @@ def _problem(task: CopyTask) -> str:
 
 
 def _balancing_changes(request: rebalance_pb2.ConfigureBalancingRequest) -> dict[str, Any]:
-    return {field.name: value for field, value in request.ListFields() if field.name != "dry_run"}
+    return {field.name: value for field, value in request.ListFields() if field.name not in ("dry_run", "adaptive")}

@@ -49,6 +49,7 @@ from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.broker.tier.service import TierService
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.ledger.pacing.traffic_reports import TrafficReports
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import EnabledFeatures
@@ -70,6 +71,7 @@ from magnetar.repair.rebalance.requests import RebalanceRequests
 class AdministeredBroker(OwningBroker, Protocol):
     """What the service needs of its broker."""
 
+    traffic: TrafficReports
     settings: BrokerSettings
     access: AccessView
     topics: TopicCatalog
@@ -149,7 +151,7 @@ def admin_parts(
         BrokerAdmin(store, keyspace, now_us),
         PortChecks(settings, store, keyspace, bookies, reports),
         bookie_admin,
-        RepairAdmin(store, keyspace, broker.tier.access),
+        RepairAdmin(store, keyspace, broker.tier.access, broker.traffic.paces),
         LevelAdmin(store, keyspace, broker.features, lambda: not broker.is_cut_off),
         TrafficAdmin(reports, own_loads, broker.lag_task.unattended),
         OverviewAdmin(settings, records, keyspace, reports, open_ledgers, groups, own_loads),

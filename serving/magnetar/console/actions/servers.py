@@ -17,11 +17,15 @@ from magnetar.console.widgets.page import (
     operation_path,
 )
 from magnetar.text.format import human_bytes, human_seconds, number_of
-from magnetar.text.quantities import human_rate, parse_rate
+from magnetar.text.quantities import human_rate
+from magnetar.text.throttles import parse_throttle
 
 Goal = Literal["bytes", "segments", "brokers"]
 GOALS = get_args(Goal)
-THROTTLE = "50MB/s"
+THROTTLE = "auto"
+ESTIMATE_BYTES_PER_S = 50_000_000
+"""Clients cannot slow a rebalance down below this rate."""
+THROTTLE_HINT = "a limit on the total copy rate, such as 50MB/s, or auto"
 
 
 def broker_changes(client: Client, broker: str) -> Changes:
@@ -80,7 +84,7 @@ def cluster_changes(client: Client) -> Changes:
     rebalance = client.admin.rebalance
 
     async def spread(values: Values, dry_run: bool) -> Outcome:
-        goal, throttle = values.get("goal", GOALS[0]), parse_rate(values.get("throttle") or THROTTLE)
+        goal, throttle = values.get("goal", GOALS[0]), parse_throttle(values.get("throttle") or THROTTLE)
         if goal not in GOALS:
             raise ValueError(f"the goal must be one of {', '.join(GOALS)}")
         plan = await rebalance.plan(goal=cast("Goal", goal))
@@ -108,7 +112,7 @@ def cluster_changes(client: Client) -> Changes:
                     "even out the bytes or segments on bookies, or the load on brokers",
                     GOALS,
                 ),
-                FormField("throttle", "throttle", THROTTLE, hint="limit on the total copy rate"),
+                FormField("throttle", "throttle", THROTTLE, hint=THROTTLE_HINT),
             ],
             previews_first=True,
         )
@@ -121,9 +125,10 @@ def operation_changes(client: Client, operation: str) -> Changes:
 
     async def throttle(values: Values, dry_run: bool) -> Outcome:
         typed = values.get("throttle", "").strip()
-        rate = parse_rate(typed)
+        rate = parse_throttle(typed)
         await rebalance.throttle(operation, rate, dry_run=dry_run)
-        text = f"The total copy rate {'would be' if dry_run else 'is now'} limited to {human_rate(rate)}"
+        limit = "only by the latency of clients" if rate == "auto" else f"to {human_rate(rate)}"
+        text = f"The total copy rate {'would be' if dry_run else 'is now'} limited {limit}"
         return Outcome(text, "Set throttle", command=command("rebalance", "throttle", typed, operation))
 
     def change(verb: str, words: str) -> PageChange:
@@ -138,7 +143,7 @@ def operation_changes(client: Client, operation: str) -> Changes:
 
     return {
         "throttle": PageChange(
-            f"Throttle {operation}", throttle, back, [FormField("throttle", "throttle", hint=f"such as {THROTTLE}")]
+            f"Throttle {operation}", throttle, back, [FormField("throttle", "throttle", hint=THROTTLE_HINT)]
         ),
         "pause": change("pause", "Moves in progress will finish, and no new moves will start."),
         "resume": change("resume", "The rebalance continues with its remaining moves."),
@@ -153,10 +158,11 @@ def notes_of(text: str) -> list[Section]:
     return [Section("", empty=text)]
 
 
-def _plan_text(plan: RebalancePlan, throttle: int) -> str:
+def _plan_text(plan: RebalancePlan, throttle: int | Literal["auto"]) -> str:
     if not plan.moves:
         return "The plan is empty, because no possible move would improve the balance"
     if plan.of_brokers:
         return f"{number_of(len(plan.moves), 'shard')} would move between brokers"
-    time = f"{human_seconds(plan.seconds_at(throttle))} at {human_rate(throttle)}"
+    rate = ESTIMATE_BYTES_PER_S if throttle == "auto" else throttle
+    time = f"{human_seconds(plan.seconds_at(rate))} at {human_rate(rate)}"
     return f"{number_of(len(plan.moves), 'replica')} ({human_bytes(plan.bytes)}) would move, which takes {time}"

@@ -26,6 +26,7 @@ from magnetar.console.widgets.page import (
 from magnetar.console.widgets.paging import Paging
 from magnetar.text.format import human_bytes, human_seconds
 from magnetar.text.quantities import human_rate
+from magnetar.text.throttles import human_throttle
 
 if TYPE_CHECKING:
     from magnetar.client import AutoBalancing, RebalanceMove, RebalanceOperation
@@ -43,7 +44,7 @@ def automatic_section(automatic: Seen[AutoBalancing]) -> Section:
     row = (
         Cell(found.state.lower(), tone=tone, is_state=True),
         Cell("unknown", tone="muted") if found.skew is None else measured(f"{100 * found.skew:.0f} %"),
-        measured(human_rate(found.throttle)),
+        measured(human_throttle(found.throttle, found.adaptive)),
     )
     return Section(title, columns, [row], "", [remark("warn" if tone == "warn" else "", found.reason)])
 
@@ -65,7 +66,7 @@ def operations_section(operations: Seen[list[RebalanceOperation]]) -> Section:
                 Cell(f"{one.moves:,}", f"({one.moves_skipped:,} skipped)", is_number=True)
                 if one.moves_skipped
                 else number(one.moves),
-                measured(human_rate(one.throttle) if one.throttle else "-"),
+                measured(human_throttle(one.throttle, one.adaptive) if one.throttle else "-"),
                 Cell(_time_left(one)),
                 Cell(one.trigger or "started by an operator", tone="muted"),
             )
@@ -94,7 +95,10 @@ def operation_page(
         figure(f"{found.moves_done:,} of {found.moves:,}", "moves done"),
     ]
     if not found.of_brokers:
-        figures += [figure(human_rate(found.rate), "copy rate"), figure(human_rate(found.throttle), "throttle")]
+        figures += [
+            figure(human_rate(found.rate), "copy rate"),
+            figure(human_throttle(found.throttle, found.adaptive), "throttle"),
+        ]
     sections = [_progress(found)]
     if found.ended is None:
         figures.append(figure(_time_left(found), "time left"))

@@ -33,6 +33,7 @@ from magnetar.console.widgets.page import (
 )
 from magnetar.text.format import at_least, human_bytes, human_seconds, number_of, rough_period
 from magnetar.text.quantities import human_rate
+from magnetar.text.throttles import human_pace
 
 if TYPE_CHECKING:
     from magnetar.client import (
@@ -275,6 +276,11 @@ def _repair(repair: Seen[RepairStatus]) -> Section:
     remarks = [remark("warn", problem) for problem in fold_by_cause(found.problems)]
     if not found.enabled:
         remarks.insert(0, remark("warn", "Automatic repair is disabled. Enable it with `magnetar cluster repair --on`"))
+    remarks += [remark("", f"{one.bookie}: {human_pace(one.work, one.rate, one.limit)}") for one in found.paces]
+    if found.eta_s is not None:
+        remarks.append(remark("", f"The copies will take about {human_seconds(found.eta_s)} more"))
+    if not found.adaptive and any(one.limit == "throttle" and one.work != "rebalance" for one in found.paces):
+        remarks.append(remark("", "Lift the throttle with `magnetar cluster repair --throttle auto`"))
     return Section(
         "Repair",
         ("reason", "replicas to copy"),

@@ -11,8 +11,8 @@ import structlog
 
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.geo_records import GeoRecords
+from magnetar.ledger.pacing.throttle import Throttle
 from magnetar.metadata.model.geo_records import GeoNamespace
-from magnetar.repair.throttle import Throttle
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.geo.peer import PeerConnections

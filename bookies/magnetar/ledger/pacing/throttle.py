@@ -16,13 +16,13 @@ BURST_S = 0.05
 class Throttle:
     __slots__ = ("_at", "_balance", "_burst_s", "bytes_per_s")
 
-    def __init__(self, bytes_per_s: int, now: float, burst_s: float = BURST_S) -> None:
+    def __init__(self, bytes_per_s: float, now: float, burst_s: float = BURST_S) -> None:
         self._burst_s = burst_s
         self.bytes_per_s = bytes_per_s
         self._balance = 0.0
         self._at = now
 
-    def set_rate(self, bytes_per_s: int, now: float) -> None:
+    def set_rate(self, bytes_per_s: float, now: float) -> None:
         """Changes the rate immediately. The new rate also applies to paying off a negative balance."""
         self._earn(now)
         self.bytes_per_s = bytes_per_s
@@ -32,7 +32,7 @@ class Throttle:
         self._earn(now)
         return max(0.0, -self._balance / self.bytes_per_s)
 
-    def spend(self, size_bytes: int, now: float) -> None:
+    def spend(self, size_bytes: float, now: float) -> None:
         self._earn(now)
         self._balance -= size_bytes
 

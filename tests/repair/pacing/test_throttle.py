@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from magnetar.repair.throttle import BURST_S, Throttle
+from magnetar.ledger.pacing.throttle import BURST_S, Throttle
 
 
 @given(sizes=st.lists(st.integers(1, 2_000_000), min_size=1, max_size=50), rate=st.integers(1_000, 100_000_000))

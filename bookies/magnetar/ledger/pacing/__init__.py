@@ -1,0 +1,1 @@
+"""Decides how fast a bookie's background work runs. Start with `controller.py`."""
