@@ -27,6 +27,7 @@ from magnetar.bookie.storage.entry_store import (
 )
 from magnetar.bookie.storage.families import full_memtables
 from magnetar.bookie.storage.generations import extents, keys, rewriting
+from magnetar.bookie.storage.reading import StoreReader
 from magnetar.bookie.storage.rocksdb import RocksEntryStore
 from magnetar.wire.envelope import encode
 from testing.crash_copy import crash_copy
@@ -405,3 +406,12 @@ async def test_thin_garbage_is_freed_on_a_nearly_full_disk(small_disk, stores):
         pass
     assert before - store.usage().stored_bytes > 4_000_000
     assert await is_whole(store, 2, 600, 10_000)
+
+
+async def test_a_read_of_large_entries_loads_none_that_it_cannot_return(stores, monkeypatch):
+    store = await stores()
+    await write(store, [1], range(4), 100_000)
+    loaded, values = [], StoreReader._values
+    monkeypatch.setattr(StoreReader, "_values", lambda *given: loaded.append(values(*given)) or loaded[-1])
+    [found] = await store.read([EntryQuery(1, 0, 3, 250_000)])
+    assert len(found.values) == sum(map(len, loaded)) == 2

@@ -165,6 +165,8 @@ class GroupWrites:
 class EntryQuery:
     """A query for the entries first..last (inclusive). The result has at least one entry, and more up to max_bytes.
 
+    After large entries, the result may also end before a small entry that would have fitted.
+
     Attributes:
         caller_verifies: Whether the caller verifies the envelopes and needs to know of no other damage. The store may
             then return a damaged value instead of Damaged. It still never reports a damaged entry as absent.

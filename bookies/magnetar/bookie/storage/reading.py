@@ -30,6 +30,8 @@ from magnetar.wire.envelope import Envelope, verify
 
 CHUNK_ENTRIES_MAX = 256
 CHUNK_GROWTH = 4
+GUESSED_BYTES_MIN = 64 << 10
+"""After entries of this mean size, a read ends if the next is unlikely to fit, instead of loading it to find out."""
 
 
 class StoreReader:
@@ -108,6 +110,8 @@ class StoreReader:
                 return values + found[: max(bisect_right(totals, query.max_bytes) - 1, 0 if values else 1)]
             values += found
             fitting = (query.max_bytes - size_bytes) * len(values) // size_bytes if size_bytes else CHUNK_ENTRIES_MAX
+            if not fitting and size_bytes >= len(values) * GUESSED_BYTES_MIN:
+                break
             chunk = max(1, min(fitting, chunk * CHUNK_GROWTH, CHUNK_ENTRIES_MAX))
         return values
 
