@@ -71,7 +71,13 @@ def pulsar_client(backlog: Backlog) -> closing[Any]:
 
 def publish_with_pulsar(backlog: Backlog) -> None:
     with pulsar_client(backlog) as client:
-        client.subscribe(backlog.topic, "keeps-the-backlog").close()
+        for _ in range(PATIENCE_S):
+            with suppress(pulsar.PulsarException):  # Pulsar listens before it has created its namespace.
+                client.subscribe(backlog.topic, "keeps-the-backlog").close()
+                break
+            time.sleep(1)
+        else:
+            raise servers.NotStarted(f"no subscription could be created within {PATIENCE_S} s")
         producer = client.create_producer(
             backlog.topic,
             batching_enabled=backlog.batch_messages > 1,
