@@ -20,6 +20,7 @@ from simulation.features.geo_drills import GeoDrills
 from simulation.features.idempotency import Idempotency
 from simulation.features.kafka import Kafka
 from simulation.features.leases import Leases
+from simulation.features.merging import Merging
 from simulation.features.pulsar import Pulsar
 from simulation.features.quotas import Quotas
 from simulation.features.rebuild import Rebuild
@@ -69,6 +70,7 @@ FEATURES: dict[str, type[Feature]] = {
         Recreation,
         Accusations,
         Detection,
+        Merging,
         Rebuild,
     )
 }

@@ -90,6 +90,7 @@ class Shape:
     trim_interval_s: float = 5.0
     has_copies: bool = False
     """Whether bookies copy the metadata and brokers wait for those copies, which slows a run down."""
+    merges: bool = False
     has_peer: bool = False
     """Whether the run has a second cluster of the same shape."""
 
@@ -447,6 +448,7 @@ class World:
             lease_s=shape.lease_s,
             rest_after_s=shape.rest_after_s,
             trim_interval_s=shape.trim_interval_s,
+            merge_segments=shape.merges,
             clock_tolerance_s=0,  # The checks of TTL and retention allow for wrong clocks, but not for a pause.
             failure_detection=False,  # Heartbeats slow a run down, so only the feature `detection` has them.
             # An operator's moves are checked one by one: no others may come between.

@@ -11,7 +11,7 @@ from magnetar.broker.health.clock_task import ClockMetrics
 from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.ledger.metrics import LedgerMetrics
-from magnetar.managed_log.metrics import CompactionMetrics, TierMetrics
+from magnetar.managed_log.metrics import CompactionMetrics, MergeMetrics, TierMetrics
 from magnetar.metadata.server.metrics import ServerMetrics
 from magnetar.node.audit import AuditLog
 from magnetar.node.certificates import new_authority
@@ -31,6 +31,7 @@ def registry_of_all_roles() -> CollectorRegistry:
     BrokerMetrics(registry)
     ClockMetrics(registry)
     CompactionMetrics(registry)
+    MergeMetrics(registry)
     GatewayMetrics(registry)
     LinkMetrics(registry)
     TierMetrics(registry)

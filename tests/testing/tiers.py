@@ -72,6 +72,7 @@ FILES = {
         "kafka/transactions/test_clients.py",
         "kafka/transactions/test_random_delays.py",
         "layout/test_extras.py",
+        "managed_log/merging/test_merged_clients.py",
         "pipelines/runtime/test_debezium_rows.py",
         "pipelines/runtime/test_programs.py",
         "pipelines/runtime/test_results_in_tables.py",

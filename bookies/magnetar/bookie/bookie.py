@@ -26,6 +26,7 @@ from magnetar.bookie.group_commit import GROUP_BYTES_MAX, GroupCommit, crash, di
 from magnetar.bookie.handlers import BookieHandlers
 from magnetar.bookie.local import LocalBookie
 from magnetar.bookie.metadata_copy.follower import CopyFollower, Surroundings
+from magnetar.bookie.metadata_copy.relinking_task import relink_merged
 from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.bookie.metadata_copy.store import CopyStore
 from magnetar.bookie.metrics import BookieMetrics
@@ -493,6 +494,7 @@ class Bookie:
         follower = CopyFollower(copy, self._metadata, self._keyspace, self.id, instance_id, surroundings)
         await follower.prepare()
         self.copy_follower, self.metadata_copy = follower, CopyService(self.id, copy, follower.follows_store)
+        await relink_merged(self.metadata_copy, self._metadata, self._keyspace, instance_id)
         self.handlers.wait_for_copy, self.collector.check_copy = follower.respond_to_probe, follower.check_current
         self.metadata_copy.on_damage = follower.found_damage
         self.deleted.use_history(copy, self._purge)

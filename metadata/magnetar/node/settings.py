@@ -395,6 +395,7 @@ class BrokerSettings(Joining):
     rack: Annotated[str, Field(description="The rack or zone whose bookies the broker prefers for reads.")] = ""
     segment_bytes: Size = Field(default=64 * MIB, ge=64 * KIB, le=2 * GIB)
     segment_s: float = Field(default=3600.0, gt=0)
+    merge_segments: bool = Field(default=True, description="Whether the broker merges small, closed segments.")
     cache_bytes: Size = Field(default=64 * MIB, ge=1 * MIB)
     pending_bytes: Size = Field(
         default=24 * MIB,

@@ -201,20 +201,26 @@ class Owner(_message.Message):
     def __init__(self, broker_id: _Optional[str] = ..., session: _Optional[int] = ...) -> None: ...
 
 class Segment(_message.Message):
-    __slots__ = ("ledger_id", "first_offset", "first_time_us", "messages", "bytes", "timestamps")
+    __slots__ = ("ledger_id", "first_offset", "first_time_us", "messages", "bytes", "timestamps", "merge", "trimmed", "erased")
     LEDGER_ID_FIELD_NUMBER: _ClassVar[int]
     FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
     FIRST_TIME_US_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMPS_FIELD_NUMBER: _ClassVar[int]
+    MERGE_FIELD_NUMBER: _ClassVar[int]
+    TRIMMED_FIELD_NUMBER: _ClassVar[int]
+    ERASED_FIELD_NUMBER: _ClassVar[int]
     ledger_id: int
     first_offset: int
     first_time_us: int
     messages: int
     bytes: int
     timestamps: TimestampBounds
-    def __init__(self, ledger_id: _Optional[int] = ..., first_offset: _Optional[int] = ..., first_time_us: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., timestamps: _Optional[_Union[TimestampBounds, _Mapping]] = ...) -> None: ...
+    merge: int
+    trimmed: int
+    erased: int
+    def __init__(self, ledger_id: _Optional[int] = ..., first_offset: _Optional[int] = ..., first_time_us: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., timestamps: _Optional[_Union[TimestampBounds, _Mapping]] = ..., merge: _Optional[int] = ..., trimmed: _Optional[int] = ..., erased: _Optional[int] = ...) -> None: ...
 
 class TimestampBounds(_message.Message):
     __slots__ = ("max_ms", "ahead_ms")
@@ -315,7 +321,7 @@ class ArchiveRange(_message.Message):
     def __init__(self, first: _Optional[int] = ..., next: _Optional[int] = ..., start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., start_time_us: _Optional[int] = ..., end_time_us: _Optional[int] = ..., start_bytes: _Optional[int] = ..., end_bytes: _Optional[int] = ..., topic_created_us: _Optional[int] = ...) -> None: ...
 
 class CompactionState(_message.Message):
-    __slots__ = ("next_ledger", "compacted_to", "rewritten_to", "rewrites", "purged_to", "marks", "is_emptied", "sent_to", "sent_origin", "routed_to", "routed_by", "routed_among", "superseded", "uncertain_below", "uncompared_us")
+    __slots__ = ("next_ledger", "compacted_to", "rewritten_to", "rewrites", "purged_to", "marks", "is_emptied", "sent_to", "sent_origin", "routed_to", "routed_by", "routed_among", "superseded", "uncertain_below", "uncompared_us", "merges")
     NEXT_LEDGER_FIELD_NUMBER: _ClassVar[int]
     COMPACTED_TO_FIELD_NUMBER: _ClassVar[int]
     REWRITTEN_TO_FIELD_NUMBER: _ClassVar[int]
@@ -331,6 +337,7 @@ class CompactionState(_message.Message):
     SUPERSEDED_FIELD_NUMBER: _ClassVar[int]
     UNCERTAIN_BELOW_FIELD_NUMBER: _ClassVar[int]
     UNCOMPARED_US_FIELD_NUMBER: _ClassVar[int]
+    MERGES_FIELD_NUMBER: _ClassVar[int]
     next_ledger: int
     compacted_to: int
     rewritten_to: int
@@ -346,7 +353,8 @@ class CompactionState(_message.Message):
     superseded: _containers.RepeatedScalarFieldContainer[int]
     uncertain_below: int
     uncompared_us: int
-    def __init__(self, next_ledger: _Optional[int] = ..., compacted_to: _Optional[int] = ..., rewritten_to: _Optional[int] = ..., rewrites: _Optional[int] = ..., purged_to: _Optional[int] = ..., marks: _Optional[_Iterable[_Union[TombstoneMark, _Mapping]]] = ..., is_emptied: bool = ..., sent_to: _Optional[int] = ..., sent_origin: _Optional[bytes] = ..., routed_to: _Optional[int] = ..., routed_by: _Optional[int] = ..., routed_among: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ..., uncertain_below: _Optional[int] = ..., uncompared_us: _Optional[int] = ...) -> None: ...
+    merges: int
+    def __init__(self, next_ledger: _Optional[int] = ..., compacted_to: _Optional[int] = ..., rewritten_to: _Optional[int] = ..., rewrites: _Optional[int] = ..., purged_to: _Optional[int] = ..., marks: _Optional[_Iterable[_Union[TombstoneMark, _Mapping]]] = ..., is_emptied: bool = ..., sent_to: _Optional[int] = ..., sent_origin: _Optional[bytes] = ..., routed_to: _Optional[int] = ..., routed_by: _Optional[int] = ..., routed_among: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ..., uncertain_below: _Optional[int] = ..., uncompared_us: _Optional[int] = ..., merges: _Optional[int] = ...) -> None: ...
 
 class TombstoneMark(_message.Message):
     __slots__ = ("offset", "time_us")
@@ -371,7 +379,7 @@ class Fragment(_message.Message):
     def __init__(self, first_entry: _Optional[int] = ..., bookies: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class LedgerRecord(_message.Message):
-    __slots__ = ("ledger_id", "shard_id", "purpose", "state", "epoch", "token", "write_quorum", "ack_quorum", "fragments", "last_entry", "length", "created_us", "copy", "possible_bookies", "rack_members_max", "racks")
+    __slots__ = ("ledger_id", "shard_id", "purpose", "state", "epoch", "token", "write_quorum", "ack_quorum", "fragments", "last_entry", "length", "created_us", "copy", "possible_bookies", "rack_members_max", "racks", "merged", "offset_reuses")
     class RacksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -395,6 +403,8 @@ class LedgerRecord(_message.Message):
     POSSIBLE_BOOKIES_FIELD_NUMBER: _ClassVar[int]
     RACK_MEMBERS_MAX_FIELD_NUMBER: _ClassVar[int]
     RACKS_FIELD_NUMBER: _ClassVar[int]
+    MERGED_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_REUSES_FIELD_NUMBER: _ClassVar[int]
     ledger_id: int
     shard_id: int
     purpose: LedgerPurpose
@@ -411,7 +421,9 @@ class LedgerRecord(_message.Message):
     possible_bookies: _containers.RepeatedScalarFieldContainer[str]
     rack_members_max: int
     racks: _containers.ScalarMap[str, str]
-    def __init__(self, ledger_id: _Optional[int] = ..., shard_id: _Optional[int] = ..., purpose: _Optional[_Union[LedgerPurpose, str]] = ..., state: _Optional[_Union[LedgerState, str]] = ..., epoch: _Optional[int] = ..., token: _Optional[bytes] = ..., write_quorum: _Optional[int] = ..., ack_quorum: _Optional[int] = ..., fragments: _Optional[_Iterable[_Union[Fragment, _Mapping]]] = ..., last_entry: _Optional[int] = ..., length: _Optional[int] = ..., created_us: _Optional[int] = ..., copy: _Optional[_Union[CopyClaim, _Mapping]] = ..., possible_bookies: _Optional[_Iterable[str]] = ..., rack_members_max: _Optional[int] = ..., racks: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    merged: Segment
+    offset_reuses: int
+    def __init__(self, ledger_id: _Optional[int] = ..., shard_id: _Optional[int] = ..., purpose: _Optional[_Union[LedgerPurpose, str]] = ..., state: _Optional[_Union[LedgerState, str]] = ..., epoch: _Optional[int] = ..., token: _Optional[bytes] = ..., write_quorum: _Optional[int] = ..., ack_quorum: _Optional[int] = ..., fragments: _Optional[_Iterable[_Union[Fragment, _Mapping]]] = ..., last_entry: _Optional[int] = ..., length: _Optional[int] = ..., created_us: _Optional[int] = ..., copy: _Optional[_Union[CopyClaim, _Mapping]] = ..., possible_bookies: _Optional[_Iterable[str]] = ..., rack_members_max: _Optional[int] = ..., racks: _Optional[_Mapping[str, str]] = ..., merged: _Optional[_Union[Segment, _Mapping]] = ..., offset_reuses: _Optional[int] = ...) -> None: ...
 
 class CopyClaim(_message.Message):
     __slots__ = ("target", "replaces", "mark", "since_us")

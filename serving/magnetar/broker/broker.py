@@ -70,7 +70,8 @@ from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.client import LedgerClient, LedgerSettings
 from magnetar.ledger.transport.bookie_rpc import Bookies
-from magnetar.managed_log.owned_shard import LogParts
+from magnetar.managed_log.metrics import MergeMetrics
+from magnetar.managed_log.owned_shard import LogParts, MergeParts
 from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.settings import LogSettings
 from magnetar.managed_log.tier_access import TierSettings
@@ -86,6 +87,7 @@ from magnetar.metadata.model.levels import (
     FEATURES,
     IDENTITY,
     OLDER_VALUES,
+    SEGMENT_MERGING,
     TIMESTAMP_BOUNDS,
     UNDO,
 )
@@ -334,6 +336,7 @@ class Broker:
             self.tasks.group(),
             lambda: IDENTITY in self.features,
             lambda: UNDO in self.features,
+            MergeParts(lambda: settings.merge_segments and SEGMENT_MERGING in self.features, MergeMetrics(registry)),
         )
 
     def _served_shards(self) -> ServedShards:

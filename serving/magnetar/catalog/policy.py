@@ -229,6 +229,7 @@ def retention_rules(
         drops_oldest=keeping.quota_action is QuotaAction.DROP_OLDEST,
         expire_subscriptions_us=keeping.expire_subscriptions_us or 0,
         exact_retention=exact_retention,
+        erases=bool(keeping.erase_deleted),
         offload_after_us=None if tiering.offload_after_us == NEVER_OFFLOAD else tiering.offload_after_us,
         local_retention_us=LOCAL_RETENTION_US if tiering.local_retention_us is None else tiering.local_retention_us,
         local_bytes=tiering.local_bytes or 0,

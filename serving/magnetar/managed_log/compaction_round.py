@@ -22,17 +22,19 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Protocol, TypeVar
 
+from magnetar.ledger.errors import LedgerError
 from magnetar.ledger.writer_task import WriterTask
 from magnetar.managed_log.deletion import fitting
-from magnetar.managed_log.errors import CompactionBlocked, ReadFailed
+from magnetar.managed_log.errors import CompactionBlocked, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.chain import untrimmed
 from magnetar.managed_log.segments.compaction import (
     RETENTION_PARTS,
     CompactionRules,
@@ -44,10 +46,18 @@ from magnetar.managed_log.segments.compaction import (
 from magnetar.managed_log.segments.gaps import committed, stored_entries
 from magnetar.managed_log.segments.key_map import KeyMap
 from magnetar.managed_log.trimming import Trimmer
-from magnetar.metadata.cluster.shards import ShardChange
+from magnetar.metadata.cluster.shards import PageNotFound, ShardChange
 from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Segment, ShardRecord, ShardState
+from magnetar.metadata.store import MetadataError
 from magnetar.wire.batch import MalformedBatch, kafka_records_of, parse_header
-from magnetar.wire.entry import BATCH_COUNT_MAX, OFFSETS_PER_ENTRY_MAX, EntryBatch, TimedBatch, encode_compacted
+from magnetar.wire.entry import (
+    BATCH_COUNT_MAX,
+    OFFSETS_PER_ENTRY_MAX,
+    EntryBatch,
+    MalformedEntry,
+    TimedBatch,
+    encode_compacted,
+)
 from magnetar.wire.sparse import keep_messages
 
 WRITE_S = 30.0
@@ -61,6 +71,18 @@ BYTES_PER_S = 20e6
 INLINE_BYTES_MAX = 256 << 10
 INLINE_MESSAGES_MAX = 2_000
 """A batch with more bytes or messages than these limits is processed in a thread."""
+
+FAILURES = (
+    CompactionBlocked,
+    ReadFailed,
+    OffsetTrimmed,
+    LedgerError,
+    MetadataError,
+    PageNotFound,
+    MalformedEntry,
+    TimeoutError,
+)
+"""The errors after which a rewrite is repeated later. Call `drop_unfinished` first."""
 
 T = TypeVar("T")
 
@@ -159,8 +181,7 @@ class Rewrite(ABC):
             following = [segment for segment in segments if segment.first_offset >= offset]
             group = first_group(following, end, settings.segment_bytes, rules.retention_us // RETENTION_PARTS)
             ledgers = await self._trimmer.ledgers_of(tuple(group))
-            # The transaction also closes the new ledger, which takes at most as many operations as two deletions.
-            count = max(1, fitting([ledgers[0], ledgers[0], *ledgers]) - 2)
+            count = replaceable(ledgers)
             if count > 1 or await self._loses_messages(group[0]):
                 await self._rewrite(group[:count], ledgers[:count], page, segments)
             offset = group[count - 1].end_offset
@@ -205,19 +226,9 @@ class Rewrite(ABC):
     async def _rewrite(
         self, group: Sequence[Segment], old: Sequence[LedgerRecord], page: int | None, listed: Sequence[Segment]
     ) -> None:
-        shard, due_s = self._shard, self._loop.time() + WRITE_S
-        ledger = await shard.create_ledger(LedgerPurpose.DATA, _link, lambda: self._loop.time() < due_s)
-        if ledger is None:
-            raise CompactionBlocked("there are not enough bookies for a new ledger")
-        writer = shard.writer(ledger, lambda _: None, lambda _: None)
-        try:
-            await self._copy(group[0].first_offset, group[-1].end_offset, writer)
-            async with asyncio.timeout(WRITE_S):
-                closed = await writer.close()
-            if not await shard.change(partial(self._switch, group, old, page, listed, closed)):
-                raise CompactionBlocked("a subscription, the policy or the segments changed during the round")
-        finally:
-            writer.abandon()
+        shard, copy = self._shard, partial(self._copy, group[0].first_offset, group[-1].end_offset)
+        if (closed := await rewrite(shard, copy, partial(self._switch, group, old, page, listed))) is None:
+            raise CompactionBlocked("a subscription, the policy or the segments changed during the round")
         assert shard.compaction is not None
         shard.compaction.metrics.removed_bytes.inc(max(0, sum(one.bytes for one in group) - closed.length))
 
@@ -260,21 +271,13 @@ class Rewrite(ABC):
         new, state = joined(group, closed.ledger_id, closed.length), record.compaction
         if not self._may_remove_below(min(new.end_offset, self._end_offset()), record):
             return None
-        # Only trimming can have changed the page since it was read.
-        current = record.segments if page is None else [s for s in listed if s.first_offset >= record.start_offset]
-        segments = replaced(current, group, new)
-        if segments is None:
-            return None
         state = replace(
             state,
-            next_ledger=0,
             rewritten_to=max(state.rewritten_to, new.end_offset),
             rewrites=state.rewrites + 1,
             purged_to=max(state.purged_to, self._purged_to),
         )
-        after = replace(record, compaction=state, segments=segments if page is None else record.segments)
-        pages = () if page is None else ((page, segments),)
-        return ShardChange(after, put_ledgers=(closed,), delete_ledgers=tuple(old), put_pages=pages)
+        return switch(replace(record, compaction=state), page, listed, group, new, old, closed)
 
 
 class Round(Rewrite):
@@ -361,6 +364,76 @@ class Removal(Rewrite):
 
     def _may_remove_below(self, offset: int, record: ShardRecord) -> bool:
         return self._trimmer.may_trim and not record.archive and self._removable.may_remove()
+
+
+def replaceable(ledgers: Sequence[LedgerRecord]) -> int:
+    """Returns how many of these ledgers one transaction can replace."""
+    # The transaction also closes the new ledger, which takes at most as many operations as two deletions.
+    return max(1, fitting([ledgers[0], ledgers[0], *ledgers]) - 2)
+
+
+async def rewrite(
+    shard: OwnedShard,
+    copy: Callable[[WriterTask], Awaitable[None]],
+    build: Callable[[LedgerRecord, ShardRecord], ShardChange | None],
+    check: Callable[[WriterTask], None] = lambda _: None,
+) -> LedgerRecord | None:
+    """Links a new ledger, lets `copy` fill it, and commits the change that `build` derives from its CLOSED record.
+
+    The caller must hold `shard.rewriting`. `check` is called before the copy and after the close, and may raise.
+    Returns the CLOSED record, or None if `build` returned None. Raises FAILURES.
+    """
+    now = asyncio.get_running_loop().time
+    due_s = now() + WRITE_S
+    ledger = await shard.create_ledger(LedgerPurpose.DATA, _link, lambda: now() < due_s)
+    if ledger is None:
+        raise CompactionBlocked("there are not enough bookies for a new ledger")
+    writer = shard.writer(ledger, lambda _: None, lambda _: None)
+    try:
+        check(writer)
+        await copy(writer)
+        async with asyncio.timeout(WRITE_S):
+            closed = await writer.close()
+        check(writer)
+        return closed if await shard.change(partial(build, closed)) else None
+    finally:
+        writer.abandon()
+
+
+def switch(
+    record: ShardRecord,
+    page: int | None,
+    listed: Sequence[Segment],
+    group: Sequence[Segment],
+    new: Segment,
+    old: Sequence[LedgerRecord],
+    closed: LedgerRecord,
+) -> ShardChange | None:
+    """Returns the change that replaces the group and its ledgers, or None if the group is no longer listed.
+
+    Args:
+        page: The page that lists the group, or None for the shard record.
+        listed: The page's segments. Only trimming may have changed them since they were read.
+    """
+    segments = replaced(record.segments if page is None else untrimmed(listed, record.start_offset), group, new)
+    if segments is None:
+        return None
+    state = replace(record.compaction, next_ledger=0)
+    after = replace(record, compaction=state, segments=segments if page is None else record.segments)
+    pages = () if page is None else ((page, segments),)
+    return ShardChange(after, put_ledgers=(closed,), delete_ledgers=tuple(old), put_pages=pages)
+
+
+async def drop_unfinished(shard: OwnedShard) -> None:
+    """Deletes the ledger of a rewrite that has failed."""
+
+    def build(record: ShardRecord) -> ShardChange | None:
+        if not record.compaction.next_ledger:
+            return None
+        after = replace(record, compaction=replace(record.compaction, next_ledger=0))
+        return ShardChange(after, delete_ledgers=shard.linked(record.compaction.next_ledger))
+
+    await shard.change(build)
 
 
 def _link(ledger: LedgerRecord, record: ShardRecord) -> ShardChange:

@@ -15,17 +15,15 @@ import asyncio
 import math
 import os
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from functools import partial
 
 import structlog
 
-from magnetar.ledger.errors import LedgerError
 from magnetar.managed_log.active_segment import ActiveSegment
 from magnetar.managed_log.appender import Appender
-from magnetar.managed_log.compaction_round import WRITE_S, Removable, Removal, Rewrite, Round
+from magnetar.managed_log.compaction_round import FAILURES, WRITE_S, Removable, Removal, Rewrite, Round, drop_unfinished
 from magnetar.managed_log.cursor_ledger import CursorLedger
-from magnetar.managed_log.errors import CompactionBlocked, CompactionWaits, OffsetTrimmed, ReadFailed
+from magnetar.managed_log.errors import CompactionBlocked, CompactionWaits
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.chain import Chain
@@ -33,11 +31,8 @@ from magnetar.managed_log.segments.compaction import CompactionRules, exceeds_ra
 from magnetar.managed_log.segments.key_map import DIGEST_BYTES, KeyMap
 from magnetar.managed_log.segments.retention import LOOK_AGAIN_LEAST_US
 from magnetar.managed_log.trimming import Trimmer
-from magnetar.metadata.cluster.shards import PageNotFound, ShardChange
-from magnetar.metadata.model.records import ShardRecord, ShardState
-from magnetar.metadata.store import MetadataError
+from magnetar.metadata.model.records import ShardState
 from magnetar.runtime.shielding import shield
-from magnetar.wire.entry import MalformedEntry
 from magnetar.wire.names import is_hidden, retains_messages
 
 FAILURES_REPORTED = 3
@@ -46,17 +41,6 @@ PAUSES_MAX = 30
 REQUESTED_RETRY_S = 1.0
 EMPTY_BYTES_MAX = 64 << 10
 """A sealed shard of up to this size might contain only entries without messages, so a round reads it to find out."""
-
-_FAILURES = (
-    CompactionBlocked,
-    ReadFailed,
-    OffsetTrimmed,
-    LedgerError,
-    MetadataError,
-    PageNotFound,
-    MalformedEntry,
-    TimeoutError,
-)
 
 log = structlog.get_logger("magnetar.compaction")
 
@@ -97,7 +81,7 @@ class Compactor:
         """The first dirty offset and its publish time, as last read."""
         self.is_due = False
         self._requested_to = 0
-        self._rewriting = asyncio.Lock()
+        self._rewriting = shard.rewriting
         self._has_read_sealed = False
         self._ancestor_bytes = 0
         """The size of the shard's ancestors after the last round. Each round reads them too."""
@@ -299,7 +283,7 @@ class Compactor:
         try:
             await work()
             self._failures, self._unfinished, self._problem = 0, 0, ""
-        except _FAILURES as error:
+        except FAILURES as error:
             self._unfinished = min(self._unfinished + 1, PAUSES_MAX)
             if isinstance(error, CompactionWaits):
                 self._failures, self._problem = 0, str(error)
@@ -357,8 +341,8 @@ class Compactor:
         async with self._rewriting:
             try:
                 await one.rewrite_all()
-            except _FAILURES:
-                await self._shard.change(self._drop_unfinished)
+            except FAILURES:
+                await drop_unfinished(self._shard)
                 raise
 
     def _removable_tombstones(self, rules: CompactionRules) -> int:
@@ -407,13 +391,6 @@ class Compactor:
     def _closed_end(self) -> int:
         record = self._shard.record
         return record.segments[-1].end_offset if record.segments else record.start_offset
-
-    def _drop_unfinished(self, record: ShardRecord) -> ShardChange | None:
-        if not record.compaction.next_ledger:
-            return None
-        unfinished = self._shard.linked(record.compaction.next_ledger)
-        after = replace(record, compaction=replace(record.compaction, next_ledger=0))
-        return ShardChange(after, delete_ledgers=unfinished)
 
     # --- removals ---
 
@@ -473,7 +450,7 @@ class Compactor:
             one, problem = Round(self._shard, self._reads, self._trimmer, rules, keys), ""
             try:
                 await self._rewrite(one)
-            except _FAILURES as error:
+            except FAILURES as error:
                 problem = self._report(error)
             await one.free_keys()
             outcome.set_result(problem)

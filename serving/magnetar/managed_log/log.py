@@ -6,6 +6,7 @@
   stop at the first unsettled transaction, and skip aborted messages (`cursors/transactions.py`).
 - With tiered storage, Offloader moves older segments to an object store, and TieredReads reads them from there.
 - In a compacted topic, Compactor replaces closed segments with segments that lack the superseded messages.
+- In other topics, Merger replaces small closed segments with one segment that has the same entries.
 - Acknowledgements pass through CursorTable and CursorLedger to the bookies. They take effect in memory immediately and
   become durable in groups.
 
@@ -35,6 +36,7 @@ from magnetar.managed_log.errors import (
     ReadFailed,
     Released,
 )
+from magnetar.managed_log.merging.merger import Merger
 from magnetar.managed_log.offloading import evicted_part
 from magnetar.managed_log.owned_shard import LogParts, OwnedShard, PlacementSource
 from magnetar.managed_log.ownership import LogOwnership
@@ -108,6 +110,8 @@ class ManagedLog:
             shard, self._chain, self._appender, self._cursors, self._reads, self.expiry_time_us, self.read
         )
         self.archive = LogArchive(shard, self._chain, cache, self._appender, self._reads, self.trimmer)
+        self.trimmer.is_offloading = lambda: self.archive.is_offloading
+        self.merger = Merger(shard, self._reads, self.trimmer)
         self.removable: Removable | None = None
         self._compactor: Compactor | None = None
         self._rewrites = shard.record.compaction.rewrites
@@ -699,6 +703,7 @@ class ManagedLog:
             elif self.released is None and self.removable is not None:
                 self._own_compactor().tick_removal(self.removable)
             self.archive.tick()
+            self.merger.tick()
 
     async def store_exclusivity(self, exclusivity: Exclusivity) -> None:
         """Stores which producers the shard accepts. Durable on return. Raises LogReleased."""
@@ -740,13 +745,14 @@ class ManagedLog:
         """Returns the time at which the log, once closed, should be reopened for a retention check."""
         floor = self._cursors.table.safe_floor()
         unacked_time_us = 0 if floor is None or floor >= self.end_offset else self.published_about_us(floor)
-        segments, evicted = self.record.segments, evicted_part(self.record, ())
+        segments, evicted = self.trimmer.cuts.with_first_part(self.record.segments), evicted_part(self.record, ())
         last_time_us, only_hidden = self._appender.known_last_time_us, self.trimmer.only_hidden
         closed = ClosedLog(segments, floor, last_time_us, unacked_time_us, evicted, only_hidden)
         unsubscribed_us = self._shard.settings.retention_unsubscribed_us
         due_us = look_again_us(closed, self.keeping, unsubscribed_us, self._shard.now_us())
         if self.trimmer.awaits_ancestors:
             due_us = self._shard.now_us() + LOOK_AGAIN_LEAST_US
+        due_us = min(due_us, self.merger.look_again_us())
         if (compactor := self.compactor) is not None and self.keeping.compaction is not None:
             return min(due_us, compactor.look_again_us(self.keeping.compaction) or due_us)
         return due_us
@@ -857,8 +863,9 @@ class ManagedLog:
 
     @property
     def is_compacting(self) -> bool:
-        """Whether a round of compaction, or a comparison with other partitions, is running or waiting for its turn."""
-        return self.trimmer.partition.is_busy or (self._compactor is not None and self._compactor.is_busy)
+        """Whether compaction, a merge, or a comparison with other partitions is running or waiting for its turn."""
+        is_compacting = self._compactor is not None and self._compactor.is_busy
+        return is_compacting or self.merger.is_busy or self.trimmer.partition.is_busy
 
     # --- events of the shard ---
 

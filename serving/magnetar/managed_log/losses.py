@@ -37,7 +37,7 @@ def lost_offsets(segment: Segment | None, before: bytes | None, after: bytes | N
     if before is not None:
         start = peek_entry(before).end_offset
     elif segment is not None and segment.first_offset != UNKNOWN_OFFSET:
-        start = segment.first_offset
+        start = segment.first_offset - segment.trimmed
     if after is None:
         end = start if segment is None or not segment.messages else segment.end_offset
     return start, max(start, end)

@@ -1,4 +1,4 @@
-"""The metrics of compaction and of tiered storage."""
+"""The metrics of compaction, of merging and of tiered storage."""
 
 from __future__ import annotations
 
@@ -17,6 +17,19 @@ class CompactionMetrics:
         self.overdue = gauge("overdue_seconds", "How long ago the oldest uncompacted message reached its maximum lag")
         self.removed_bytes = counter("removed_bytes", "Bytes by which compaction has shrunk segments")
         self.failures = counter("failures", "Rounds of compaction that failed and will be repeated")
+
+
+class MergeMetrics:
+    def __init__(self, registry: CollectorRegistry) -> None:
+        def counter(name: str, text: str) -> Counter:
+            return Counter(f"magnetar_broker_segment_merge_{name}", text, registry=registry)
+
+        self.segments = counter("inputs", "Small segments that were replaced by merged segments")
+        self.written_bytes = counter("written_bytes", "Bytes that were written to merged segments")
+        self.failures = counter("failures", "Merges of segments that failed and will be repeated")
+        self.waiting = Gauge(
+            "magnetar_broker_segment_merge_waiting_shards", "Open shards with segments to merge", registry=registry
+        )
 
 
 class TierMetrics:

@@ -205,8 +205,13 @@ class Offloader:
                 log_start=record.log_start,
             )
         )
-        header, payloads = builder.header, []
+        header, payloads = builder.header, list[memoryview]()
         async for data in self._envelopes(record.archived_below):
+            # Retention deletes whole objects, so an object spans no more time than a segment that was not merged.
+            if segment.merge and payloads:
+                age_us = peek_entry(envelope.payload(data)).publish_time_us - header.first_time_us
+                if age_us >= self._shard.settings.segment_us:
+                    break
             builder.add(data)
             payloads.append(envelope.payload(data))
             is_full = header.payload_bytes >= size_bytes or header.body_bytes >= PART_BYTES
@@ -241,7 +246,10 @@ class Offloader:
             raise DamagedObject("the object's header names a different shard or object number")
         if header.end_offset <= wanted.log_start == wanted.first_offset:
             return header  # The object's messages have been trimmed, so the commit will only skip the object's number.
-        if (header.first_offset, header.ledger_id) != (wanted.first_offset, wanted.ledger_id):
+        # A merge may have moved the entries to another ledger since an interrupted upload.
+        segment = await self._local.segment_at(wanted.first_offset)
+        is_same_ledger = header.ledger_id == wanted.ledger_id or (segment is not None and segment.merge > 0)
+        if header.first_offset != wanted.first_offset or not is_same_ledger:
             raise DamagedObject(f"the object begins at offset {header.first_offset} of ledger {header.ledger_id}")
         local = (envelope.payload(data) async for data in self._envelopes(header.first_offset))
         with_messages = (payload async for payload in local if peek_entry(payload).message_count)

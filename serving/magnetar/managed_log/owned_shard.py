@@ -25,7 +25,7 @@ from magnetar.ledger.loss_task import Substitute
 from magnetar.ledger.writer import CommitOutcome
 from magnetar.ledger.writer_task import WriterTask
 from magnetar.managed_log.errors import LogReleased, Released
-from magnetar.managed_log.metrics import CompactionMetrics
+from magnetar.managed_log.metrics import CompactionMetrics, MergeMetrics
 from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
 from magnetar.managed_log.segments.compaction import CompactionRules
 from magnetar.managed_log.segments.key_map import KeyMap
@@ -111,6 +111,15 @@ class CompactionParts:
 
 
 @dataclass(frozen=True, slots=True)
+class MergeParts:
+    """What logs need to merge their segments. `turn` is held during a merge and the pause that follows it."""
+
+    is_enabled: Callable[[], bool]
+    metrics: MergeMetrics
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+@dataclass(frozen=True, slots=True)
 class LogParts:
     """The dependencies that all logs of a broker share.
 
@@ -131,6 +140,7 @@ class LogParts:
     tasks: Supervisor = field(default_factory=lambda: Supervisor(log))
     counts_restores: Callable[[], bool] = lambda: True
     stores_cursor_times: Callable[[], bool] = lambda: False
+    merging: MergeParts | None = None
 
 
 class Retry:
@@ -164,6 +174,9 @@ class OwnedShard:
         self.tier = parts.tier
         self.supervisor = parts.tasks
         self.compaction = parts.compaction
+        self.merging = parts.merging
+        self.rewriting = asyncio.Lock()
+        """Held while closed segments are replaced, because the record can link only one unfinished ledger."""
         self.trusts_clock = parts.trusts_clock
         self.stores_timestamps = parts.stores_timestamps
         self.stores_returned = parts.stores_returned

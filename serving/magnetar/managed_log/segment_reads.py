@@ -96,7 +96,7 @@ class _Source:
         self.segment = segment
         self.reader = reader
         self.last_entry = last_entry
-        self.index = EntryIndex(segment.first_offset)
+        self.index = EntryIndex(segment.first_offset - segment.trimmed)
         self.entries_per_read = 0
 
     @property
@@ -360,10 +360,13 @@ class SegmentReads:
         return ReadFailed(str(error))
 
     def _check_not_trimmed(self, source: _Source) -> None:
+        self._check_segment_not_trimmed(source.segment)
+
+    def _check_segment_not_trimmed(self, segment: Segment) -> None:
+        """The log can begin inside a merged segment, and so inside a segment that a merge has replaced."""
         start = self._chain.start_offset
-        first = source.segment.first_offset
-        if first < start:
-            raise OffsetTrimmed(first, start)
+        if segment.first_offset < start and segment.end_offset <= start:
+            raise OffsetTrimmed(segment.first_offset, start)
 
     # --- finding ---
 
@@ -412,8 +415,7 @@ class SegmentReads:
         if source is None:
             record = await self._closed_ledger(segment.ledger_id)
             if record is None:
-                if segment.first_offset < self._chain.start_offset:
-                    raise OffsetTrimmed(segment.first_offset, self._chain.start_offset)
+                self._check_segment_not_trimmed(segment)
                 raise ReadFailed(f"the record of a closed ledger is missing (ledger=`{segment.ledger_id}`)")
             last_entry = record.last_entry
             source = _Source(segment, self._shard.client.reader(record, lac=None), lambda: last_entry)

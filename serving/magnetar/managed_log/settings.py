@@ -67,6 +67,10 @@ class LogSettings:
     compaction_interval_s: float = 10.0
 
     @property
+    def segment_us(self) -> int:
+        return int(self.segment_s * 1_000_000)
+
+    @property
     def retention_unsubscribed_us(self) -> int:
         return int(self.retention_unsubscribed_s * 1_000_000)
 

@@ -24,16 +24,22 @@
    then count toward their size limit. A shard without tombstones is independent of its ancestors: one unacknowledged
    job in them must not fill the disks, and `retention_bytes` applies to each shard.
 9. A partition first has the other partitions record the values that its messages supersede (`partition_deletions.py`).
+10. A merged segment loses its oldest part by the same rules, but keeps its ledger (`cutting/cuts.py`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
+
+import structlog
 
 from magnetar.managed_log.appender import Appender
 from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.cursors.transactions import TransactionTable
+from magnetar.managed_log.cutting.cuts import Cut, divided
+from magnetar.managed_log.cutting.cuts_task import Cuts
 from magnetar.managed_log.deletion import fitting
 from magnetar.managed_log.errors import CompactionBlocked, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.offloading import Header, after_trim, beginning_with, emptied, evictable_below
@@ -52,6 +58,8 @@ from magnetar.wire.names import LINK
 
 SEARCH_READS = 64
 """The number of reads, of about 1 MiB each, after which a search for tombstones pauses until the next trim."""
+
+log = structlog.get_logger(__name__)
 
 
 class Trimmer:
@@ -103,6 +111,8 @@ class Trimmer:
         self.awaited_cursors: set[str] = set()
         self.is_pinned: Callable[[], bool] = lambda: False
         """Returns whether the start of the log has to stay, although no cursor needs it. Rewrites continue."""
+        self.is_offloading: Callable[[], bool] = lambda: False
+        self.cuts = Cuts(shard)
 
     @property
     def may_trim(self) -> bool:
@@ -134,6 +144,12 @@ class Trimmer:
         return self._appender.end_offset if first < 0 else first
 
     @property
+    def known_oldest(self) -> Segment | None:
+        """The oldest segment, unless it is in a page that is not loaded."""
+        oldest = self._chain.oldest()
+        return None if isinstance(oldest, PageNeeded) or not oldest else oldest[0]
+
+    @property
     def _may_not_begin(self) -> bool:
         return self._busy or not self.may_trim or self.is_pinned()
 
@@ -160,6 +176,10 @@ class Trimmer:
             trimmed = 0
             while count := await self._trim_some():
                 trimmed += count
+            try:
+                await self._trim_part()
+            except ReadFailed as error:  # The caller must still apply the TTL.
+                log.warning("a merged segment cannot be trimmed", shard=self._shard.shard_id, problem=str(error))
             return trimmed
         finally:
             self._busy = False
@@ -202,6 +222,44 @@ class Trimmer:
             boundary = await self.partition.prepare(end, self.budgeted_bytes(end))
             oldest = await self._oldest()  # Compaction may have replaced segments meanwhile.
         return await self._unlink(oldest, boundary if count else 0, rules, evicts=False)
+
+    async def _trim_part(self) -> None:
+        """Shortens the oldest segment if it is a merged one (rule 10)."""
+        rules, segment = self.rules, self.known_oldest
+        if segment is None or not segment.merge:
+            return
+
+        async def may_drop(cut: Cut) -> bool:
+            return await self._boundary(divided(segment, cut)) >= cut.offset
+
+        if (cut := await self.cuts.last(segment, may_drop)) is None:
+            return
+        limit = min(cut.offset, self._with_compaction(divided(segment, cut), cut.offset, rules), self.stable_offset)
+        limit = await self._with_older_values(limit, rules)
+        limit = await self.partition.prepare(limit, self.budgeted_bytes(limit))
+        if limit > self.covered_offset():
+            await shield(self._cursors.store_snapshot())
+        limit = min(limit, self.covered_offset())
+
+        async def is_within_limit(cut: Cut) -> bool:
+            return cut.offset <= limit
+
+        if cut.offset <= limit or (cut := await self.cuts.last(segment, is_within_limit)) is not None:
+            await self._shard.change(partial(self._shorten, segment, cut, rules))
+
+    def _shorten(self, segment: Segment, cut: Cut, rules: RetentionRules, record: ShardRecord) -> ShardChange | None:
+        current = record.segments if record.pages == 0 else self._chain.oldest()
+        if isinstance(current, PageNeeded) or current[:1] != (segment,) or self.is_pinned():
+            return None
+        # The log must not begin inside an object. Without a policy, a trim does not skip the object being uploaded.
+        is_requested_upload = rules.offload_after_us is None and self.is_offloading()
+        if cut.offset < record.archived_below or is_requested_upload or not self._may_drop(cut.offset, rules):
+            return None
+        shorter = drop_oldest(record, (*divided(segment, cut), *current[1:]), 1)
+        state = replace(record.compaction, merges=record.compaction.merges + 1)
+        after = replace(shorter.record, archive=after_trim(record, cut.offset, rules), compaction=state)
+        self.start_offset = after.log_start
+        return ShardChange(after, put_pages=shorter.put_pages)
 
     def budgeted_bytes(self, offset: int) -> int | None:
         """Returns the size that rule 9 has to compare below the offset, or None if no budget applies."""

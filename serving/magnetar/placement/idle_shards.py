@@ -20,9 +20,10 @@ import structlog
 
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.managed_log.log import ManagedLog
+from magnetar.managed_log.merging.merger import unopened_look_again_us
 from magnetar.managed_log.owned_shard import LogParts
 from magnetar.managed_log.recovery import OnLoss
-from magnetar.managed_log.segments.retention import DEFAULT_RULES, ClosedLog, look_again_us
+from magnetar.managed_log.segments.retention import DEFAULT_RULES
 from magnetar.metadata.cluster.shards import ShardMetadata, ShardNotFound
 from magnetar.metadata.model.records import ShardRecord, ShardState
 from magnetar.metadata.store import MetadataError
@@ -130,7 +131,7 @@ class IdleShards:
     def add(self, record: ShardRecord, closed: ManagedLog | None = None, due_us: int | None = None) -> None:
         """Marks the shard as idle if this broker's session still owns it.
 
-        An idle shard is reopened later in three cases: it has messages, to which retention applies; it has
+        An idle shard is reopened later in three cases: it has messages, to which retention and merging apply; it has
         subscriptions that may expire; or it is sealed, and has to be deleted once it is empty.
 
         Args:
@@ -145,8 +146,7 @@ class IdleShards:
         elif closed is not None:
             revisit_us = closed.look_again_us()
         else:
-            unsubscribed_us = self._parts.settings.retention_unsubscribed_us
-            revisit_us = look_again_us(ClosedLog(record.segments), DEFAULT_RULES, unsubscribed_us, self._parts.now_us())
+            revisit_us = unopened_look_again_us(record, self._parts)
         if due_us is None and record.segments and record.topic.endswith(SCHEDULE_SUFFIX):
             due_us = self._parts.now_us()
         wakes_at_us = max(1, due_us - WOKEN_BEFORE_US) if due_us else 0

@@ -75,5 +75,5 @@ class TrimSchedule:
 def _may_wait(shard: ServedShard) -> bool:
     rules = shard.log.keeping
     if rules is not DEFAULT_RULES:
-        rules = replace(rules, retention_us=0, retention_bytes=0, exact_retention=False)
+        rules = replace(rules, retention_us=0, retention_bytes=0, exact_retention=False, erases=False)
     return rules == DEFAULT_RULES and not shard.log.record.archive and not shard.log.trimmer.awaited_cursors

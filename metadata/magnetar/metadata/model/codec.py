@@ -146,6 +146,9 @@ def _segment_to_message(segment: Segment) -> pb.Segment:
         messages=segment.messages,
         bytes=segment.bytes,
         timestamps=None if bounds is None else pb.TimestampBounds(max_ms=bounds.max_ms, ahead_ms=bounds.ahead_ms),
+        merge=segment.merge,
+        trimmed=segment.trimmed,
+        erased=segment.erased,
     )
 
 
@@ -159,6 +162,9 @@ def _segment_from_message(message: pb.Segment) -> Segment:
         messages=message.messages,
         bytes=message.bytes,
         timestamps=None if bounds is None else TimestampBounds(bounds.max_ms, bounds.ahead_ms),
+        merge=message.merge,
+        trimmed=message.trimmed,
+        erased=message.erased,
     )
 
 
@@ -193,6 +199,7 @@ def _compaction_from_message(message: pb.CompactionState) -> CompactionState:
         tuple(message.superseded),
         message.uncertain_below,
         message.uncompared_us,
+        message.merges,
     )
 
 
@@ -301,6 +308,8 @@ def encode_ledger(record: LedgerRecord) -> bytes:
         possible_bookies=record.possible_bookies,
         rack_members_max=record.rack_members_max,
         racks=dict(record.racks),
+        merged=None if record.merged is None else _segment_to_message(record.merged),
+        offset_reuses=record.offset_reuses,
     ).SerializeToString(deterministic=True)
 
 
@@ -323,6 +332,8 @@ def decode_ledger(data: bytes) -> LedgerRecord:
         possible_bookies=tuple(message.possible_bookies),
         rack_members_max=message.rack_members_max,
         racks=tuple(sorted(message.racks.items())),
+        merged=_segment_from_message(message.merged) if message.HasField("merged") else None,
+        offset_reuses=message.offset_reuses,
     )
     _check_ledger(record)
     return record

@@ -136,6 +136,9 @@ UNDO = "undo"
 METADATA_COPY = "metadata-copy"
 """Bookies keep a copy of the metadata, and brokers wait until enough copies have a change before they rely on it."""
 
+SEGMENT_MERGING = "segment-merging"
+"""Brokers merge small segments, and the record of a merged ledger says which offsets it holds."""
+
 ESCAPED_NAMES = "escaped-names"
 """The names of topics and subscriptions can have escaped characters, such as `%3A`."""
 
@@ -185,6 +188,7 @@ FEATURE_LEVELS = {
     LEASE_RETURNS: 10,
     FILTER_CHANGES: 10,
     UNDO: 10,
+    SEGMENT_MERGING: 10,
     PAYLOAD_CHECKSUMS: 10,
     ESCAPED_NAMES: 10,
     PULSAR_EXTRAS: 10,
@@ -192,7 +196,7 @@ FEATURE_LEVELS = {
 """The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)
-BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE, METADATA_COPY, GENERATIONS, UNDO)
+BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE, METADATA_COPY, GENERATIONS, UNDO, SEGMENT_MERGING)
 """The features that bookies must support, too.
 
 Bookies rewrite ledger records during repair, and an older bookie would drop the fields that it does not know.

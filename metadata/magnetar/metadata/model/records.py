@@ -156,7 +156,13 @@ class TimestampBounds:
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """One ledger in a shard's chain. The message count, size and time are 0 until the segment is closed."""
+    """One ledger in a shard's chain. The message count, size and time are 0 until the segment is closed.
+
+    Attributes:
+        merge: If a merge wrote the ledger, the value that the merge gave to the shard's `merges`. Otherwise 0.
+        trimmed: The number of offsets with which a merged ledger begins, and which are no longer a part of the segment.
+        erased: The number of offsets with which a merged ledger begins, and for which it has only placeholders.
+    """
 
     ledger_id: int
     first_offset: int
@@ -164,6 +170,9 @@ class Segment:
     messages: int = 0
     bytes: int = 0
     timestamps: TimestampBounds | None = None
+    merge: int = 0
+    trimmed: int = 0
+    erased: int = 0
 
     @property
     def end_offset(self) -> int:
@@ -233,6 +242,7 @@ class CompactionState:
         superseded: The start and the end of each range of values that a message of another partition has superseded.
         uncertain_below: Further values below this offset were superseded.
         uncompared_us: Messages up to this time were deleted without a search for older values in other partitions.
+        merges: The number of times that merging has changed the list of segments. It removes no message from the log.
     """
 
     next_ledger: int = 0
@@ -250,6 +260,7 @@ class CompactionState:
     superseded: tuple[int, ...] = ()
     uncertain_below: int = 0
     uncompared_us: int = 0
+    merges: int = 0
 
     def sent_below(self, peer_origin: bytes) -> int:
         """Returns the offset below which the peer's topic with this origin is known to have received everything."""
@@ -392,6 +403,8 @@ class LedgerRecord:
         rack_members_max: If not 0, the ledger has strict placement: a fragment may have at most this many members in
             one rack. See `racks.py`.
         racks: With strict placement, the (bookie, rack) pairs of the ledger's bookies, sorted by bookie.
+        merged: If a merge wrote the ledger, all offsets that it holds. A restore finds the ledger by this field.
+        offset_reuses: For such a ledger, the shard's `offset_reuses` at the time of the merge.
     """
 
     ledger_id: int
@@ -410,6 +423,8 @@ class LedgerRecord:
     possible_bookies: tuple[str, ...] = ()
     rack_members_max: int = 0
     racks: tuple[tuple[str, str], ...] = ()
+    merged: Segment | None = None
+    offset_reuses: int = 0
 
     @property
     def ensemble_size(self) -> int:

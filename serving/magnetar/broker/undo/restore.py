@@ -3,7 +3,8 @@
 The restored topic has every message that the source held at that time or has received since. Ledgers are immutable, and
 every deletion, trim and compaction only makes a record stop naming some of them. The segment lists of all versions
 since that time therefore name all these messages. Where several ledgers cover an offset, the oldest is preferred,
-because compaction has removed messages from the others.
+because compaction has removed messages from the others. A merged ledger lacks nothing and is deleted last, so it stands
+for the ledgers that it has replaced.
 
 Pure: this module does no I/O.
 """
@@ -166,6 +167,8 @@ def shard_past(
     for _, listed, rewritten_to in sorted(lists, key=itemgetter(0)):
         for segment in listed:
             known = segments.get(segment.ledger_id)
+            if known is not None and known.segment.first_offset < segment.first_offset:
+                continue  # A trim has shortened a merged segment, whose ledger still has the messages.
             is_rewritten = segment.first_offset < rewritten_to if known is None else known.is_rewritten
             segments[segment.ledger_id] = Source(segment, is_rewritten)
     # An earlier ledger that was never closed was dropped as unconfirmed, and its offsets were used again.
@@ -174,7 +177,19 @@ def shard_past(
     open_ledgers = [one for one in tail if one and not (one in segments and segments[one].segment.messages)]
     states = (record.cursor_ledger or record.inline_cursors for record in usable)
     closed = sorted((source for source in segments.values() if source.segment.messages), key=attrgetter("is_rewritten"))
-    return ShardPast(usable[0], last, closed, open_ledgers, [state for state, _ in groupby(states) if state])
+    cursors = [state for state, _ in groupby(states) if state]
+    return ShardPast(usable[0], last, _without_merge_inputs(closed), open_ledgers, cursors)
+
+
+def _without_merge_inputs(sources: Sequence[Source]) -> list[Source]:
+    whole = [source.segment for source in sources if not source.is_rewritten]
+    inputs, merged_end = set[int](), 0
+    for segment in sorted(whole, key=lambda one: (one.first_offset, -one.end_offset, -one.merge)):
+        if segment.end_offset <= merged_end:
+            inputs.add(segment.ledger_id)
+        elif segment.merge:
+            merged_end = segment.end_offset
+    return [source for source in sources if source.segment.ledger_id not in inputs]
 
 
 def offset_ranges(sources: Sequence[Source], first: int, end: int) -> list[OffsetRange]:

@@ -5,7 +5,7 @@ Rules:
 1. The segments of a shard are contiguous and do not overlap. Every closed segment holds messages. Only the last segment
    may be open, and it may be empty.
 2. The shard record lists the newest segments. Older segments are listed in *pages*, which are separate metadata records
-   that only trimming changes. A page is created whenever the shard record lists SEGMENTS_PER_PAGE closed segments
+   to which nothing is appended. A page is created whenever the shard record lists SEGMENTS_PER_PAGE closed segments
    before its last two. The last two segments stay in the shard record, and at least one of them is closed, so the end
    of the log can be determined without reading a page.
 3. The chain begins at the record's `start_offset`, which is the first offset of the oldest segment. If there is no
@@ -62,16 +62,14 @@ class Chain:
 
     def update(self, record: ShardRecord) -> None:
         """Adopts a changed record and forgets the pages that it no longer refers to, or that may have changed."""
-        is_rewritten = record.compaction.rewrites != self._record.compaction.rewrites
-        self._record, self.log_start = record, record.log_start
-        kept = range(0) if is_rewritten else range(record.first_page, record.first_page + record.pages)
+        rewrites, self._record, self.log_start = self.rewrites, record, record.log_start
+        kept = range(0) if rewrites != self.rewrites else range(record.first_page, record.first_page + record.pages)
         for page in [page for page in self._page_heads if page not in kept]:
             self.drop_page(page)
 
     def add_page(self, page: int, segments: tuple[Segment, ...]) -> None:
         """Caches a page, which may have been read before its oldest segments were trimmed."""
-        segments = tuple(segment for segment in segments if segment.first_offset >= self.start_offset)
-        if not segments:
+        if not (segments := untrimmed(segments, self.start_offset)):
             return
         self._page_heads[page] = segments[0]
         self._page_bytes[page] = sum(segment.bytes for segment in segments)
@@ -92,8 +90,8 @@ class Chain:
 
     @property
     def rewrites(self) -> int:
-        """The number of times that compaction has replaced segments."""
-        return self._record.compaction.rewrites
+        """The number of times that compaction or merging has replaced segments."""
+        return self._record.compaction.rewrites + self._record.compaction.merges
 
     def segment_at(self, offset: int) -> Segment | PageNeeded | None:
         """Returns the segment that holds the offset, which must not be beyond the end. Returns None below the start."""
@@ -184,6 +182,15 @@ class Chain:
             return None
         page = self._pages.get(low - 1)
         return PageNeeded(low - 1) if page is None else _last_of(page, holds)
+
+
+def untrimmed(page: Sequence[Segment], start_offset: int) -> tuple[Segment, ...]:
+    """Returns a page without the segments that were trimmed since it was read.
+
+    Returns nothing if a trim has shortened one of its segments, because the page must then be read again.
+    """
+    left = tuple(segment for segment in page if segment.end_offset > start_offset)
+    return left if left and left[0].first_offset >= start_offset else ()
 
 
 def _last_of(segments: Sequence[Segment], holds: Callable[[Segment], bool]) -> Segment:

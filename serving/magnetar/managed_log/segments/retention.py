@@ -7,7 +7,8 @@
    for the TTL if that is shorter. If rule 2 retains the message for longer, rule 2 applies. `retention_bytes` limits
    the size of the log in this case too.
 4. Messages that were deleted by request (Kafka's DeleteRecords) are dropped regardless of the retention rules.
-5. Only whole segments are dropped, so up to one extra segment is retained.
+5. Only whole segments are dropped, so up to one extra segment is retained. A merged segment is dropped in parts, which
+   span about as much time as the segments that it has replaced (`cutting/cuts.py`).
 6. A hidden subscription counts for rule 1, but not for rule 3. Otherwise, a topic without subscriptions would lose its
    messages as soon as geo-replication has copied them. The TTL and the quota limit what it retains.
 
@@ -49,6 +50,7 @@ class RetentionRules:
         offload_after_us: The age at which segments are uploaded. `TieringPolicy` describes this field and the fields
             that follow. None means never.
         compaction: None unless the topic is compacted.
+        erases: Whether the bytes of dropped messages must leave the bookies.
     """
 
     retention_us: int = 0
@@ -62,6 +64,7 @@ class RetentionRules:
     local_retention_us: int = LOCAL_RETENTION_US
     local_bytes: int = 0
     compaction: CompactionRules | None = None
+    erases: bool = False
 
     @property
     def keeps_acknowledged(self) -> bool:
