@@ -10,6 +10,11 @@ import rocksdict
 
 from magnetar.bookie.storage.entry_store import Damaged, StoreFailed, Value
 
+BLOB_BYTES_MIN = 4096
+"""Envelopes of at least this size are stored in blob files rather than in RocksDB's sorted tables (SST files).
+
+A compaction has to read a table in order to drop it, but it drops a blob file unread.
+"""
 NUMBER = struct.Struct(">Q")
 """The stored form of a commit group's number."""
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import rocksdict
 
+from magnetar.bookie.storage.families import BLOB_BYTES_MIN
 from magnetar.bookie.storage.generations.keys import ENTRY_FAMILIES, INDEX_FAMILY
 from magnetar.bookie.storage.generations.runs import COPIES
 
@@ -55,11 +56,6 @@ COMPACTION_THREADS = 1
 """More threads would compact in parallel whenever adds arrive quickly, which would delay log writes."""
 MANIFEST_BYTES_MAX = 32 << 20
 """RocksDB starts a new manifest at this size. Each flush adds to the manifest, and each start reads all of it."""
-BLOB_BYTES_MIN = 4096
-"""Envelopes of at least this size are stored in blob files rather than in RocksDB's sorted tables (SST files).
-
-A compaction has to read a table in order to drop it, but it drops a blob file unread.
-"""
 FILE_BYTES_MIN = 8 << 20
 """The minimum size of the blob files in `entries`, which are kept small.
 

@@ -20,7 +20,7 @@ from typing import Any
 
 import rocksdict
 
-from magnetar.bookie.storage.options import BLOB_BYTES_MIN
+from magnetar.bookie.storage.families import BLOB_BYTES_MIN
 
 ENTRY_BYTES_MIN = BLOB_BYTES_MIN
 """Smaller entries are not blobs. Even for the smallest blob, the seek costs less than the checksum that it saves."""
