@@ -49,13 +49,18 @@ class RestoreWatch:
             return await self._is_restored(replacement)
 
     async def _is_restored(self, store: MetadataStore) -> bool:
+        found = {item.key: item for item in (await store.range(self._keyspace.restores())).items}
+        if self._keyspace.restored() not in found and not self._is_new(found.get(self._keyspace.restore_id())):
+            return False  # The usual case takes one request, because every server polls every second.
         instance, restore_id, mark = await self._read(store)
         if instance is None:
             return mark is not None
         is_own = self._instance is None or instance.value == self._instance.value
-        is_new = restore_id is not None and (self._restore_id is None or restore_id.value != self._restore_id.value)
         # A broker that has created a cluster in the emptied store has another instance id than the restored one.
-        return is_new and (is_own or store is self._store)
+        return self._is_new(restore_id) and (is_own or store is self._store)
+
+    def _is_new(self, restore_id: KeyValue | None) -> bool:
+        return restore_id is not None and (self._restore_id is None or restore_id.value != self._restore_id.value)
 
     async def _read(self, store: MetadataStore) -> list[KeyValue | None]:
         keys = self._keyspace.instance(), self._keyspace.restore_id(), self._keyspace.restored()

@@ -287,6 +287,10 @@ class Keyspace:
     def restore_id(self) -> str:
         return self._key(KeyKind.RESTORE_ID)
 
+    def restores(self) -> str:
+        """Returns the prefix of both `restored` and `restore_id`."""
+        return self.restored().removesuffix("d")
+
     def exact_since(self) -> str:
         """Returns the key of the first ledger id since which every restore was an exact rebuild.
 
