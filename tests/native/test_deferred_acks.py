@@ -20,6 +20,8 @@ from magnetar.ledger import add_queue
 from magnetar.metadata.cluster.feature_level import raise_level
 from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.native import consume
+from magnetar.node.rpc import ServerStream
+from magnetar.shard.dispatch.dispatcher import Dispatch
 from testing.broker_world import KEYSPACE, PATIENCE_S, eventually
 
 JOBS = 40
@@ -88,6 +90,48 @@ async def test_a_job_costs_four_frames_at_the_client_and_one_fsync_at_each_booki
         assert counts["sent"] == 2 * JOBS
         assert 2 * JOBS <= counts["received"] <= 2 * JOBS + 2  # A topic's layout may arrive meanwhile.
         assert counts["fsyncs"] <= 3 * (JOBS + 1)  # The slowest bookie may still be storing the first acknowledgement.
+
+
+async def test_a_job_costs_one_dispatch_pass_to_read_it_and_one_to_deliver_it(broker, client, monkeypatch):
+    async with client.producer("jobs") as producer, client.queue_consumer("jobs", **QUEUE, prefetch=1000) as queue:
+        await producer.send(b"first")
+        await queue.ack(await queue.receive())
+        passes, dispatch = [], Dispatch.dispatch
+        monkeypatch.setattr(Dispatch, "dispatch", lambda core, end: passes.append(end) or dispatch(core, end))
+        for _ in range(JOBS):
+            await producer.send(b"job")
+            await queue.ack(await queue.receive())
+        assert 2 * JOBS <= len(passes) < 3 * JOBS  # Periodic work may also wake the dispatcher.
+
+
+async def test_a_response_that_is_queued_during_a_write_waits_for_the_next_delivery(broker, client, monkeypatch):
+    write, respond = ServerStream.write, consume.ConsumeSession._respond_later
+    is_queued, frames = asyncio.Event(), []
+
+    async def slow_write(stream, data):
+        if stream.caller.method == "Consume":
+            frames.append(data)
+        await write(stream, data)
+        if stream.caller.method == "Consume":
+            await is_queued.wait()
+
+    async with (
+        client.queue_consumer("jobs", **QUEUE, prefetch=1000) as queue,
+        client.producer("jobs") as producer,
+        client.producer("other") as other,
+    ):
+        monkeypatch.setattr(consume.ConsumeSession, "_respond_later", lambda *given: (respond(*given), is_queued.set()))
+        ack = await unawaited_ack(broker, client, queue)
+        monkeypatch.setattr(ServerStream, "write", slow_write)
+        await producer.send(b"second")
+        await queue.receive()
+        monkeypatch.setattr(add_queue, "DEFER_S_MIN", 0.0)
+        await other.send(b"takes the acknowledgement to the bookies")
+        await is_queued.wait()
+        await producer.send(b"third")
+        await queue.receive()
+        await eventually(ack.done)
+        assert len(frames) == 2
 
 
 async def test_the_acknowledgements_of_all_shards_join_the_next_message(broker, client, counts, monkeypatch):

@@ -741,6 +741,7 @@ class ConsumeSession:
             self._wake.clear()
             while (frame := self.outbox.next_frame()) is not None:
                 data, delivered = frame
+                is_last = not (self.outbox or self.outbox.responses)
                 if self._deferral is not None:
                     self._deferral.cancel()
                     self._deferral = None
@@ -750,6 +751,8 @@ class ConsumeSession:
                     return  # The client has disconnected, which also ends the reader task.
                 self.outbox.written(delivered)
                 self._progress.set()
+                if is_last and not (self._wake.is_set() or self._ending):
+                    break  # A deferred response that was queued during the write is not worth a frame of its own.
             if self._ending:
                 return
 

@@ -303,7 +303,9 @@ class QueueMachine(RuleBasedStateMachine):
             assert found, "requested an offset that is not stored"
             self.core.loaded(read, found)
             self.core.check(self.end)
+        was_drained = self.core.is_drained(self.end)
         effects = self.core.dispatch(self.end, size)
+        assert not (was_drained and effects), "the dispatch task would have skipped this pass"
         for effect in effects:
             if isinstance(effect, Deliver):
                 self.check_delivery(effect)

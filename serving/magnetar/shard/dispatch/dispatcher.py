@@ -560,6 +560,10 @@ class Dispatch:
         """Returns whether messages are left to deliver and no read of them is in progress."""
         return self.reading is None and not self._at_end(end_offset)
 
+    def is_drained(self, end_offset: int) -> bool:
+        """Returns True only if a pass is certain to have no effect, so that the caller may skip it."""
+        return False
+
     def check(self, end_offset: int) -> None:
         """Asserts the invariants."""
         self.batches.check()

@@ -92,6 +92,14 @@ class DispatchTask:
         """Triggers a dispatch pass because something has changed."""
         self._woken.set()
 
+    def acked(self) -> None:
+        """Triggers a dispatch pass, unless there is nothing that an acknowledgement could have unblocked."""
+        if not self._is_drained():
+            self._woken.set()
+
+    def _is_drained(self) -> bool:
+        return self.core.is_drained(self._log.stable_offset) and self._log.record.state is not ShardState.SEALED
+
     async def _run(self) -> None:
         pause_s, was_idle = RETRY_FIRST_S, False
         try:
@@ -107,7 +115,7 @@ class DispatchTask:
                     else:
                         pause_s = RETRY_FIRST_S
                     continue
-                was_idle = not delivered and not self._woken.is_set()
+                was_idle = (not delivered or self._is_drained()) and not self._woken.is_set()
                 await (self._woken.wait() if was_idle else asyncio.sleep(0))
         except LogReleased:
             # Nothing has to be reported here. When the broker gives up a shard, the shard itself notifies its

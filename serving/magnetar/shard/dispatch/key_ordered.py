@@ -290,6 +290,9 @@ class KeyOrderedDispatch(QueueDispatch):
         """Returns the number of waiting messages at which the look-ahead stops."""
         return min(LOOK_AHEAD_MAX, LOOK_AHEAD_PER_CONSUMER * max(1, len(self.consumers)))
 
+    def is_drained(self, end_offset: int) -> bool:
+        return False  # A pass also moves slots between consumers.
+
     def _at_end(self, end_offset: int) -> bool:
         return super()._at_end(end_offset) and not self.freed and not self.busy
 

@@ -398,6 +398,9 @@ class QueueDispatch(Dispatch):
     def _has_unrestricted(self) -> bool:
         return any(one.restriction is None and not one.credits.is_stopped for one in self.consumers.values())
 
+    def is_drained(self, end_offset: int) -> bool:
+        return self._tail_at == self.position == end_offset and not (self.waiting or self.reserved or self._behind_end)
+
     def _at_end(self, end_offset: int) -> bool:
         return self.position >= end_offset and not self.waiting and not (self.reserved and self._has_unrestricted)
 

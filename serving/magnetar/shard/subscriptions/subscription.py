@@ -380,7 +380,7 @@ class Subscription(ABC):
         self._core.acked(consumer, [(0, floor), *ranges] if floor else ranges)
         if self._task.suspended:
             self._review_grace()
-        self._task.wake()
+        self._task.acked()
         self._notice_consumed()
         return durable
 
