@@ -100,6 +100,9 @@ bench-jobs: $(VENV)/.dev ## Compare the CPU time and latency of single jobs with
 bench-replay: $(VENV)/.dev ## Compare reading a backlog from disk with Kafka and Pulsar, which are downloaded; OPTIONS=--help lists the options
 	$(BIN)/python tests/performance/peers/replay.py --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
 
+bench-single-sends: $(VENV)/.dev ## Compare one send with the asyncio client, the blocking client and confluent-kafka, on the same cluster
+	$(BIN)/python tests/performance/single_sends.py --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
+
 bench-steady: $(VENV)/.dev ## Compare latency, CPU time and memory at a fixed rate with Kafka, which is downloaded; OPTIONS=--help lists the options
 	$(BIN)/python tests/performance/peers/steady.py --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
 
