@@ -12,6 +12,7 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -21,6 +22,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
 ACCEPT_RETRY_S = 0.1
+HOSTS_CACHED_MAX = 16
 TLS_FIRST_BYTE = b"\x16"
 """The first byte of an encrypted connection. No request in plain text begins with it."""
 LOCAL_NAMES = ("localhost", "host.docker.internal", "host.containers.internal")
@@ -206,7 +208,12 @@ def host_name(header: str) -> str:
 
 def is_local_host(header: str) -> bool:
     """Returns whether a Host header is safe from DNS rebinding, as localhost and IP addresses are."""
+    return _is_always_local(header) or host_name(header) == socket.gethostname().lower()
+
+
+@lru_cache(maxsize=HOSTS_CACHED_MAX)
+def _is_always_local(header: str) -> bool:
     name = host_name(header)
     with suppress(ValueError):
         return bool(ipaddress.ip_address(name))
-    return name in ("", *LOCAL_NAMES, socket.gethostname().lower()) or name.endswith(".localhost")
+    return name in ("", *LOCAL_NAMES) or name.endswith(".localhost")

@@ -12,12 +12,21 @@ STOP_S = 15.0
 LATE_S = 0.1
 
 
+def _new_event_loop() -> asyncio.AbstractEventLoop:
+    """Prefers uvloop, which the `server` extra installs. It also sends a response's headers and body in one write."""
+    try:
+        import uvloop
+    except ModuleNotFoundError:
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()
+
+
 class GatewayServer:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._started: Future[Addresses] = Future()
         self._stopping: Future[None] = Future()
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), name="magnetar-gateway", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="magnetar-gateway", daemon=True)
 
     def start(self) -> Addresses:
         """Returns when both ports accept requests.
@@ -36,6 +45,10 @@ class GatewayServer:
     @property
     def is_running(self) -> bool:
         return self._thread.is_alive()
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=_new_event_loop) as runner:
+            runner.run(self._serve())
 
     async def _serve(self) -> None:
         try:

@@ -26,6 +26,8 @@ class _Entry(Generic[T]):
     def __init__(self) -> None:
         self.opened: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self.users = 0
+        self.used_s = 0.0
+        """When the last request finished, in event loop time."""
         self.changed = asyncio.Event()
 
 
@@ -80,7 +82,9 @@ class Pool(Generic[T]):
             raise
         finally:
             entry.users -= 1
-            entry.changed.set()
+            entry.used_s = entry.opened.get_loop().time()
+            if self._entries.get(key) is not entry:
+                entry.changed.set()
 
     async def close(self, timeout_s: float) -> None:
         """Closes all objects. Those that have not closed within the timeout are abandoned."""
@@ -117,18 +121,26 @@ class Pool(Generic[T]):
             del self._entries[key]
             entry.changed.set()
 
+    async def _until_retired(self, key: Hashable, entry: _Entry[T]) -> None:
+        """Returns once the entry has left the pool and has no users. A request that finishes does not wake this up."""
+        now = asyncio.get_running_loop().time
+        since_s = now()
+        while entry.users or self._entries.get(key) is entry:
+            entry.changed.clear()
+            try:
+                async with asyncio.timeout_at(since_s + self._idle_s):
+                    await entry.changed.wait()
+            except TimeoutError:
+                was_used = entry.used_s > since_s
+                since_s = entry.used_s if was_used else now()
+                if not was_used and self._is_unused(entry):
+                    self._retire(key, entry)
+
     async def _keep(self, key: Hashable, entry: _Entry[T], opener: Opener[T]) -> None:
         try:
             async with opener() as value:
                 entry.opened.set_result(value)
-                while entry.users or self._entries.get(key) is entry:
-                    entry.changed.clear()
-                    try:
-                        async with asyncio.timeout(self._idle_s):
-                            await entry.changed.wait()
-                    except TimeoutError:
-                        if self._is_unused(entry):
-                            self._retire(key, entry)
+                await self._until_retired(key, entry)
         except Exception as error:
             if entry.opened.done():
                 log.info("one of the gateway's %s did not close cleanly: %s", self._what, error)

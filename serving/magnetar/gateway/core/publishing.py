@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -141,7 +141,7 @@ async def _stored_singly(producer: Producer, new: NewMessages, sequence: int | N
         )
         for payload, key, pairs, time, number, own in rows
     )
-    results = await asyncio.gather(*sends, return_exceptions=True)
+    results = [await _outcome(next(sends))] if len(rows) == 1 else await asyncio.gather(*sends, return_exceptions=True)
     ids = [one if isinstance(one, MessageId) else None for one in results]
     errors = [one if isinstance(one, MagnetarError) else None for one in results]
     if bug := next((one for one in results if not isinstance(one, MessageId | MagnetarError)), None):
@@ -152,6 +152,14 @@ async def _stored_singly(producer: Producer, new: NewMessages, sequence: int | N
             raise first
         raise failure_among(first, ids, errors, is_numbered=sequence is not None)
     return Published(list(map(str, ids)), [index for index, id in enumerate(ids) if id and id.payload_differs])
+
+
+async def _outcome(send: Awaitable[MessageId]) -> MessageId | BaseException:
+    """Awaits a single send, which is cheaper than the task that `gather` would start for it."""
+    try:
+        return await send
+    except MagnetarError as error:
+        return error
 
 
 def _check(new: NewMessages, name: str, sequence: int | None) -> None:
