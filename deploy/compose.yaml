@@ -36,7 +36,7 @@ x-etcd-environment: &etcd-environment
   # Old revisions are removed after an hour. Otherwise the store grows to its quota, and then refuses writes.
   ETCD_AUTO_COMPACTION_MODE: periodic
   ETCD_AUTO_COMPACTION_RETENTION: 1h
-  ETCD_QUOTA_BACKEND_BYTES: "8589934592"
+  ETCD_QUOTA_BACKEND_BYTES: &quota "8589934592"
   # Docker passes its proxy settings on to containers. The etcd members must bypass the proxy to reach each other.
   NO_PROXY: "*"
 
@@ -135,6 +135,7 @@ services:
     environment:
       READYZ: http://127.0.0.1:7651/readyz
       MAGNETAR_BROKER__METADATA: *metadata
+      MAGNETAR_BROKER__METADATA_QUOTA_BYTES: *quota
       MAGNETAR_BROKER__LISTEN: 0.0.0.0:7650
     ports: ["127.0.0.1:7650:7650", "127.0.0.1:7651:7651"]
 
@@ -144,6 +145,7 @@ services:
     environment:
       READYZ: http://127.0.0.1:7653/readyz
       MAGNETAR_BROKER__METADATA: *metadata
+      MAGNETAR_BROKER__METADATA_QUOTA_BYTES: *quota
       MAGNETAR_BROKER__LISTEN: 0.0.0.0:7652
     ports: ["127.0.0.1:7652:7652", "127.0.0.1:7653:7653"]
 

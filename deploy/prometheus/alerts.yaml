@@ -307,6 +307,15 @@ groups:
 
   - name: magnetar-metadata
     rules:
+      - alert: MagnetarMetadataFills
+        expr: >-
+          min(magnetar_broker_metadata_full_in_seconds) < 30 * 24 * 3600
+          or max(magnetar_broker_metadata_used_bytes / magnetar_broker_metadata_quota_bytes) >= 0.8
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: the metadata store is 80% full, or will be full within 30 days at this rate
+          description: Give it a larger quota or disk, and check that etcd compacts its history.
       - alert: MagnetarMetadataSlow
         expr: >-
           histogram_quantile(0.99, sum by (instance, le) (rate(magnetar_metadata_request_seconds_bucket[5m]))) > 0.5

@@ -8,6 +8,7 @@ from prometheus_client import CollectorRegistry
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.broker.geo.links.metrics import LinkMetrics
 from magnetar.broker.health.clock_task import ClockMetrics
+from magnetar.broker.health.metadata_space_task import MetadataSpaceMetrics
 from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.ledger.metrics import LedgerMetrics
@@ -30,6 +31,7 @@ def registry_of_all_roles() -> CollectorRegistry:
     BookieMetrics(registry, "bookie0")
     BrokerMetrics(registry)
     ClockMetrics(registry)
+    MetadataSpaceMetrics(registry)
     CompactionMetrics(registry)
     MergeMetrics(registry)
     GatewayMetrics(registry)

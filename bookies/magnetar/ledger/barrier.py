@@ -52,7 +52,7 @@ WARNING_INTERVAL_S = 60.0
 _OF_CLIENTS = ("subscriptions/", "producers/", "schemas/", "topic-schemas/")
 _NOT_AWAITED = (
     *("shards/", "pages/", "ledgers/", "index/", "owned/", "copies/"),
-    *("brokers/", "elections/", "last-seen/", "clock", "ids/", "drained/", "stamps/"),
+    *("brokers/", "elections/", "last-seen/", "clock", "sizes", "ids/", "drained/", "stamps/"),
 )
 """The records of shards, which have their own barrier, and those that a rebuild drops, advances or can do without."""
 

@@ -418,6 +418,9 @@ class BrokerSettings(Joining):
     tier_keep_deleted_s: float = Field(
         default=86_400.0, ge=3600, le=1e9, description="How long trimmed and deleted objects stay in the object store."
     )
+    metadata_quota_bytes: Size = Field(
+        default=0, ge=0, description="The quota of etcd 3.5, which does not report it. 0 means etcd's default."
+    )
     trim_interval_s: float = Field(default=5.0, gt=0)
     clock_tolerance_s: float = Field(
         default=60.0,

@@ -973,12 +973,14 @@ class ShardOffsets(_message.Message):
     def __init__(self, offsets: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class ProducerRecord(_message.Message):
-    __slots__ = ("producer_id", "epoch")
+    __slots__ = ("producer_id", "epoch", "noticed_us")
     PRODUCER_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
+    NOTICED_US_FIELD_NUMBER: _ClassVar[int]
     producer_id: bytes
     epoch: int
-    def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
+    noticed_us: int
+    def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., noticed_us: _Optional[int] = ...) -> None: ...
 
 class BookieRegistration(_message.Message):
     __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "unknown_uncounted", "keep_deleted_s", "disk_kept_bytes", "undo_from_us", "history_from_us", "disk_full_in_s", "features", "disk_stored_bytes", "disk_garbage_bytes", "disk_reserve_bytes", "disk_id", "unreached_by", "wal_disk_full")

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
@@ -32,8 +33,9 @@ from magnetar.broker.compaction.service import CompactionService
 from magnetar.broker.geo.control import leader
 from magnetar.broker.geo.control.parts import Reshard
 from magnetar.broker.geo.service import GeoParts, GeoReplication
-from magnetar.broker.health import clock_task, stall_watch
+from magnetar.broker.health import clock_task, metadata_space_task, stall_watch
 from magnetar.broker.health.clock_task import ClockTask
+from magnetar.broker.health.metadata_space_task import MetadataSpaceTask
 from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.stall_watch import StallWatch
@@ -55,6 +57,7 @@ from magnetar.broker.topics.delay_limit import DelayLimit
 from magnetar.broker.topics.deletion import TopicDeletions
 from magnetar.broker.topics.lookup import Resolver
 from magnetar.broker.topics.schedules import Schedules
+from magnetar.broker.topics.unused_names import UnusedNames
 from magnetar.broker.topics.watches import TopicWatches
 from magnetar.broker.undo.restore_task import UndoParts
 from magnetar.broker.undo.service import UndoAdmin
@@ -86,13 +89,15 @@ from magnetar.metadata.model.levels import (
     ELASTIC,
     FEATURES,
     IDENTITY,
+    METADATA_SIZES,
     OLDER_VALUES,
     SEGMENT_MERGING,
     TIMESTAMP_BOUNDS,
     UNDO,
+    UNUSED_NAMES,
 )
 from magnetar.metadata.model.records import BrokerRegistration, Owner
-from magnetar.metadata.store import MetadataStore
+from magnetar.metadata.store import MetadataError, MetadataStore
 from magnetar.native.service import NativeStreams
 from magnetar.node.audit import AuditLog
 from magnetar.node.authorization import Authenticate, Authorizer
@@ -353,8 +358,16 @@ class Broker:
         """Creates the components that track cluster-wide settings: feature level, bookie drains, access and schemas."""
         self.features = EnabledFeatures(store, keyspace, lambda: self._native.level_raised())
         self._leaving = LeavingBookies(store, keyspace, lambda: self.tasks.spawn(self._leave_soon, "leave bookies"))
+        self.metadata_space: MetadataSpaceTask = MetadataSpaceTask(
+            store,
+            keyspace,
+            self.settings.metadata_quota_bytes,
+            registry,
+            self.clock.now_us,
+            lambda: METADATA_SIZES in self.features and self.clock.is_trusted(),
+        )
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
-        self.access = AccessView(store, keyspace, now_us, audit, self.settings.access_max_age_s)
+        self.access: AccessView = AccessView(store, keyspace, now_us, audit, self.settings.access_max_age_s)
         self.access.identity_provider = identity_provider
         self.access_admin = AccessAdmin(store, keyspace, self.access, now_us, self.clock.is_trusted)
         self.schemas = SchemaRegistry(store, keyspace, self.settings.kafka_namespace)
@@ -397,6 +410,8 @@ class Broker:
         self.record_cache = RecordCache(store, keyspace, self.tasks)
         stored.on_shard_count = self.record_cache.start_if_large
         self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics)
+        self._unused_names = UnusedNames(store, keyspace)
+        self.topics.producers.on_added = self._unused_names.name_added
         self.delay_limit = DelayLimit(self.served)
         self.deletions = TopicDeletions(self.topics, self.served, rng)
         self.schedules = Schedules(
@@ -750,6 +765,8 @@ class Broker:
         tasks.every(clock_task.CHECK_S, self.clock.round, "check the clock")
         tasks.every(self.settings.trim_interval_s, self._trim_round, "trim")
         tasks.every(FORGET_INTERVAL_S, self._forget_producers, "forget producers")
+        tasks.every(FORGET_INTERVAL_S, self._forget_producer_names, "forget producer names")
+        tasks.every(metadata_space_task.MEASURE_S, self.metadata_space.round, "measure the metadata store")
         tasks.every(REPLACED_INTERVAL_S, self._check_replaced, "check for replacement")
         tasks.every(STREAMS_CHECKED_S, self.access.check_streams, "end streams without a valid token")
         tasks.every(lag_task.MEASURE_S, self.lag_task.measure, "measure consumer lag", at_once=True)
@@ -789,6 +806,11 @@ class Broker:
         """Polls the bookies for fenced shards while there is no session, since no watch reports takeovers then."""
         if self.ownership.session is None:
             await self.served.release_fenced()
+
+    async def _forget_producer_names(self) -> None:
+        if UNUSED_NAMES in self.features and self.clock.is_trusted():
+            with suppress(MetadataError):  # Other tasks report an outage.
+                await self._unused_names.forget(self.clock.now_us)
 
     async def _forget_producers(self) -> None:
         for shard in self.served:

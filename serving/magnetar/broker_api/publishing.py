@@ -108,7 +108,8 @@ class Publishing:
         does not respond, the client retries.
         """
         newest = await self._topics.producers.epoch(topic, request.name)
-        if newest < request.epoch:
+        is_forgotten = not newest and await self._topics.producers.may_be_forgotten(topic, request.epoch)
+        if newest < request.epoch and not is_forgotten:
             raise invalid_argument(
                 "the producer's name is not registered, possibly because its topic was deleted and recreated: open "
                 f"the producer again (producer=`{request.name}`)"

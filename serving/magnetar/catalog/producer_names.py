@@ -2,10 +2,14 @@
 
 Each connection that registers a name gets a higher epoch. Shards use the epoch to fence older connections with the same
 name, as Kafka does for a `transactional.id`.
+
+The record of a name is deleted long after its last registration (`broker/topics/unused_names.py`). A connection that is
+older still can continue, until the name is registered again.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -14,7 +18,10 @@ from magnetar.catalog.topic_cache import CAS_ATTEMPTS, TopicCache
 from magnetar.metadata.model.codec import PRODUCER_ID_BYTES, decode_producer, encode_producer
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import ProducerRecord
-from magnetar.metadata.store import MetadataStore, Put, absent, unchanged
+from magnetar.metadata.store import Compare, KeyValue, MetadataStore, Put, absent, unchanged
+
+FORGOTTEN = "~forgotten"
+"""No producer can have this name. Its record has the highest deleted epoch, and the time of the last examination."""
 
 
 class RegisteredProducer(NamedTuple):
@@ -30,6 +37,8 @@ class ProducerNames:
         self._store = store
         self._keyspace = keyspace
         self._topics = topics
+        self.on_added: Callable[[str], None] = lambda topic: None
+        """Is called with the topic when a new name has been registered."""
 
     async def register(self, topic: str, name: str, newest_known: int | None = None) -> RegisteredProducer:
         """Registers the next epoch of a producer name.
@@ -58,19 +67,38 @@ class ProducerNames:
             if newest_known not in (None, newest):
                 return RegisteredProducer(producer_id, newest, taken=False)
             first = stored.record.created_us + stored.record.layout_epoch
+            compares = [self._topics.is_unchanged(stored), _as_read(key, found)]
+            if found is None:
+                summary = await self._store.get(summary_key := self._keyspace.producer(topic, FORGOTTEN))
+                first = first if summary is None else max(first, decode_producer(summary.value).epoch + 1)
+                compares.append(_as_read(summary_key, summary))
             record = ProducerRecord(producer_id, newest + 1 if newest else first)
-            is_unchanged = absent(key) if found is None else unchanged(key, found.mod_revision)
-            compares = [self._topics.is_unchanged(stored), is_unchanged]
             # If the outcome is unknown, the error propagates. The epoch may have been registered, but is then never
             # used.
             if (await self._store.txn(compares, [Put(key, encode_producer(record))])).succeeded:
+                if found is None:
+                    self.on_added(topic)
                 return RegisteredProducer(producer_id, record.epoch, taken=True)
         raise too_many_changes("producer", name)
 
     async def epoch(self, topic: str, name: str) -> int:
-        """Returns the newest epoch of a producer name, or 0 if the name was never registered."""
+        """Returns the newest epoch of a producer name, or 0 if the name has no record."""
         found = await self._store.get(self._keyspace.producer(topic, name))
         return 0 if found is None else decode_producer(found.value).epoch
+
+    async def may_have_had(self, topic: str, name: str) -> bool:
+        """Returns whether the name was registered, or may be among those whose records were deleted."""
+        return await self.epoch(topic, name) > 0 or await self.epoch(topic, FORGOTTEN) > 0
+
+    async def may_be_forgotten(self, topic: str, epoch: int) -> bool:
+        """Returns whether a deleted record may have had this epoch. Call this after finding that a name has none."""
+        if epoch > await self.epoch(topic, FORGOTTEN):
+            return False
+        return epoch >= (await self._topics.read_usable(topic)).record.created_us
+
+
+def _as_read(key: str, found: KeyValue | None) -> Compare:
+    return absent(key) if found is None else unchanged(key, found.mod_revision)
 
 
 def named_producer_id(topic: str, name: str) -> bytes:

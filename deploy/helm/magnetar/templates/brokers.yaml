@@ -129,6 +129,9 @@ spec:
             {{- $settings := dict "id" "$(POD_NAME)" "cluster" .Values.cluster "metadata" (include "magnetar.metadata" .) }}
             {{- $_ := set $settings "http_listen" "0.0.0.0:7651" }}
             {{- $_ := set $settings "stop_s" "110" }}
+            {{- if eq .Values.metadata.kind "etcd" }}
+            {{- $_ := set $settings "metadata_quota_bytes" "8589934592" }}
+            {{- end }}
             {{- $host := printf "$(POD_NAME).%s-broker.%s.svc" $name .Release.Namespace }}
             {{- $clients := ternary (printf "$(POD_NAME).%s" $domain) $host (ne $domain "") }}
             {{- if $secure }}

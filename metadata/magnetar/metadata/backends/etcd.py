@@ -29,6 +29,7 @@ from magnetar.metadata.backends.etcd_channel import (
     LEASE_GRANT,
     MEMBER_LIST,
     RANGE,
+    STATUS,
     TXN,
     Compacted,
     EtcdChannel,
@@ -328,6 +329,17 @@ class EtcdMetadata:
             if any(member.peer_urls for member in response.members):
                 return versions
         return {}
+
+    async def space(self) -> tuple[int, int] | None:
+        """Returns the bytes in use and the quota of the connected member. The quota is 0 if etcd does not report it.
+
+        The result is None for an older metadata server, which has no quota. Raises MetadataError.
+        """
+        self._channel.check_open()
+        status = await self._channel.ask(STATUS, pb.StatusRequest(), repeatable=True)
+        if not status.db_size_quota_bytes and not await self.etcd_versions():
+            return None
+        return status.db_size_in_use_bytes, max(0, status.db_size_quota_bytes)
 
     async def close(self) -> None:
         """Ends watches, and stops renewing leases, which then expire at the server."""

@@ -980,13 +980,14 @@ def decode_drained(data: bytes) -> Drained:
 
 
 def encode_producer(record: ProducerRecord) -> bytes:
-    return pb.ProducerRecord(producer_id=record.producer_id, epoch=record.epoch).SerializeToString(deterministic=True)
+    message = pb.ProducerRecord(producer_id=record.producer_id, epoch=record.epoch, noticed_us=record.noticed_us)
+    return message.SerializeToString(deterministic=True)
 
 
 def decode_producer(data: bytes) -> ProducerRecord:
     message = parse_record(pb.ProducerRecord, data)
     _check(len(message.producer_id) == PRODUCER_ID_BYTES, "ProducerRecord", "producer id")
-    return ProducerRecord(producer_id=message.producer_id, epoch=message.epoch)
+    return ProducerRecord(producer_id=message.producer_id, epoch=message.epoch, noticed_us=message.noticed_us)
 
 
 # Servers.

@@ -18,10 +18,11 @@ exact-since                         ledger id, decimal text     an exact rebuild
 level                               cluster's level, decimal    first server; any broker, CAS       never
 isolation                           empty; tenants are isolated first server of the cluster, CAS    never
 clock                               trusted time, decimal text  the broker of a single host         never
+sizes                               the store's sizes, text     any broker, CAS                     never
 ids/<counter>                       next number, decimal text   a server that needs numbers, CAS    never
 topics/<t>/<n>/<topic>              TopicRecord                 a broker that changes it, CAS       deletion's last step
 subscriptions/<t>/<n>/<topic>/<s>   SubscriptionRecord          any broker, CAS                     with it or its topic
-producers/<t>/<n>/<topic>/<p>       ProducerRecord              the broker that registers it, CAS   with its topic
+producers/<t>/<n>/<topic>/<p>       ProducerRecord              the broker that registers it, CAS   unused; with topic
 access/mode                         AccessSettings              any broker, for an operator         never
 access/tokens/<id>                  Token                       any broker, for an operator         revoked/long expired
 access/grants/<p>/<t>/<n>/<t>/<s>   Grant to a principal        any broker, CAS                     revoked
@@ -42,7 +43,7 @@ bookies/<bookie>                    BookieRegistration, leased  the bookie      
 cookies/<bookie>                    Cookie                      the bookie, at its first start      decommissioned
 watermarks/<bookie>                 number, decimal text        the bookie, CAS                     never
 owned/<broker>/<session>/<shard>    the claim's random mark     with each change of the owner       with the ownership
-kafka/nodes/<broker>                number, decimal text        the broker, at its first start, CAS never
+kafka/nodes/<broker>                number, decimal text        the broker, at its first start, CAS once many are newer
 drains/brokers/<broker>             empty: it is drained        any broker, for an operator         undrained
 elections/<name>                    leader's name, leased       a candidate that finds it absent    with its lease
 copies/<ledger>/<replica slot>      CopyTask                    the closing owner; auditor, CAS     done, or not needed
@@ -108,6 +109,7 @@ class KeyKind(Enum):
     EXACT_SINCE = ("exact-since",)
     LEVEL = ("level",)
     CLOCK = ("clock",)
+    SIZES = ("sizes",)
     TENANT_ISOLATION = ("isolation",)
     COUNTER = ("ids", NAME)
     TOPIC = ("topics", NAME, NAME, NAME)
@@ -280,6 +282,9 @@ class Keyspace:
 
     def clock(self) -> str:
         return self._key(KeyKind.CLOCK)
+
+    def sizes(self) -> str:
+        return self._key(KeyKind.SIZES)
 
     def tier(self) -> str:
         return self._key(KeyKind.TIER)
@@ -606,6 +611,12 @@ class Keyspace:
     def kafka_node(self, broker_id: str) -> str:
         """Returns the key of the node id by which Kafka clients know the broker. Node ids are never reused."""
         return self._key(KeyKind.KAFKA_NODE, broker_id)
+
+    def kafka_nodes_prefix(self) -> str:
+        return self._prefix(KeyKind.KAFKA_NODE)
+
+    def parse_kafka_node(self, key: str) -> str:
+        return self._names(KeyKind.KAFKA_NODE, key)[0]
 
     def broker_drain(self, broker_id: str) -> str:
         """Returns the key that exists while an operator is draining this broker."""

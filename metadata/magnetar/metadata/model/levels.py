@@ -139,6 +139,12 @@ METADATA_COPY = "metadata-copy"
 SEGMENT_MERGING = "segment-merging"
 """Brokers merge small segments, and the record of a merged ledger says which offsets it holds."""
 
+UNUSED_NAMES = "unused-names"
+"""Brokers delete the records of producer names that have not been registered for a long time."""
+
+METADATA_SIZES = "metadata-sizes"
+"""Brokers store samples of the metadata store's size, to forecast when it will be full."""
+
 ESCAPED_NAMES = "escaped-names"
 """The names of topics and subscriptions can have escaped characters, such as `%3A`."""
 
@@ -190,6 +196,8 @@ FEATURE_LEVELS = {
     UNDO: 10,
     SEGMENT_MERGING: 10,
     PAYLOAD_CHECKSUMS: 10,
+    UNUSED_NAMES: 10,
+    METADATA_SIZES: 10,
     ESCAPED_NAMES: 10,
     PULSAR_EXTRAS: 10,
 }

@@ -953,10 +953,15 @@ class Drained:
 
 @dataclass(frozen=True, slots=True)
 class ProducerRecord:
-    """The id of a named producer, and the epoch of its newest connection."""
+    """The id of a named producer, and the epoch of its newest connection.
+
+    Attributes:
+        noticed_us: A time since which the name has not been registered, or 0. See `broker/topics/unused_names.py`.
+    """
 
     producer_id: bytes
     epoch: int
+    noticed_us: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -402,6 +403,7 @@ class MetadataServer:
             version=API_VERSION,
             db_size_bytes=size_bytes,
             db_size_in_use_bytes=in_use_bytes,
+            db_size_quota_bytes=size_bytes + shutil.disk_usage(self._engine.path.parent).free,
             leader=header.member_id,
             raft_index=header.revision,
             raft_applied_index=header.revision,

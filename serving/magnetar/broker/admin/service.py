@@ -35,6 +35,7 @@ from magnetar.broker.admin.unused_topics import UnusedTopics
 from magnetar.broker.geo.service import GeoReplication
 from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.held_shards import HeldShards
+from magnetar.broker.health.metadata_space_task import MetadataSpaceTask
 from magnetar.broker.health.overview import Overview
 from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.ports import PortChecks
@@ -83,6 +84,7 @@ class AdministeredBroker(OwningBroker, Protocol):
     record_cache: RecordCache
     placement: Placement
     clock: ClockTask
+    metadata_space: MetadataSpaceTask
     tier: TierService
     idle_shards: IdleShards
     features: EnabledFeatures
@@ -104,7 +106,8 @@ def _storage_reports(
     def memory() -> list[str]:
         return memory_notices(broker.settings, embedded_bookies=sum(not one.address for one in bookies.registered()))
 
-    return StorageReports(lambda: broker.served, bookies, store, reports, notices, broker.clock, memory)
+    space = broker.metadata_space
+    return StorageReports(lambda: broker.served, bookies, store, reports, notices, broker.clock, memory, space)
 
 
 def admin_parts(

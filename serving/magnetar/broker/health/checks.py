@@ -178,6 +178,7 @@ class Findings:
     slow_bookies: list[Finding] = field(default_factory=list)
     failing_members: list[str] = field(default_factory=list)
     """Descriptions of the metadata store's members that cannot be used."""
+    metadata_space: list[str] = field(default_factory=list)
     restored: Restored | None = None
     """Set if the metadata was restored from a backup, in which case bookies keep ledgers that it does not list."""
     metadata_error: str = ""
@@ -293,7 +294,7 @@ class Findings:
 
     def notices(self) -> list[Finding]:
         """Returns the findings that are not problems but possible improvements, each with its remedy."""
-        notices = _about("cluster", self.plain_metadata)
+        notices = _about("cluster", [*self.plain_metadata, *self.metadata_space])
         notices += _about("cluster", self.failing_members) + _limited(self.slow_bookies, "bookie")
         if self.versions.possible_level > self.versions.level:
             lacks_copies = self.versions.level < FEATURE_LEVELS[METADATA_COPY]

@@ -13,6 +13,7 @@ from typing import Protocol, runtime_checkable
 from magnetar.broker.health.checks import Finding, Findings
 from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.etcd_version import unsupported_members
+from magnetar.broker.health.metadata_space_task import MetadataSpaceTask
 from magnetar.broker.health.slow_parts import late_bookies, slow_parts
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.ledger.transport.bookie_rpc import Bookies
@@ -61,7 +62,9 @@ class StorageReports:
         notices: Callable[[], Iterable[str]],
         clock: ClockTask,
         setting_notices: Callable[[], Iterable[str]],
+        space: MetadataSpaceTask,
     ) -> None:
+        self._space = space
         self._setting_notices = setting_notices
         self._clock = clock
         self._served = served
@@ -97,9 +100,10 @@ class StorageReports:
 
     async def add_to(self, findings: Findings) -> None:
         """Adds the reports of all brokers to the findings, and checks that the metadata store accepts writes."""
-        findings.metadata_error, findings.failing_members, reports = await asyncio.gather(
+        findings.metadata_error, findings.failing_members, findings.metadata_space, reports = await asyncio.gather(
             self._metadata_error(),
             self._failing_members(),
+            self._space.notices(),
             self._reports.collect("ReportStorage", pb.ReportStorageRequest(), self._report, REPORT_S),
         )
         received = {broker: report for broker, report in reports.items() if not isinstance(report, RpcError)}

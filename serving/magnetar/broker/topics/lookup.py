@@ -219,7 +219,7 @@ class Resolver:
         """A scheduler has two separate producers with one name, which must not fence each other."""
         if name.startswith(PRODUCER_PREFIX) or not self._is_schedule(schedule_of(topic)):
             return False
-        return await self._topics.producers.epoch(schedule_of(topic), name) > 0
+        return await self._topics.producers.may_have_had(schedule_of(topic), name)
 
     @rpc("ClaimTopic", needs=Rule.PRODUCE, changes=Changes.REPORTED)
     async def claim_topic(
