@@ -556,6 +556,7 @@ class ConsumeSession:
         if closed is None:
             return False
         del self._consumers[closed]
+        self._has_delivered.pop(closed, None)
         return True
 
     # --- seeking ---

@@ -37,6 +37,9 @@ CLOSE_S_MAX = 1.0
 PROBE_S = 2.0
 """The timeout for probing whether a server is a broker."""
 
+CHANNELS_MAX = 256
+"""Beyond this many addresses, the oldest channel is replaced. Each deployment may give the brokers new addresses."""
+
 REPLACED_CHANNELS_MAX = 256
 """How many replaced channels are remembered for closing. Older ones disconnect when they are idle."""
 
@@ -204,6 +207,8 @@ class GrpcRpc:
         if channel is None:
             forks.connects(self)
             channel = self._channels[address] = self._open(address)
+            if len(self._channels) > CHANNELS_MAX:
+                self._replaced.append(self._channels.pop(next(iter(self._channels))))
         return channel
 
     def _open(self, address: str) -> Channel:

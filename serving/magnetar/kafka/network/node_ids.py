@@ -1,13 +1,22 @@
-"""The node id by which Kafka clients identify a broker. A broker gets its id once and keeps it permanently."""
+"""The node id by which Kafka clients identify a broker.
+
+A broker keeps its id through restarts. If every deployment uses new broker names, their records would add up, so the
+record of a broker that is not running is deleted once NODES_KEPT newer ids exist. That broker would get a new id.
+"""
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_counter, encode_counter
 from magnetar.metadata.model.keyspace import COUNTER_KAFKA_NODE, Keyspace
-from magnetar.metadata.store import MetadataError, MetadataStore, Put, absent, unchanged
+from magnetar.metadata.store import Delete, MetadataError, MetadataStore, Put, absent, unchanged
 
 ATTEMPTS = 100
 """The number of attempts, which allows this many other brokers to allocate their ids concurrently."""
+NODES_KEPT = 1_000
+DELETED_PER_START_MAX = 20
 
 
 async def node_number(store: MetadataStore, keyspace: Keyspace, broker_id: str) -> int:
@@ -25,8 +34,24 @@ async def node_number(store: MetadataStore, keyspace: Keyspace, broker_id: str) 
         is_next = unchanged(counter, 0 if last is None else last.mod_revision)
         value = encode_counter(number)
         if (await store.txn([absent(key), is_next], [Put(key, value), Put(counter, value)])).succeeded:
+            with suppress(MetadataError):  # The next new broker continues.
+                await _forget_until(store, keyspace, number - NODES_KEPT)
             return number
     raise MetadataError(
         "could not allocate a Kafka node id because too many brokers are starting: restart this broker "
         f"(broker=`{broker_id}`)"
     )
+
+
+async def _forget_until(store: MetadataStore, keyspace: Keyspace, number: int) -> None:
+    """Deletes some of the records whose ids are at most `number`."""
+    if number < 1:
+        return
+    deleted = 0
+    async for item in listing.items(store, keyspace.kafka_nodes_prefix()):
+        if decode_counter(item.value) <= number:
+            is_gone = absent(keyspace.broker(keyspace.parse_kafka_node(item.key)))
+            result = await store.txn([unchanged(item.key, item.mod_revision), is_gone], [Delete(item.key)])
+            deleted += result.succeeded
+            if deleted == DELETED_PER_START_MAX:
+                return
