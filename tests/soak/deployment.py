@@ -37,7 +37,7 @@ class Deployment(Cluster):
     """Three brokers and four bookies that have only TLS ports and enforce grants, and the programs around them."""
 
     def __init__(self, folder: Path, topics: int) -> None:
-        self._segment_s = max(SHORT_LIVED_LOGS["segment_s"], topics / ROLLOVERS_PER_S_MAX)
+        self.segment_s = max(SHORT_LIVED_LOGS["segment_s"], topics / ROLLOVERS_PER_S_MAX)
         self.pki, self.probes = folder / "pki", folder / "probes"
         self.ca = self.pki / "broker/ca.crt"
         self.context, self.peer_context = folder / "app.toml", folder / "peer/security/client.toml"
@@ -133,7 +133,7 @@ class Deployment(Cluster):
             settings |= {"memory_bytes": 16 << 20, "gc_interval_s": 20}
         if role == "broker":
             settings |= {"tls_listen": self.at(f"{name}-tls"), "kafka_require_tls": "true", **SHORT_LIVED_LOGS}
-            settings |= {"pulsar_require_tls": "true", "segment_s": self._segment_s}
+            settings |= {"pulsar_require_tls": "true", "segment_s": self.segment_s}
             settings |= {"cache_bytes": 2 << 20, "share_after_s": 15, "audit_file": self.folder / f"logs/{name}.audit"}
         return settings
 

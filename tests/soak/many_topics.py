@@ -23,14 +23,15 @@ SUBSCRIPTION = "many"
 ROUND_S = 10.0
 """Each topic gets a message in this time, which is too short for its shard to become idle."""
 OPENING_MAX = 16
+RETENTION_S = 600.0
 
 
-async def start(trial: Trial, count: int) -> None:
+async def start(trial: Trial, count: int, retention_s: float) -> None:
     accounts = [trial.account(f"many{number}", SUBSCRIPTION) for number in range(count)]
 
     async def create(topic: str) -> None:
         await trial.admin.topics.create(topic, partitions=1)
-        await trial.admin.topics.policy(topic, retention=600, pulsar_deduplication="on")
+        await trial.admin.topics.policy(topic, retention=retention_s, pulsar_deduplication="on")
 
     for first in range(0, count, OPENING_MAX):
         await asyncio.gather(*(create(account.name) for account in accounts[first : first + OPENING_MAX]))

@@ -122,11 +122,20 @@ async def tiered(trial: Trial) -> None:
     reshard(trial, "tiered", 170)
 
 
+async def caught_up(client: Client, namespace: str) -> None:
+    """A timeout has the last status, which shows whether the link had a backlog or the peer responded too late."""
+    seen: list[object] = []
+    try:
+        await client.admin.geo.wait(namespace, timeout=TIMEOUT_S, on_progress=seen.append)
+    except TimeoutError as error:
+        raise TimeoutError(f"geo.wait gave up after {len(seen)} responses: {seen[-1:]}") from error
+
+
 async def replicated(trial: Trial) -> None:
     account = trial.account(f"{REPLICATED}/orders", "east", "west")
     await trial.admin.topics.create(account.name)
     await trial.admin.topics.policy(account.name, retention=120)
-    await trial.admin.geo.wait(REPLICATED, timeout=TIMEOUT_S)
+    await caught_up(trial.client, REPLICATED)
     consume(trial, account, "east", KEY_ORDERED)
     consume(trial, account, "west", context=trial.cluster.peer_context)
     publish(trial, account, compression="lz4")
@@ -143,7 +152,7 @@ async def switched(trial: Trial) -> None:
             primary, standby = (trial.client, west) if is_east else (west, trial.client)
             async with primary.producer(account.name) as producer:
                 await send(account, producer, 20)
-            await primary.admin.geo.wait(SWITCHED, timeout=TIMEOUT_S)
+            await caught_up(primary, SWITCHED)
             try:
                 await primary.admin.geo.switch(SWITCHED, "west" if is_east else "east")
                 primary = standby

@@ -24,6 +24,8 @@ from typing import Any
 INTERVAL_S = 5.0
 INTERVALS_PER_CENSUS = 24
 TYPES_MAX = 200
+WITHOUT_TRIMMING = "SOAK_WITHOUT_TRIMMING"
+"""The name of an environment variable."""
 
 
 def probe_every_loop(folder: Path) -> None:
@@ -79,9 +81,17 @@ def shorten_histories(command: str) -> None:
         import_module("magnetar.pipelines._state.store").LOG_BYTES_MIN = 32 << 10
 
 
+def turn_trimming_off() -> None:
+    """Plants a bug that the check of the ledgers' ages must report."""
+    trimmer = import_module("magnetar.managed_log.trimming").Trimmer
+    trimmer.may_trim = False
+
+
 if __name__ == "__main__":
     from magnetar.cli.main import main
 
     probe_every_loop(Path(sys.argv.pop(1)))
     shorten_histories(sys.argv[1])
+    if sys.argv[1] == "broker" and os.environ.get(WITHOUT_TRIMMING):
+        turn_trimming_off()
     main()

@@ -1,8 +1,9 @@
 """Runs one cluster for a long time, with a fault every minute: `make suite NAME=soak`.
 
 The run fails if a message goes wrong (`accounting.py`), if the use of a resource keeps growing (`levelling.py`), if a
-client gets an unexpected error, if a process exits or logs a traceback, or if the cluster is not healthy at the end.
-It continues after a failure. Its folder under build/soak keeps `report.txt`, `samples.jsonl`, `logs/` and `probes/`.
+ledger outlives its retention (`ledger_ages.py`), if a client gets an unexpected error, if a process exits or logs a
+traceback, or if the cluster is not healthy at the end. It continues after a failure. Its folder under build/soak keeps
+`report.txt`, `samples.jsonl`, `logs/` and `probes/`.
 
 The cluster has TLS, access control, short retention, tiered storage, a peer cluster, Kafka clients, a gateway and
 pipelines. Topics and clients come and go, and each fault kills, pauses, restarts or drains a process. Only a run of at
@@ -10,6 +11,7 @@ least 45 minutes checks that memory, tasks, threads, file descriptors, metadata 
 cover etcd, network partitions, failovers to the peer, table sinks or PostgreSQL mirrors.
 
 `TOPICS=500` sets the number of additional topics that native, Kafka and Pulsar clients keep active (`many_topics.py`).
+`FILL_GB=3` sets the data that is stored first (`filling.py`). Its three copies need 9 GB of disk.
 """
 
 from __future__ import annotations
@@ -18,20 +20,23 @@ import argparse
 import asyncio
 import json
 import logging
+import os
 import random
 import re
 import sys
 import time
 from collections import Counter, deque
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from statistics import median
 
 import structlog
-from soak import churn, faults, levelling, many_topics, native, protocols, sampling
+from soak import churn, faults, filling, levelling, many_topics, native, protocols, sampling
 from soak.accounting import Account
 from soak.deployment import TIMEOUT_S, Deployment
-from soak.probe import probe_every_loop
+from soak.ledger_ages import LATE_S_MAX, LedgerAges
+from soak.probe import WITHOUT_TRIMMING, probe_every_loop
 from soak.trial import Trial
 
 from magnetar.client import connect
@@ -49,25 +54,41 @@ TRACEBACK = re.compile(r'Traceback \(most recent call last\)|"exception": \[')
 """As Python prints it, and as the servers log it."""
 
 
-async def run(trial: Trial, minutes: float, fault_every_s: float, topics: int) -> None:
+async def sample_once(trial: Trial, samples: list[levelling.Sample], ages: LedgerAges) -> None:
+    began_s = time.time()
+    found, records = await sampling.sample(trial.cluster)
+    if records is not None:
+        found["aging"] = len(records.aged)
+        if problem := ages.problem(records.aged, records.first_time_us / 1e6, began_s, time.time()):
+            trial.report("retention is late", problem)
+    samples.append(found)
+    with (trial.cluster.folder / "samples.jsonl").open("a") as file:
+        print(json.dumps({"time": time.strftime("%T"), **found}), file=file)
+
+
+async def run(trial: Trial, options: argparse.Namespace) -> None:
+    minutes, topics, is_long = options.minutes, options.topics, options.minutes >= JUDGED_MINUTES_MIN
     samples: list[levelling.Sample] = []
-
-    async def sample() -> None:
-        samples.append(await sampling.sample(trial.cluster))
-        with (trial.cluster.folder / "samples.jsonl").open("a") as file:
-            print(json.dumps({"time": time.strftime("%T"), **samples[-1]}), file=file)
-
+    ages = LedgerAges(options.retention_s, trial.cluster.segment_s, options.late_s)
+    sample = partial(sample_once, trial, samples, ages)
+    with trial.recording("filling"):
+        await filling.fill(trial, options.fill_gb)
     for application in (*native.APPLICATIONS, *protocols.APPLICATIONS, *churn.APPLICATIONS):
         with trial.recording(application.__name__):
             await application(trial)
     with trial.recording("many topics"):
-        await many_topics.start(trial, topics)
+        await many_topics.start(trial, topics, ages.retention_s)
     await sample()
     trial.sender("sampling", sample, SAMPLE_S * (1 + topics // TOPICS_PER_PAUSE))
-    faults.start(trial, fault_every_s)
+    faults.start(trial, options.fault_every_s)
     await watch(trial, minutes, samples)
-    judge_resources(trial, samples, is_long=minutes >= JUDGED_MINUTES_MIN)
+    judge_resources(trial, samples, is_long=is_long)
+    trial.say(f"retention deleted {ages.deleted:,} ledgers; the oldest was closed for {ages.oldest_s:.0f} s")
+    if is_long and topics and not ages.deleted:
+        trial.report("retention was not checked", "no ledger of the many topics was seen to be deleted")
     await finish(trial)
+    with trial.recording("reading the filled topics"):
+        await filling.verify(trial, options.fill_gb)
     with trial.recording("the last health check"):
         await wait_until_healthy(trial)
     for name, process in trial.cluster.processes.items():
@@ -93,7 +114,7 @@ async def watch(trial: Trial, minutes: float, samples: list[levelling.Sample]) -
         trial.say(
             f"minute {minute}: {sum(account.confirmed for account in trial.accounts):,} messages, "
             f"{totals['memory'] >> 20} MiB of memory, {totals['tasks']} tasks, {totals['descriptors']} descriptors, "
-            f"{totals['keys'] or 'unknown'} keys, {totals['disk'] >> 20} MiB on disk, "
+            f"{totals['keys'] or 'unknown'} keys, {totals['aging']} aging ledgers, {totals['disk'] >> 20} MiB on disk, "
             f"{(cpu_s - before_s) / 60:.2f} cores, {trial.findings.total()} failures"
         )
     await asyncio.sleep(began + 60 * minutes - time.monotonic())
@@ -146,7 +167,7 @@ async def main(cluster: Deployment, options: argparse.Namespace) -> int:
         trial = Trial(cluster, client, options.seed)
         trial.say(f"seed {options.seed}, folder {cluster.folder}")
         try:
-            await run(trial, options.minutes, options.fault_every_s, options.topics)
+            await run(trial, options)
         finally:
             trial.ending.set()  # After Ctrl-C, a sender whose cleanup fails would otherwise start another round.
         trial.say(f"FAILED: {dict(trial.findings)}" if trial.findings else "passed")
@@ -158,9 +179,14 @@ if __name__ == "__main__":
     parser.add_argument("--minutes", type=float, default=60)
     parser.add_argument("--fault-every-s", type=float, default=60)
     parser.add_argument("--topics", type=int, default=9, help="active topics that the three protocols share")
+    parser.add_argument("--fill-gb", type=float, default=3, help="the data that is stored before the run")
+    parser.add_argument("--retention-s", type=float, default=many_topics.RETENTION_S, help="of the active topics")
+    parser.add_argument("--late-s", type=float, default=LATE_S_MAX, help="how long a ledger may outlive its retention")
+    parser.add_argument("--without-trimming", action="store_true", help="plants a bug, so the run must fail")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="repeats the order of the faults")
     parser.add_argument("--folder", type=Path, default=Path("build/soak", time.strftime("%Y%m%d-%H%M%S")))
     arguments = parser.parse_args()
+    os.environ[WITHOUT_TRIMMING] = "1" if arguments.without_trimming else ""
     arguments.folder.joinpath("logs").mkdir(parents=True)
     logging.basicConfig(filename=arguments.folder / "logs/clients.log", format="%(asctime)s %(name)s %(message)s")
     structlog.configure(logger_factory=structlog.stdlib.LoggerFactory())

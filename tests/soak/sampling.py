@@ -10,6 +10,7 @@ import psutil
 from cluster.harness import METADATA
 from soak.deployment import Deployment
 from soak.faults import SURVIVORS
+from soak.records import Records, divide
 
 from magnetar.metadata import listing
 from magnetar.metadata.backends.etcd import EtcdMetadata
@@ -34,8 +35,9 @@ def series(cluster: Deployment) -> list[str]:
     ]
 
 
-async def sample(cluster: Deployment) -> dict[str, int]:
-    found = {f"disk {name}": _disk_bytes(cluster.data_dir(name)) for name in (METADATA, *cluster.bookies)}
+async def sample(cluster: Deployment) -> tuple[dict[str, int], Records | None]:
+    """Returns the values of the series, and the records unless the metadata store did not respond."""
+    found = {f"disk {METADATA}": _disk_bytes(cluster.data_dir(METADATA))}
     for name, pid in pids(cluster).items():
         with suppress(psutil.NoSuchProcess, FileNotFoundError):
             process = psutil.Process(pid)
@@ -43,9 +45,13 @@ async def sample(cluster: Deployment) -> dict[str, int]:
             found[f"descriptors {name}"] = process.num_fds()
             found[f"threads {name}"] = process.num_threads()
             found[f"tasks {name}"] = int((cluster.probes / f"{pid}.json").read_text())
-    with suppress(MetadataUnavailable):
-        found |= await _metadata(cluster)
-    return found
+    try:
+        records = await _metadata(cluster)
+    except MetadataUnavailable:
+        return found, None
+    for name in cluster.bookies:
+        found[f"disk {name}"] = _disk_bytes(cluster.data_dir(name)) - records.filled_bytes[name]
+    return {**found, **records.series}, records
 
 
 def cpu_s() -> float:
@@ -57,15 +63,10 @@ def cpu_s() -> float:
     return total
 
 
-async def _metadata(cluster: Deployment) -> dict[str, int]:
-    found = {f"{resource} {kind.name}": 0 for resource in ("keys", "records") for kind in KeyKind}
+async def _metadata(cluster: Deployment) -> Records:
     tls = channel_tls_in(cluster.pki / "broker")
     async with await EtcdMetadata.open(f"etcds://{cluster.at(METADATA)}", tls=lambda: tls) as store:
-        async for item in listing.items(store, KEYSPACE.root):
-            kind, _ = KEYSPACE.parse(item.key)
-            found[f"keys {kind.name}"] += 1
-            found[f"records {kind.name}"] += len(item.value)
-    return found
+        return divide(KEYSPACE, [item async for item in listing.items(store, KEYSPACE.root)])
 
 
 def _disk_bytes(folder: Path) -> int:
