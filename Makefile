@@ -47,7 +47,7 @@ test-all: $(VENV)/.dev etcd helm minio postgresql ## Run all three tiers of test
 	$(PYTEST)
 	$(PYTEST) -n 2 -p testing.traced -m "not slow and not process" tests/client
 
-test-full: ## Run everything that CI runs, and all that it leaves out; takes hours
+test-full: ## Run what CI runs, the long tests and the released programs, but no other suite; takes hours
 	$(MAKE) --keep-going -j 1 check docs dist demo test-all test-other-python test-lowest sim suite-released bench-check cluster-test
 
 test-fast: test
@@ -83,8 +83,7 @@ soak: $(VENV)/.dev etcd ## Run one cluster for an hour, then repeat the cluster 
 	for round in $$(seq $(ROUNDS)); do $(BIN)/python -m pytest tests/cluster -s || exit 1; done
 	$(BIN)/python tests/simulation/run.py --seeds 10000 --brief
 	$(BIN)/python tests/simulation/run.py --with races --seeds 1000 --brief
-	$(BIN)/python tests/simulation/run.py --plant all --seeds 500
-	$(BIN)/python tests/simulation/run.py --with pipelines --plant all --seeds 500
+	$(MAKE) suite-planted
 
 bench: bench-$(or $(NAME),goals) ## Run the benchmark NAME=x; NAME=list lists them
 
@@ -97,8 +96,8 @@ check: $(VENV)/.dev proto-check deploy-check ## Run the linters, and check types
 	$(BIN)/buf lint
 	$(BIN)/lint-imports
 
-deploy-check: $(VENV)/.dev helm $(VENV)/actionlint/bin/actionlint ## Lint the files in deploy/ and the CI workflow
-	$(VENV)/actionlint/bin/actionlint .github/workflows/ci.yaml
+deploy-check: $(VENV)/.dev helm $(VENV)/actionlint/bin/actionlint ## Lint the files in deploy/ and the CI workflows
+	$(VENV)/actionlint/bin/actionlint .github/workflows/*.yaml
 	$(BIN)/yamllint --strict --config-file deploy/yamllint.yaml deploy
 	$(BIN)/check-jsonschema --builtin-schema vendor.compose-spec deploy/compose.yaml deploy/compose.pipeline.yaml
 	deploy/systemd/verify.sh

@@ -1,4 +1,5 @@
 # The test suites that take long or download programs. `make suite NAME=x` runs the target suite-x.
+# Each suite needs an entry in .github/workflows/suites.yaml, which runs it every week.
 
 suite-list:
 	@$(call LIST,suite-,,tests/suites.mk)
@@ -58,8 +59,12 @@ suite-random-queries: $(VENV)/.dev ## Compare random subqueries, and random quer
 suite-full-size: $(VENV)/.dev etcd ## Run the full-size tests: Kafka clients with 1,000 lost responses and 500 shard moves, ten consumers reading 4 GB concurrently, an hour of splits and kills, and a million scheduled messages; needs 15 GB of disk
 	FULL_SIZE=1 $(BIN)/python -m pytest -s -m full_size $(or $(ONLY),tests/broker/tier tests/kafka/test_faults.py tests/kafka/transactions tests/cluster)
 
-suite-soak: $(VENV)/.dev ## Run one cluster with a fault every minute, and check every message and that its use of resources levels off; MINUTES=60, TOPICS=9, SEED=x
-	PYTHONPATH=tests $(BIN)/python -m soak.run --minutes $(or $(MINUTES),60) --topics $(or $(TOPICS),9) $(if $(SEED),--seed $(SEED))
+suite-soak: $(VENV)/.dev ## Run one cluster with a fault every minute, and check every message and that its use of resources levels off; MINUTES=60, TOPICS=9, FILL_GB=3, SEED=x
+	PYTHONPATH=tests $(BIN)/python -m soak.run --minutes $(or $(MINUTES),60) --topics $(or $(TOPICS),9) --fill-gb $(or $(FILL_GB),3) $(if $(SEED),--seed $(SEED))
+
+suite-planted: $(VENV)/.dev ## Check that the simulator finds every planted bug
+	$(BIN)/python tests/simulation/run.py --plant all --seeds 500
+	$(BIN)/python tests/simulation/run.py --with pipelines --plant all --seeds 500
 
 suite-fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests, Kafka records and Pulsar frames with atheris; FUZZ_S=300 sets the seconds per decoder
 	$(BIN)/python -m pip install -q 'atheris>=3,<4'

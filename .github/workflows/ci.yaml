@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # Every night, and on request, `make test-full` runs the tests that changes leave out as well.
+        # Every night, and on request, `make test-full` runs the long tests as well. See also suites.yaml.
         stage: >-
           ${{ fromJSON(contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name)
           && '["full"]' || '["unit", "integration", "system", "timed"]') }}
