@@ -9,6 +9,8 @@ import pytest
 from docs.manual import PAGES, ROOT
 
 GUIDE_WORDS_MAX = 1_200
+MANUAL_WORDS_MAX = 93_000
+GENERATED = ("reference/subcommands.md", "reference/settings.md", "reference/metrics.md", "operations/alerts.md")
 NOT_GUIDES = ("reference/", "internals/", "start/glossary.md", "operations/alerts.md")
 DOCS = ROOT / "docs"
 TEXTS = {page.relative_to(DOCS).as_posix(): page.read_text() for page in PAGES if page.is_relative_to(DOCS)}
@@ -30,6 +32,11 @@ def test_a_guide_is_short() -> None:
     words = {name: len(text.split()) for name, text in TEXTS.items() if not name.startswith(NOT_GUIDES)}
     too_long = {name: count for name, count in words.items() if count > GUIDE_WORDS_MAX}
     assert not too_long, "split the guide, or move its exact rules to the reference"
+
+
+def test_the_hand_written_manual_does_not_grow() -> None:
+    words = sum(len(text.split()) for name, text in TEXTS.items() if name not in GENERATED)
+    assert words <= MANUAL_WORDS_MAX, "remove what another page, a docstring or an error message already says"
 
 
 def test_only_the_upgrade_pages_name_feature_levels() -> None:
