@@ -788,7 +788,10 @@ class Broker:
         self.delay_limit.check()
         await self.served.trim(self._leaving.bookies(), skip_quiet=True)
         await self.placement.retirement.retire_empty()
-        await self.idle_shards.close_unused(self.settings.rest_after_s, self.placement.hand_off_task.is_handing_off)
+        is_handing_off = self.placement.hand_off_task.is_handing_off
+        await self.idle_shards.close_unused(self.settings.rest_after_s, is_handing_off, only_awake=True)
+        for _ in self.served.dormant.settle(self.settings.rest_after_s):
+            await asyncio.sleep(0)
         await self.idle_shards.open_due()
         self.served.free_closed()
 
@@ -813,7 +816,7 @@ class Broker:
                 await self._unused_names.forget(self.clock.now_us)
 
     async def _forget_producers(self) -> None:
-        for shard in self.served:
+        for shard in self.served.dormant.awake():
             shard.forget_producers()
             await asyncio.sleep(0)  # A large producer table takes a while, so yield after each shard.
 

@@ -146,6 +146,7 @@ class ChangeFanOut:
 
     def _topic_changed(self, topic: str, record: TopicRecord | None) -> None:
         self._resolver.topic_changed(topic)
+        self._served.dormant.wake(self._served.of_topic(topic))
         if self._schedules.saw(topic, record):
             self._sweep_wanted.set()
         if record is None:
@@ -164,6 +165,7 @@ class ChangeFanOut:
             with suppress(ShardNotFound):
                 await self._served.open(shard_id)
 
+        self._served.dormant.wake()
         for shard_id in self._schedules.role_changed(namespace):
             self._retry(partial(reopen, shard_id), "open a schedule")
 
@@ -213,6 +215,7 @@ class ChangeFanOut:
 
     def _changes_missed(self) -> None:
         self._resolver.everything_changed()
+        self._served.dormant.wake()
         if len(self._served) or self._served.idle_count:
             self._retry(self.catch_up, "catch up")
 

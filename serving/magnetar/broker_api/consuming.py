@@ -95,6 +95,7 @@ class ShardConsumer:
             self.subscription.detach(self._port, taken)
         elif self.reader is not None:
             self.reader.close()
+        self.shard.note_activity()
         self.pacer.close()
         self._accounts.disconnect(self.pacer.throttle)
 

@@ -56,6 +56,10 @@ class Lookup:
         """Returns the shards that are open on this broker."""
         return list(self._shards)
 
+    def awake(self) -> list[ServedShard]:
+        """Returns the open shards that periodic work has to visit (see `placement/dormant_shards.py`)."""
+        return self._shards.dormant.awake()
+
     async def shard(self, topic: str, shard_id: int, *, may_wait: bool = False) -> ServedShard:
         """Returns a shard of the topic, opening it on this broker if necessary.
 

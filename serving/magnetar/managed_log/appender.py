@@ -214,6 +214,11 @@ class Appender:
         """Whether no batch is queued and no entry is in flight."""
         return not self._queue and not self._in_flight
 
+    @property
+    def rolls_at_us(self) -> int:
+        """When the open segment becomes too old. An empty segment never does."""
+        return self._opened_us + self._roll_rules.segment_us if self.open_bytes else 1 << 63
+
     def stalled_because(self) -> str:
         """Returns the reason why batches cannot be stored, or "" if nothing blocks them."""
         writer = self._writer

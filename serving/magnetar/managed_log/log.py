@@ -77,6 +77,7 @@ class ManagedLog:
             batches have their offsets by then.
         on_end: Callbacks that are called each time `end_offset` or `stable_offset` advances.
         on_cursors_stored: Callbacks that are called each time changes of cursors have become durable.
+        on_record_changed: Called after each change of the shard's record.
         on_unsettled: Called when the log has stored a batch or an acknowledgement of a transaction.
         transactions: The unsettled and the aborted messages.
         on_entry: If set, it is called with each confirmed entry, before `on_appended`.
@@ -95,6 +96,7 @@ class ManagedLog:
         self.on_appended: Callable[[list[PendingBatch]], None] = lambda batches: None
         self.on_end: list[Callable[[], None]] = []
         self.on_cursors_stored: list[Callable[[], None]] = []
+        self.on_record_changed: Callable[[], None] = lambda: None
         self.on_unsettled: Callable[[], None] = lambda: None
         self.on_entry: Callable[[StoredEntry], None] | None = None
         self.producer_chunks = taken.replay.producers
@@ -757,6 +759,19 @@ class ManagedLog:
             return min(due_us, compactor.look_again_us(self.keeping.compaction) or due_us)
         return due_us
 
+    def next_trim_us(self) -> int:
+        """Returns when `trim` may next do something if the log, its rules and the bookies stay as they are.
+
+        Returns 0 if that cannot be told, or something is in progress. Call this directly after `trim`.
+        """
+        rules, trimmer = self.keeping, self.trimmer
+        has_own_rounds = rules.compaction or rules.offload_after_us is not None or self.record.archive or self.removable
+        is_busy = not self.is_idle or self.is_compacting or not trimmer.may_trim or trimmer.awaits_ancestors
+        parts = (part for ledger in self._shard.ledgers.values() for part in ledger.fragments)
+        if has_own_rounds or is_busy or self._lacks_rack_since or any(VACANT in part.bookies for part in parts):
+            return 0
+        return min(trimmer.next_us(), self._appender.rolls_at_us)
+
     def leave_bookies(self, bookies: Collection[str]) -> None:
         """Ends the log's open ledgers that use these bookies, because only closed ledgers can be re-replicated.
 
@@ -873,6 +888,7 @@ class ManagedLog:
         self._cache.forget(self.shard_id)
 
     def _record_changed(self, record: ShardRecord) -> None:
+        self.on_record_changed()
         self._chain.update(self._appender.view(record))
         self._forget_aborted(record)
         if record.compaction.rewrites != self._rewrites:

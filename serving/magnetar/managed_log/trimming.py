@@ -48,7 +48,14 @@ from magnetar.managed_log.partition_deletions import PartitionDeletions
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.chain import Chain, PageNeeded, Trimmed, drop_oldest, trimmable_below
-from magnetar.managed_log.segments.retention import DEFAULT_RULES, OldestSegments, RetentionRules, droppable_below
+from magnetar.managed_log.segments.retention import (
+    DEFAULT_RULES,
+    ClosedLog,
+    OldestSegments,
+    RetentionRules,
+    droppable_below,
+    look_again_us,
+)
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import Archive, LedgerRecord, Segment, ShardRecord, ShardState
 from magnetar.metadata.store import MetadataError, MetadataUnavailable
@@ -162,6 +169,17 @@ class Trimmer:
         if self.partition.is_busy:
             return False
         return isinstance(oldest, PageNeeded) or trimmable_below(oldest, min(floor, self.stable_offset)) > 0
+
+    def next_us(self) -> int:
+        """Returns a time before which retention lets no further segment go, unless the cursors or the rules change."""
+        oldest, appender = self._chain.oldest(), self._appender
+        if self.due() or isinstance(oldest, PageNeeded):
+            return 0
+        closed = [segment for segment in oldest if segment.messages]
+        # The time at which the last closed segment ends. If it is not known, the result is too early rather than late.
+        last_us = self._chain.open_first_time_us if appender.open_bytes else appender.known_last_time_us
+        found = ClosedLog(closed, self.floor, 0 if self._shard.record.pages else last_us, only_hidden=self.only_hidden)
+        return look_again_us(found, self.rules, self._shard.settings.retention_unsubscribed_us, self._shard.now_us())
 
     async def trim(self) -> int:
         """Trims the log and returns the number of deleted segments.

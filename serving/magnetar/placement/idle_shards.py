@@ -58,11 +58,11 @@ class IdleShards:
         self._parts = parts
         self._metrics = metrics
 
-    async def close_unused(self, idle_s: float, excepted: Callable[[int], bool]) -> None:
+    async def close_unused(self, idle_s: float, excepted: Callable[[int], bool], *, only_awake: bool = False) -> None:
         """Closes the shards that have been unused for `idle_s`, except those for which `excepted` is true."""
         now = asyncio.get_running_loop().time()
         unused = []
-        for shard in self._served:
+        for shard in self._served.dormant.awake() if only_awake else self._served:
             if shard.in_use or excepted(shard.shard_id):
                 shard.used_at = now
             elif now - shard.used_at >= idle_s and not shard.log.trimmer.end_acknowledged():

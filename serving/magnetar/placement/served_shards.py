@@ -42,6 +42,7 @@ from magnetar.metadata.model.keyspace import COUNTER_LEDGER
 from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Owner, PlacementPolicy, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError, unavailable
+from magnetar.placement.dormant_shards import DormantShards
 from magnetar.placement.opening_queue import OpeningQueue, Turn
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.shard_table import ServingState, ShardTable
@@ -149,6 +150,7 @@ class ServedShards(ShardTable):
 
     Attributes:
         features: The components that are told when a shard is served, and when it is closed as idle.
+        dormant: The shards that periodic work leaves out.
         take_claim: Returns the claim that a takeover has made on a shard with open ledgers, and ends that takeover.
     """
 
@@ -178,6 +180,8 @@ class ServedShards(ShardTable):
         self._openings_again = OpeningQueue(OPENINGS_AGAIN_MAX)
         self._failed: set[int] = set()
         self._applying: dict[ServedShard, asyncio.Task[None]] = {}
+        self.dormant = DormantShards(parts.now_us)
+        self._conditions: object = None
         self._trim_schedule = TrimSchedule(topics.known_layout)
         self._reads_topics_at = asyncio.get_running_loop().time() + READ_TOPICS_S
         self.is_stopping = False
@@ -209,6 +213,15 @@ class ServedShards(ShardTable):
             await shield(task)
         shard.used_at = asyncio.get_running_loop().time()
         return shard
+
+    def become_served(self, shard: ServedShard) -> None:
+        super().become_served(shard)
+        self.dormant.opened(shard)
+
+    def _remove(self, shard_id: int) -> None:
+        if (shard := self.get(shard_id)) is not None:
+            self.dormant.closed(shard)
+        super()._remove(shard_id)
 
     def expect(self, shard_id: int, arrival: Expected) -> None:
         """Marks a closed shard as opening, and serves it when it arrives.
@@ -407,15 +420,23 @@ class ServedShards(ShardTable):
         """Deletes old messages in every shard, and closes the ledgers that are open on `leaving` bookies.
 
         With `skip_quiet`, shards in which nothing has changed are left out of most calls (see `trim_schedule.py`),
-        and the others are spread over time (see TRIM_STEP_S).
+        dormant shards out of all, and the others are spread over time (see TRIM_STEP_S).
         """
-        await self._read_topics()
         conditions = self._parts.ledgers.bookie_states(), self._topics.policies.known
-        due = self._trim_schedule.next_round(self, conditions) if skip_quiet else None
+        if conditions != self._conditions:
+            self._conditions = conditions
+            self.dormant.wake()
+        self.dormant.wake_due()
+        # A shard that wakes during the reads has to wait for the next round, which reads its records first.
+        awake = self.dormant.awake()
+        await self._read_topics()
+        awake = [shard for shard in awake if self.get(shard.shard_id) is shard]
+        due = self._trim_schedule.next_round(awake, conditions) if skip_quiet else None
 
         async def one(shard: ServedShard) -> None:
             if due is not None and not leaving and self._trims_later(shard):
                 return
+            activity = shard.activity
             try:
                 if leaving:
                     shard.log.leave_bookies(leaving)
@@ -426,6 +447,7 @@ class ServedShards(ShardTable):
                     self._apply_in_background(shard)
                 else:
                     await shard.apply_policy()
+                    self.dormant.trimmed(shard, activity)
             except LogReleased:
                 return  # The shard has moved, and its new owner trims it.
             except LogError as error:
@@ -480,9 +502,13 @@ class ServedShards(ShardTable):
                         callback(shard.topic, name, records.get(name))
 
         now = asyncio.get_running_loop().time()
+        shards = self.dormant.take_unread()
         if now >= self._reads_topics_at:
             self._reads_topics_at = now + READ_TOPICS_S
-            await self.for_each(one, [next(iter(shards)) for shards in self._by_topic.values()])
+            self.dormant.rereads += 1
+            shards = self.dormant.awake()
+        if shards:
+            await self.for_each(one, {shard.topic: shard for shard in shards}.values())
 
     def free_closed(self) -> None:
         """Runs the garbage collector if enough shards have been closed."""

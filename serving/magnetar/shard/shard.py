@@ -17,6 +17,7 @@ from typing import NamedTuple, Protocol
 import structlog
 
 from magnetar.catalog.errors import geo_conflict, not_owner, shard_sealed
+from magnetar.catalog.internal_topics import is_internal
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.appender import PendingBatch, TaggedBatch
@@ -174,7 +175,7 @@ class ServedShard(SubscribedShard):
         self.slot_sample = SlotSample()
         self.sole_producer: ProducerPort | None = None
         self.has_native_keys = False
-        self.readers = 0
+        self._readers = 0
         self.reader_tasks: dict[DispatchTask, None] = {}
         self.used_at = self.taken_at = self.opened_at = asyncio.get_running_loop().time()
         self.released = asyncio.Event()
@@ -329,6 +330,7 @@ class ServedShard(SubscribedShard):
         if producer not in self._open_producers:
             return
         del self._open_producers[producer]
+        self.note_activity()
         if producer.older_client:
             self._last_old_client, self._old_client_left_at = producer.older_client, asyncio.get_running_loop().time()
         self._budget.leave()
@@ -345,6 +347,8 @@ class ServedShard(SubscribedShard):
         fingerprints: Mapping[bytes, int] | None = None,
     ) -> None:
         """Appends a batch for which the producer table decided APPEND. With a tag, call `check_transaction` first."""
+        if self.on_activity is not None:
+            self.note_activity()
         self.producers.push(header)
         self.pending.take(len(data))
         self._budget.take(len(data))
@@ -360,6 +364,7 @@ class ServedShard(SubscribedShard):
             share.appended(self.pending, len(data))
 
     def count_delivered(self, messages: int, size_bytes: int) -> None:
+        self.note_activity()
         self.delivered_bytes += size_bytes
         self._metrics.delivered_messages.inc(messages)
         self._metrics.delivered_bytes.inc(size_bytes)
@@ -388,6 +393,7 @@ class ServedShard(SubscribedShard):
         self._metrics.forgotten_producers.inc(self.producers.forget(0 if is_new else self.log.age_time_us()))
 
     def _batches_stored(self, group: list[PendingBatch]) -> None:
+        self.note_activity()
         persisted = []
         produced, messages, size_bytes = group, 0, 0
         if self.incoming.in_flight:
@@ -526,6 +532,28 @@ class ServedShard(SubscribedShard):
         await shield(durable)
 
     # --- closing when idle ---
+
+    @property
+    def readers(self) -> int:
+        """The number of readers, and of requests and coordinators that keep the shard open."""
+        return self._readers
+
+    @readers.setter
+    def readers(self, count: int) -> None:
+        self._readers = count
+        if not count:
+            self.note_activity()
+
+    def next_round_us(self) -> int:
+        """Returns when periodic work must next visit the shard if it has no activity, or 0 if it needs every round.
+
+        Call this directly after a trim.
+        """
+        is_special = self.is_sealed or is_internal(self.topic) or self._topics.geo.of_topic(self.topic) is not None
+        is_busy = self.is_resharding or self.unsettled_tags() or any(work.is_needed for work in self.work.values())
+        if is_special or is_busy or self._subscriptions_need_rounds():
+            return 0
+        return self.log.next_trim_us()
 
     @property
     def in_use(self) -> bool:

@@ -13,6 +13,7 @@ from magnetar.client import connect
 from magnetar.client._transport import reconnect
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_channel import Connection, Times
+from magnetar.metadata.model.records import Anchor, SubscriptionType
 from magnetar.metadata.server.server import MetadataServer
 from magnetar.metadata.store import Delete
 from magnetar.native import handshake
@@ -201,3 +202,44 @@ async def test_the_producers_of_many_shards_are_opened_with_few_frames(cluster, 
         await producer.send_many([b""] * 500, list(map(str, range(500))))
         assert sizes == frames
     assert sum(shard.log.end_offset for shard in a.served) == 500
+
+
+async def test_the_requests_of_a_takeover_per_shard(cluster, monkeypatch):
+    """Counts requests before they are batched, so the numbers do not depend on timing."""
+    requests, topics = Counter(), TOPICS[:16]
+
+    def count(kind, method):
+        call = getattr(kind, method)
+
+        def counted(*arguments, **options):
+            requests[method] += 1
+            return call(*arguments, **options)
+
+        monkeypatch.setattr(kind, method, counted)
+
+    a = await cluster.start_broker("a", **QUIET)
+    async with connect(a.address) as client:
+        for topic in topics:
+            async with client.queue_consumer(topic, subscription="s") as consumer, client.producer(topic) as producer:
+                for _ in range(2):
+                    await producer.send(b"")
+                    await consumer.ack(await consumer.receive())
+    shards = list(a.served)
+    monkeypatch.setattr(failover, "RECOVERIES_MAX", 0)
+    b = await cluster.start_broker("b", **QUIET)
+    await cluster.kill(a)
+    for method in ("get", "range", "txn"):
+        count(FaultyStore, method)
+    for method in ("read_lac", "read", "add"):
+        count(type(cluster._directories[-1].rpc("bookie0")), method)
+    await cluster.end_session(a)
+    await eventually(lambda: len(b.placement.takeovers._claimed) == len(topics))
+    for former in shards:
+        shard = await b.shard(former.topic, former.shard_id)
+        await shard.subscription("s", SubscriptionType.QUEUE, Anchor.LATEST, create=False)
+        assert not shard.log.ownership._shard.ledgers, "no ledger is created until something is written"
+    # Each of two ledgers is fenced, read and written back on three bookies. Then the first entry, the cursors and the
+    # producers are read. One transaction closes the ledgers, and the claims share a few. Rounding down leaves out the
+    # requests that do not depend on the number of shards.
+    allowed = Counter(read_lac=6, read=9, add=6, get=3, range=1, txn=1)
+    assert not Counter({method: number // len(topics) for method, number in requests.items()}) - allowed, requests

@@ -7,12 +7,12 @@ logged.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 import structlog
 from prometheus_client import Counter
 
-from magnetar.shard.shard import ServedShard
+from magnetar.placement.served_shards import ServedShards
 from magnetar.shard.subscriptions.subscription import Subscription
 
 CHECK_S = 5.0
@@ -33,7 +33,7 @@ log = structlog.get_logger("magnetar.dispatch")
 class StallWatch:
     """Periodically checks for stalled subscriptions, and increments `stalled_seconds` for each."""
 
-    def __init__(self, served: Iterable[ServedShard], stalled_seconds: Counter) -> None:
+    def __init__(self, served: ServedShards, stalled_seconds: Counter) -> None:
         self._served = served
         self._stalled_seconds = stalled_seconds
         self._seen: dict[Subscription, tuple[tuple[int, ...], int]] = {}
@@ -59,5 +59,6 @@ class StallWatch:
         self._seen = seen
 
     def _subscriptions(self) -> Iterator[Subscription]:
-        for shard in list(self._served):
+        # In a dormant shard, no subscription has both consumers and messages.
+        for shard in self._served.dormant.awake():
             yield from list(shard.subscriptions.values())

@@ -66,19 +66,24 @@ class LagMeasurement:
     Attributes:
         behind_most: The top SHOWN_MAX subscriptions by each of messages, bytes and age.
         unattended: The REPORTED_MAX subscriptions without a consumer that have the largest backlog.
+        totals: The lags of all subscriptions that were measured.
     """
 
     now_us: int
     behind_most: dict[SubscriptionKey, SubscriptionLag] = field(default_factory=dict)
     unattended: dict[SubscriptionKey, SubscriptionLag] = field(default_factory=dict)
+    totals: dict[SubscriptionKey, SubscriptionLag] = field(default_factory=dict)
 
-    def steps(self, served: Iterable[ServedShard], idle: Mapping[int, Lags]) -> Iterator[None]:
+    def steps(
+        self, served: Iterable[ServedShard], idle: Mapping[int, Lags], dormant: LagMeasurement | None = None
+    ) -> Iterator[None]:
         """Measures the lag, and yields after each short step.
 
         `idle` has the lags of the shards that were closed because they were idle, and must not change between steps. A
-        shard that is in both `served` and `idle` is counted only once.
+        shard that is in both `served` and `idle` is counted only once. `dormant` is a complete measurement of further
+        shards. A subscription that lags only in those cannot rank higher here, so only its ranked ones are considered.
         """
-        lags: dict[SubscriptionKey, SubscriptionLag] = {}
+        lags = self.totals
         measured = set()
         for shard in served:
             measured.add(shard.shard_id)
@@ -92,6 +97,11 @@ class LagMeasurement:
                 for key, lag in known.items():
                     _add(lags, key, lag)
             yield
+        if dormant is not None:
+            for key in dict.fromkeys([*lags, *dormant.behind_most, *dormant.unattended]):
+                if key in dormant.totals:
+                    _add(lags, key, dormant.totals[key])
+                    yield
         ranked = iter(lags.items())
         while some := dict(islice(ranked, RANKED_PER_STEP)):
             self.behind_most = _behind_most(self.behind_most | some)

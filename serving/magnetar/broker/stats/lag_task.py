@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import chain
 
 from magnetar.broker.stats.lag import LagMeasurement, Lags, SubscriptionLag, lags_of
 from magnetar.broker.stats.stored_lags import StoredLags
@@ -41,6 +42,7 @@ class LagTask(ShardFeature):
     """Periodically measures consumer lag without calling bookies or the metadata store.
 
     An idle shard has no log in memory and does not change, so it counts with the lag that it had when it was closed.
+    The same holds for a dormant shard, and the lags of those shards are added up only when they change.
 
     Args:
         stored: The lags of closed shards that this broker has not opened since it started.
@@ -65,6 +67,10 @@ class LagTask(ShardFeature):
         self._metrics = metrics
         self._now_us = now_us
         self._idle: dict[int, Lags] = {}
+        self._dormant: dict[int, Lags] = {}
+        self._of_dormant: LagMeasurement | None = None
+        served.dormant.on_dormant.append(self._became_dormant)
+        served.dormant.on_woken.append(self._woken)
         self._latest = LagMeasurement(0)
         self.is_served_by_peer: Callable[[str, str], Awaitable[bool]] | None = None
         """Returns whether a topic's subscription is replicated, and its consumers are in the other cluster."""
@@ -76,7 +82,13 @@ class LagTask(ShardFeature):
         measurement = LagMeasurement(self._now_us())
         pause_at = time() + TIME_SLICE_S
         groups = {key: SubscriptionLag(*backlog, consumers=1) for key, backlog in self._groups.backlogs().items()}
-        for _ in measurement.steps(self._served, {**self.stored.lags, **self._idle, NO_SHARD: groups}):
+        closed = {i: lags for i, lags in {**self.stored.lags, **self._idle}.items() if self._served.get(i) is None}
+        steps: Iterable[None] = ()
+        if self._of_dormant is None:
+            self._of_dormant = LagMeasurement(measurement.now_us)
+            steps = self._of_dormant.steps((), dict(self._dormant))
+        awake = self._served.dormant.awake()
+        for _ in chain(steps, measurement.steps(awake, {**closed, NO_SHARD: groups}, self._of_dormant)):
             if time() >= pause_at:
                 await asyncio.sleep(PAUSE_S)
                 pause_at = time() + TIME_SLICE_S
@@ -87,6 +99,14 @@ class LagTask(ShardFeature):
                 for key, lag in measurement.behind_most.items()
             }
         )
+
+    def _became_dormant(self, shard: ServedShard) -> None:
+        if lags := dict(lags_of(shard, self._now_us())):
+            self._dormant[shard.shard_id], self._of_dormant = lags, None
+
+    def _woken(self, shard: ServedShard) -> None:
+        if self._dormant.pop(shard.shard_id, None) is not None:
+            self._of_dormant = None
 
     def closing_idle(self, shard: ServedShard) -> None:
         """Remembers the lag of a shard that is being closed as idle.

@@ -31,7 +31,8 @@ class DelayLimit:
 
         Call this every few seconds. The count can exceed the limit between two calls.
         """
-        messages = sum(shard.delayed_messages + LEASE_WEIGHT * shard.leased_messages for shard in self._served)
+        awake = self._served.dormant.awake()  # A shard with delayed messages is never dormant.
+        messages = sum(shard.delayed_messages + LEASE_WEIGHT * shard.leased_messages for shard in awake)
         was_reached = self.is_reached
         self.is_reached = messages >= (MESSAGES_MAX * 9 // 10 if was_reached else MESSAGES_MAX)
         if self.is_reached and not was_reached:

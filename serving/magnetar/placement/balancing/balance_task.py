@@ -72,6 +72,10 @@ class BalanceTask:
         self._interval_s = interval_s
         self.loads = Loads()
         self._recent = RecentLoads()
+        self._dormant: dict[ServedShard, tuple[int, ...]] = {}
+        """The totals of the dormant shards."""
+        served.dormant.on_dormant.append(self._became_dormant)
+        served.dormant.on_woken.append(self._woken)
         self._leading = tasks.group()
         self.duties: dict[str, Work] = {}
         """The leader's other tasks by name. Each runs until it is cancelled."""
@@ -110,9 +114,20 @@ class BalanceTask:
 
     def _sample(self) -> None:
         """Takes a sample. Also called for each load request, to include shards that arrived since the last sample."""
-        now_s, totals = asyncio.get_running_loop().time(), list(map(totals_of, self._served))
+        # A dormant shard is sampled until its average has decayed.
+        loaded = (shard for load in self.loads.report() if (shard := self._served.get(load.shard_id)) is not None)
+        shards = dict.fromkeys([*self._served.dormant.awake(), *loaded])
+        now_s, totals = asyncio.get_running_loop().time(), list(map(totals_of, shards))
         self.loads.sample(now_s, totals)
         self._recent.sample(now_s, totals)
+
+    def _became_dormant(self, shard: ServedShard) -> None:
+        self._dormant[shard] = totals_of(shard)
+
+    def _woken(self, shard: ServedShard) -> None:
+        totals = self._dormant.pop(shard)
+        self.loads.resume(totals)
+        self._recent.resume(totals)
 
     async def lead(self) -> None:
         """Campaigns for leadership and runs the leader's duties while elected, until cancelled."""

@@ -86,6 +86,11 @@ class Loads:
                 meter.seen += fresh * (1.0 - meter.seen)
             meter.totals = totals
 
+    def resume(self, shard: tuple[int, ...]) -> None:
+        """Continues from these totals with a shard that was left out of the samples because it had no traffic."""
+        shard_id, *totals = shard
+        self._meters.setdefault(shard_id, _Meter(tuple(totals), [0.0] * len(totals), seen=1.0))
+
     def report(self) -> list[ShardLoad]:
         """Returns the loads of the shards that have at least QUIET_BYTES_PER_S of traffic."""
         return [
@@ -106,9 +111,14 @@ class RecentLoads:
         """Adds a sample in the form that `Loads.sample` takes. At most three earlier samples are kept."""
         self._latest = (now_s, shards)
         if not self._samples or now_s >= self._samples[-1][0] + RECENT_S / 2:
-            self._samples.append(self._latest)
+            self._samples.append((now_s, list(shards)))
         while len(self._samples) > 1 and self._samples[1][0] <= now_s - RECENT_S:
             self._samples.popleft()
+
+    def resume(self, shard: tuple[int, ...]) -> None:
+        """Like `Loads.resume`."""
+        for _, shards in self._samples:
+            shards.insert(0, shard)  # If the sample has the shard after all, that later entry counts.
 
     def report(self) -> list[ShardLoad]:
         """Returns the loads of the shards that had traffic between the oldest and the latest sample."""

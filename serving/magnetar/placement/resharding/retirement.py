@@ -54,7 +54,8 @@ class Retirement:
 
     async def retire_empty(self) -> None:
         """Retires every eligible shard that is open on this broker. Call this after each round of trimming."""
-        empty = [shard for shard in self._served if shard.is_sealed and shard.log.is_empty and not shard.producers.keys]
+        awake = self._served.dormant.awake()  # A sealed shard is never dormant.
+        empty = [shard for shard in awake if shard.is_sealed and shard.log.is_empty and not shard.producers.keys]
         # Retire the shards one at a time, because each retirement changes the topic's record, and a shard may be the
         # parent of the next one.
         for shard in sorted(empty, key=lambda shard: shard.shard_id):

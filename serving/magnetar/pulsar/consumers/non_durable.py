@@ -48,7 +48,7 @@ class NonDurableSubscriptions:
     async def sweep(self) -> None:
         unused = [
             (shard, name)
-            for shard in self._broker.lookup.all_served()
+            for shard in self._broker.lookup.awake()
             for name in shard.log.cursors
             if name.endswith(NON_DURABLE) and not (name in shard.subscriptions and shard.subscriptions[name].ports)
         ]

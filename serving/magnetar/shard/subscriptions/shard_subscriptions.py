@@ -58,7 +58,7 @@ from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Su
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
 from magnetar.wire.filters import Filter
-from magnetar.wire.names import LINK, is_hidden
+from magnetar.wire.names import LINK, NON_DURABLE, is_hidden
 
 RECONNECT_GRACE_S = 1.0
 """How long a shard's queues wait at most for the former owner's consumers after this broker opens the shard."""
@@ -94,6 +94,8 @@ class SubscribedShard:
         on_cursor: Callbacks that are called with a subscription's name after its cursor was created or dropped, or
             its filter was replaced.
         outputs: The dead letter topics that the consumers of each subscription have named.
+        activity: A number that changes with every event that may give the broker's periodic work something to do.
+        on_activity: Set while the shard is dormant (`placement/dormant_shards.py`). It is called with the shard's id.
     """
 
     def __init__(
@@ -145,6 +147,29 @@ class SubscribedShard:
         self.quota = Quota(shard_log, self.expiry, metrics.keeping)
         self._unused = UnusedSubscriptions(record.topic, shard_log.shard_id, topics)
         self.filtering = FilteringTask(shard_log, self.acknowledge, self._is_served, self._rejected)
+        self.activity = 0
+        self.on_activity: Callable[[int], None] | None = None
+        shard_log.on_cursors_stored.append(self.note_activity)
+        shard_log.on_record_changed = self.note_activity
+
+    def note_activity(self) -> None:
+        self.activity += 1
+        if self.on_activity is not None:
+            self.on_activity(self.shard_id)
+
+    def _subscriptions_need_rounds(self) -> bool:
+        """Returns whether `apply_policy`, the limit on delays or the check for stalls may have something to do."""
+        rules = self.log.keeping
+        if rules.expire_subscriptions_us or self.quota.is_reached or self._subscription_changes.locked():
+            return True
+        has_rules = bool(rules.ttl_us or rules.quota_bytes or self.filtering.filters.by_subscription)
+        for name, cursor in self.log.cursors.items():
+            has_consumers = name in self.subscriptions and bool(self.subscriptions[name].consumers)
+            if cursor.backlog(self.log.end_offset) and (has_rules or has_consumers or cursor.returned.delayed):
+                return True
+            if name.endswith(NON_DURABLE) and not has_consumers:
+                return True
+        return False
 
     def check_served(self) -> None:
         """Raises RpcError(NOT_OWNER) once the shard is released."""
@@ -183,6 +208,7 @@ class SubscribedShard:
                 NOT_OWNER once the shard is released.
         """
         self.check_served()
+        self.note_activity()
         if (known := self._matching(name, kind, where, is_local=is_local)) is not None:
             self._unused.used.add(name)
             return known
@@ -703,6 +729,7 @@ class SubscribedShard:
             was_lost: Whether a missing cursor may have had unacknowledged messages. If so, the new cursor starts at the
                 beginning of the log, because redelivering messages is better than losing them.
         """
+        self.note_activity()
         cursor = self.log.cursors.get(record.name)
         if cursor is not None and cursor.subscription_id != record.subscription_id:
             if not await self._drop_subscription(record.name):
