@@ -11,7 +11,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 
 UNKNOWN = 0
 
@@ -24,7 +24,7 @@ class ConsumerCount:
 
     def __init__(self) -> None:
         self._announced = UNKNOWN
-        self._listeners: dict[Hashable, Callable[[int], None]] = {}
+        self._listeners: dict[object, Callable[[int], None]] = {}
         self._former = UNKNOWN
         self._returned: set[str] = set()
 
@@ -36,13 +36,13 @@ class ConsumerCount:
         self._returned.add(name)
         return len(self._returned) >= self._former
 
-    def listen(self, consumer: Hashable, listener: Callable[[int], None]) -> None:
+    def listen(self, consumer: object, listener: Callable[[int], None]) -> None:
         """Calls the listener with the present count, if it is known, and with each change."""
         self._listeners[consumer] = listener
         if self._announced != UNKNOWN:
             listener(self._announced)
 
-    def forget(self, consumer: Hashable) -> None:
+    def forget(self, consumer: object) -> None:
         self._listeners.pop(consumer, None)
 
     def forget_all(self) -> None:
