@@ -770,7 +770,7 @@ class ManagedLog:
         parts = (part for ledger in self._shard.ledgers.values() for part in ledger.fragments)
         if has_own_rounds or is_busy or self._lacks_rack_since or any(VACANT in part.bookies for part in parts):
             return 0
-        return min(trimmer.next_us(), self._appender.rolls_at_us)
+        return min(trimmer.next_us(), self._appender.rolls_at_us, self.merger.next_us())
 
     def leave_bookies(self, bookies: Collection[str]) -> None:
         """Ends the log's open ledgers that use these bookies, because only closed ledgers can be re-replicated.

@@ -175,7 +175,7 @@ class Trimmer:
         oldest, appender = self._chain.oldest(), self._appender
         if self.due() or isinstance(oldest, PageNeeded):
             return 0
-        closed = [segment for segment in oldest if segment.messages]
+        closed = self.cuts.with_first_part([segment for segment in oldest if segment.messages])
         # The time at which the last closed segment ends. If it is not known, the result is too early rather than late.
         last_us = self._chain.open_first_time_us if appender.open_bytes else appender.known_last_time_us
         found = ClosedLog(closed, self.floor, 0 if self._shard.record.pages else last_us, only_hidden=self.only_hidden)

@@ -110,6 +110,10 @@ class Merger:
             shard.merging.metrics.waiting.inc()
             shard.spawn(partial(self._run, shard.merging)).add_done_callback(partial(self._ended, shard.merging))
 
+    def next_us(self) -> int:
+        """Returns when `tick` may next start a merge, if the log stays as it is."""
+        return max(self._due_us(self._shard.now_us()), self._retry_us)
+
     def look_again_us(self) -> int:
         """Returns when the log, once closed, should be reopened for a merge."""
         now_us = self._shard.now_us()
