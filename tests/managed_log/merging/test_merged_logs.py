@@ -1,4 +1,4 @@
-"""A log merges its segments on a clock that the test sets. Each hour has another owner, as after an idle close."""
+"""A log merges its segments on a clock that the test sets."""
 
 from __future__ import annotations
 
@@ -57,10 +57,15 @@ class Aging(Cluster):
         self.log = self.opened.log
         self.log.keeping = self.rules
 
+    def pass_an_hour(self):
+        """An open log does not follow a jump of the clock by itself."""
+        self.clock.now += HOUR_US
+        self.log._delay_time = self.clock.now, asyncio.get_running_loop().time()
+
     async def settle(self):
         await self.log.trim()
-        while self.log.merger.is_busy:
-            await asyncio.wait(set(self.log._shard._tasks))
+        while tasks := set(self.log._shard._tasks):
+            await asyncio.wait(tasks)
             await asyncio.sleep(0)
         assert self.log.released is None
 
@@ -109,10 +114,20 @@ def short_pages(monkeypatch):
         monkeypatch.setattr(module, "SEGMENTS_PER_PAGE", 16)
 
 
-@pytest.mark.parametrize(("count", "segments_max"), [(100, 36), pytest.param(365 * 24, 100, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("count", "segments_max"),
+    [(100, 36), pytest.param(365 * 24, 100, marks=[pytest.mark.long, pytest.mark.timeout(900)])],
+)
 async def test_a_message_an_hour_leaves_few_segments(cluster, count, segments_max):
-    await cluster.live(count)
+    await cluster.later()
+    for hour in range(count):
+        cluster.sent.append(b"message %06d" % hour)
+        await cluster.opened.append(cluster.sent[-1])
+        cluster.pass_an_hour()
+        await cluster.settle()
+    await cluster.later(0)
     segments = await cluster.segments()
+    assert segments[-1].messages == 1
     assert len(segments) <= segments_max
     assert await cluster.opened.read_all() == cluster.sent
     assert cluster.counted("written_bytes") <= 5 * sum(segment.bytes for segment in segments)
@@ -247,8 +262,7 @@ async def test_an_unreadable_segment_stays_and_the_others_are_merged(cluster):
     await cluster.settle()
     assert (len(await cluster.segments()), cluster.counted("failures")) == (10, 1)
     await cluster.check()
-    cluster.log._delay_time = cluster.clock.now + HOUR_US, cluster.log._delay_time[1]
-    cluster.clock.now += HOUR_US
+    cluster.pass_an_hour()
     await cluster.settle()
     assert [segment.messages for segment in await cluster.segments()] == [4, 1, 4, 1]
     assert lost in await cluster.segments()
