@@ -27,6 +27,7 @@ from magnetar.metadata.txns import copies
 from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, StoredTask
 from magnetar.repair.audit_task import AuditTask
 from magnetar.repair.copying import runs_of
+from magnetar.repair.groups import in_groups
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.replicator import Replicator
 
@@ -37,6 +38,9 @@ MOVED_BACK = 0.7
 ORDERED_AGAIN = 0.3
 """Share of the moves of a ledger that has a task already."""
 TAKEN_BACK = 0.15
+IN_BULK = 0.1
+"""Share of the orders that move BULK_MOVES ledgers at once, whose claims and finishes then share batches."""
+BULK_MOVES = 12
 KILLED = 0.1
 STOOD_STILL = 0.1
 STILL_S_MAX = 8.0
@@ -159,7 +163,8 @@ class Repair(Workers):
         if mine and self._rng.random() < TAKEN_BACK:
             await self._give_up(self._rng.choice(mine))
         elif len(mine) < TASKS_MAX:
-            await self._move_one({(stored.task.ledger_id, stored.task.replica_slot) for stored in tasks})
+            busy = {(stored.task.ledger_id, stored.task.replica_slot) for stored in tasks}
+            await in_groups(self._move_one, [busy] * (BULK_MOVES if self._rng.random() < IN_BULK else 1))
 
     async def _move_one(self, busy: set[tuple[int, str]]) -> None:
         """Of a ledger with a task, too, for another place: each is allowed as long as the other one is not done."""
@@ -182,7 +187,9 @@ class Repair(Workers):
             target = self._left[record.ledger_id]
         if self._world.racks and loses_rack(record, place, target, self._world.racks):
             return  # As a plan: whether it holds when it is carried out is another question.
-        task = CopyTask(record.ledger_id, place, target, CopyReason.REBALANCE, operation="simulated")
+        task = CopyTask(
+            record.ledger_id, place, target, CopyReason.REBALANCE, "simulated", size_bytes=max(1, record.length)
+        )
         if await self._send(copies.create_task(keyspace, ledger, task)):
             self._made[record.ledger_id, place] = task
 

@@ -158,6 +158,26 @@ def test_an_operation_is_throttled_paused_resumed_and_cancelled(fresh: Any) -> N
     assert cluster.call("rebalance", "resume").is_refused(1, "there is no unfinished operation")
 
 
+def test_status_shows_what_limits_the_copies_and_auto_lifts_the_throttle(fresh: Any) -> None:
+    cluster = fresh
+    for settings in ("cluster", "repair"), ("rebalance", "auto"):
+        assert asked(cluster, *settings)["adaptive"]
+        assert "lift it with `--throttle auto`" in cluster.call(*settings, "--throttle", "1MB/s").out
+        assert asked(cluster, *settings, "--throttle", "auto")["adaptive"]
+    assert asked(cluster, "rebalance", "apply", "--dry-run")["adaptive"]
+    started = asked(cluster, "rebalance", "apply", "--throttle", "10B/s")
+    assert not started["adaptive"]
+    deadline = time.monotonic() + 30
+    while "limited by the throttle" not in (shown := cluster.call("cluster", "repair").out):
+        assert time.monotonic() < deadline, shown
+        time.sleep(0.2)
+    assert "rebalance at " in shown
+    assert "time left" in shown
+    assert asked(cluster, "rebalance", "throttle", "auto")["adaptive"]
+    assert ended(cluster, started["operation"])["moves_done"] == 6
+    assert asked(cluster, "rebalance", "rollback", started["operation"], "--dry-run")["adaptive"]
+
+
 def test_a_new_bookie_is_filled_automatically_and_a_plan_drains_an_old_one(fresh: Any, tmp_path: Path) -> None:
     cluster = fresh
     assert cluster.call("rebalance", "status").is_refused(1, "automatic balancing is waiting")
