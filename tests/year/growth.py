@@ -2,7 +2,7 @@
 
 All samples are taken at the same point of a repeated workload, so the retained data is the same in each. The first half
 of a run fills the retention periods, and is ignored. A series grows if each of PARTS parts of the second half has a
-higher minimum than the part before, and if the minimum rises by at least ITEMS_MIN in all.
+higher minimum than the part before, if the minimum rises by at least ITEMS_MIN in all, and if the maximum rises too.
 
 A short run has too few samples to tell a slow leak from noise. Each of its samples is a part, so it finds only series
 that grow in every cycle.
@@ -29,7 +29,10 @@ def growing(samples: Sequence[Mapping[str, int]]) -> dict[str, list[int]]:
     for series in sorted(samples[-1]):
         values = [sample.get(series, 0) for sample in samples]
         judged = values[-(half // size * size) :]
-        lows = [min(judged[start : start + size]) for start in range(0, len(judged), size)]
+        parts = [judged[start : start + size] for start in range(0, len(judged), size)]
+        lows = [min(part) for part in parts]
+        if max(parts[-1]) <= max(parts[0]):
+            continue
         items = (lows[-1] - lows[0]) / (BYTES_PER_ITEM if series.startswith("bytes") else 1)
         if items >= ITEMS_MIN and all(before < after for before, after in pairwise(lows)):
             found[series] = values

@@ -47,6 +47,7 @@ def test_nothing_grows_in_a_year(options: tuple[str, ...]) -> None:
     [
         pytest.param(lambda cycle: min(cycle, 30), False, id="warm-up"),
         pytest.param(lambda cycle: 10 * (cycle % 7), False, id="sawtooth"),
+        pytest.param(lambda cycle: 99 if cycle % 8 else cycle, False, id="dips that get smaller"),
         pytest.param(lambda cycle: cycle // 3, True, id="slow leak"),
         pytest.param(lambda cycle: cycle + 10 * (cycle % 4), True, id="leak under a sawtooth"),
     ],
