@@ -111,6 +111,7 @@ def test_every_kind_of_key_is_in_this_test_and_has_a_builder() -> None:
         "parse",
         "restored",
         "restore_id",
+        "restores",
         "exact_since",
         "repair",
         "balancing",
