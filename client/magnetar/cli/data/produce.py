@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -321,12 +322,13 @@ async def _send(
     unreadable: CommandFailed | None = None
     own_keys = (None if idempotency_key is None else key_at(idempotency_key, index) for index in itertools.count())
     capacity = asyncio.Semaphore(GROUPS_IN_FLIGHT_MAX)
+    send_many = partial(producer.send_many, properties=properties) if properties else producer.send_many
 
     async def send_group(
         before: asyncio.Task[None] | None, payloads: list[bytes], keys: list[bytes | None] | None
     ) -> None:
         if due is None and idempotency_key is None:
-            await producer.send_many(payloads, keys=keys, properties=properties)
+            await send_many(payloads, keys=keys)
         else:
             rows = zip(payloads, keys or [None] * len(payloads), own_keys, strict=False)
             ids = await asyncio.gather(
