@@ -11,6 +11,7 @@ from magnetar.broker.topics import unused_names
 from magnetar.client._transport import bootstrap
 from magnetar.kafka.groups import coordinator as groups
 from magnetar.kafka.network import node_ids
+from magnetar.ledger.pacing.write_latency import BLOCK_SLOTS_MIN
 from magnetar.managed_log.segments import cache
 from magnetar.native import consume
 from magnetar.placement import peers
@@ -18,8 +19,13 @@ from magnetar.shard.state_table import StateLog
 from magnetar.transactions import coordinator as transactions
 from magnetar.wire import slots
 
-FIXED = {"bookie0 KeptLedgers._stored": RECORDS_MAX, "disks meta": 3 * (RECORDS_MAX + 8)}
-"""A bookie reuses the name of a record of kept ledgers after RECORDS_MAX hours. There are three bookies."""
+FIXED = {
+    # A bookie reuses the name of a record of kept ledgers after RECORDS_MAX hours. There are three bookies.
+    "bookie0 KeptLedgers._stored": RECORDS_MAX,
+    "disks meta": 3 * (RECORDS_MAX + 8),
+    # Only a few writes fall into each block's time, so the block ends when it has enough of them.
+    "broker0 WriteLatency._block": 3 * BLOCK_SLOTS_MIN,
+}
 
 
 def shorten() -> None:
