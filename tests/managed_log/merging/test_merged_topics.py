@@ -131,6 +131,22 @@ async def test_a_merged_segment_is_archived_in_objects_that_expire_one_by_one(cl
     assert log.start_offset <= 6
 
 
+async def test_missing_objects_of_a_merged_segment_are_uploaded_again(cluster):
+    await cluster.write_hours(range(9))
+    before = await contents(cluster)
+    log = await cluster.merge()
+    await cluster.admin.tier.set(URL)
+    await cluster.policy(offload_after=0, local_retention="300d")
+    await eventually(lambda: log.record.archived_below == 9)
+    for name in cluster.bucket.names()[2:5]:
+        del cluster.bucket.objects[name]
+        cluster.broker.tier.access.headers.forget(name)
+    assert (await cluster.admin.tier.verify(TOPIC, accept_loss=True)).replaced_objects == 3
+    await cluster.policy(local_retention=0)
+    await cluster.evicted()
+    assert await contents(cluster) == before
+
+
 async def test_a_topic_with_a_shortened_segment_can_be_compacted(cluster):
     await cluster.write_hours(range(12))
     log = await cluster.merge()
@@ -159,6 +175,19 @@ async def test_undo_reaches_across_a_merge_and_a_trim(cluster, short_pages, inpu
     for name, time, first in (("before", at, 0), ("between", between, 0), ("trimmed", trimmed, 4)):
         await cluster.admin.topics.restore(TOPIC, time, as_topic=name)
         assert await contents(cluster, name) == before[first:]
+
+
+async def test_undo_finds_the_rest_of_a_merged_segment_whose_beginning_was_erased(cluster):
+    await cluster.write_hours(range(9))
+    before = await contents(cluster)
+    log = await cluster.merge()
+    at = await cluster.moment()
+    await cluster.policy(retention=1997.5 * 3600, erase_deleted="on")
+    await eventually(lambda: log.record.segments[0].erased == 2)
+    await cluster.moment()
+    await cluster.collect()
+    restored = await cluster.admin.topics.restore(TOPIC, at, as_topic="restored", accept_loss=True)
+    assert (restored.lost_messages, await contents(cluster, "restored")) == (2, before[2:])
 
 
 @pytest.mark.parametrize("step", ["_copy", "_check_replicas", "done"])
@@ -264,6 +293,19 @@ async def test_a_broker_that_starts_before_the_bookies_finds_the_merged_segment(
     await cluster.start_bookies()
     await cluster.send(TOPIC, [100])
     assert await cluster.numbers(TOPIC) == [*range(8), 100]
+
+
+async def test_a_bookie_that_starts_late_does_not_undo_a_compaction(cluster):
+    await cluster.write_hours(range(9))
+    await cluster.store_cursors_inline()
+    await merge_and_lose_metadata(cluster, await cluster.back_up())
+    await cluster.start_bookies(["bookie0", "bookie1", "bookie3"])
+    await cluster.new_broker()
+    await cluster.policy(cleanup="compact", retention=0)
+    await cluster.admin.topics.compact(TOPIC, wait=True)
+    await cluster.start_bookies(["bookie2"])
+    await cluster.new_broker()
+    assert await cluster.numbers(TOPIC) == list(range(2, 9))
 
 
 async def test_a_second_backup_is_restored_across_a_merge_of_restored_segments(cluster, short_pages):

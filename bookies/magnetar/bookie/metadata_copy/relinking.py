@@ -10,6 +10,8 @@ its record says which offsets it holds.
 3. A ledger replaces segments from its end backwards, a few in each transaction. Meanwhile it is listed as a shortened
    segment, so the list is valid after every step. Any bookie can therefore continue the work of another.
 4. A segment is never replaced by the result of an earlier merge, which a bookie with an older copy may offer.
+5. A segment that compaction may have written is never replaced. A bookie that starts late would otherwise bring back a
+   merged ledger that compaction has deleted since the restore.
 
 Pure: this module does no I/O.
 """
@@ -87,7 +89,8 @@ def replacement(record: ShardRecord, pages: Sequence[Page], whole: Segment, coun
     """Returns the next step of rule 3 for one merged ledger, or None. A step deletes at most `count_max` ledgers."""
 
     def is_replaced(segment: Segment) -> bool:
-        return segment.first_offset >= whole.first_offset and segment.merge < whole.merge
+        is_compacted = not segment.merge and segment.first_offset < record.compaction.rewritten_to
+        return segment.first_offset >= whole.first_offset and segment.merge < whole.merge and not is_compacted
 
     if (restored_end := record.restored_ends[-1].offset) is not None and whole.end_offset > restored_end:
         return None  # The later offsets may have other messages by now.

@@ -77,6 +77,7 @@ class TierService:
         self.parts = TierParts(self.access, preparation.prepare)
         self.sweeper = Sweeper(self.access, metadata, keyspace)
         self._settings = settings
+        self.segment_us = round(settings.segment_s * 1e6)
         self._metadata = metadata
         self._keyspace = keyspace
         self._topics = topics

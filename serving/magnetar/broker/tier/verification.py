@@ -48,6 +48,7 @@ class _Part:
     ledger: LedgerRecord
     segment: Segment
     first_entry: int
+    first_time_us: int
     entries: int = 0
     messages: int = 0
     payload_bytes: int = 0
@@ -215,21 +216,22 @@ class Verification:
         if (ledger := await shard.closed_ledger(segment.ledger_id)) is None:
             return []
         size_bytes = part_bytes(segment.bytes, self.tier.access.settings.part_bytes)
-        parts, is_full = list[_Part](), True
+        parts, is_full, is_divided = list[_Part](), True, span.next - span.first > 1
         async for entry_id, data in self._envelopes(shard.record.topic, ledger, 0, ledger.last_entry):
             info = peek_entry(payload := envelope.payload(data))
             if info.first_offset >= min(span.end_offset, segment.end_offset):
                 break
             if info.first_offset < span.start_offset or (is_full and not info.message_count):
                 continue
-            if is_full:
-                parts.append(_Part(ledger, segment, entry_id))
+            age_us = info.publish_time_us - parts[-1].first_time_us if parts else 0
+            if is_full or (is_divided and segment.merge and age_us >= self.tier.segment_us):
+                parts.append(_Part(ledger, segment, entry_id, info.publish_time_us))
             part = parts[-1]
             part.entries += 1
             part.messages += info.message_count
             part.payload_bytes += len(payload)
             limit = min(size_bytes, PART_BYTES - part.entries * ENTRY_OVERHEAD)
-            is_full = span.next - span.first > 1 and part.payload_bytes >= limit
+            is_full = is_divided and part.payload_bytes >= limit
         return parts
 
     async def _envelopes(

@@ -182,13 +182,14 @@ def shard_past(
 
 
 def _without_merge_inputs(sources: Sequence[Source]) -> list[Source]:
+    """A later merge within an earlier one stays. It has the remaining messages of a ledger that was erased."""
     whole = [source.segment for source in sources if not source.is_rewritten]
-    inputs, merged_end = set[int](), 0
+    inputs, merged_end, number = set[int](), 0, 0
     for segment in sorted(whole, key=lambda one: (one.first_offset, -one.end_offset, -one.merge)):
-        if segment.end_offset <= merged_end:
+        if segment.end_offset <= merged_end and segment.merge < number:
             inputs.add(segment.ledger_id)
-        elif segment.merge:
-            merged_end = segment.end_offset
+        elif segment.merge and segment.end_offset > merged_end:
+            merged_end, number = segment.end_offset, segment.merge
     return [source for source in sources if source.segment.ledger_id not in inputs]
 
 
