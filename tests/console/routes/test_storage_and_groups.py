@@ -141,7 +141,9 @@ async def test_kafka_groups_of_any_name_are_listed_and_have_a_page(
     for offset, (name, link) in enumerate(zip(names, links_on(listing, "/subscriptions"), strict=True)):
         assert f"{name} orders kafka 0 {10 - offset}" in unescape(main_text(listing))
         page = unescape(await text_of(browser, link))
-        assert page.startswith(f"{name} Kafka consumer group of orders messages in backlog {10 - offset} ")
+        assert page.startswith(
+            f"{name} Kafka consumer group of orders Reset offsets messages in backlog {10 - offset} "
+        )
         assert f"client 0 1 {offset} 10 {10 - offset} " in page
 
 
