@@ -170,3 +170,26 @@ async def test_a_takeover_opens_the_kafka_partitions_that_were_in_use(cluster):
     await crash(cluster, a)
     await eventually(lambda: len(b.served) == b.served.idle_count == 1)
     assert [(shard.topic, shard.log.end_offset, shard.log.record.epoch) for shard in b.served] == [(kafka.topic, 1, 2)]
+
+
+async def test_the_grace_period_of_a_partition_that_a_takeover_opened_begins_with_its_first_consumer(cluster, connect):
+    a = await cluster.start_broker("a")
+    await a.topics.create(TOPIC, 1, Partitions())
+    shard_id = (await connect(a).resolve()).shards[0].shard_id
+    async with ProduceClient(connect(a)) as producer, ConsumeClient(connect(a)) as consumer:
+        await producer.open(shard_id)
+        await consumer.open(shard_id)
+        await producer.publish(batch(1, count=2))
+        assert await consumer.offsets(1, 2) == [0, 1]
+    b = await cluster.start_broker("b", kafka_listen="127.0.0.1:0")
+    await crash(cluster, a)
+    await eventually(lambda: len(b.served) == 1 and not len(b.placement.takeovers))
+    shard = b.served.get(shard_id)
+    shard.grace_ends_at -= FOREVER_S  # The workers are still waiting to reconnect.
+    async with ConsumeClient(connect(b)) as consumer:
+        await consumer.open(shard_id, 1, held=[(0, 1)])
+        (queue,) = shard.subscriptions.values()
+        assert queue.in_grace_period, "another worker is still processing offset 1"
+        ends_at = shard.grace_ends_at
+        await consumer.open(shard_id, 2, held=[(1, 2)])
+        assert (queue.in_grace_period, shard.grace_ends_at) == (False, ends_at)

@@ -264,7 +264,8 @@ class Takeovers:
             self._own_openings += 1
             try:
                 with suppress(ShardNotFound):
-                    await self._served.open(shard_id, may_wait=True)
+                    shard = await self._served.open(shard_id, may_wait=True)
+                    shard.defer_grace()
             finally:
                 self._own_openings -= 1
 

@@ -125,6 +125,7 @@ class SubscribedShard:
         self._stopped: dict[str, Sequence[str]] = {}
         """The consumers that were closed because of the cluster's role, by subscription."""
         self.grace_ends_at = 0.0
+        self._is_grace_deferred = False
         self.begin_grace()
         self._topics = topics
         shard_log.trimmer.newest_rules = lambda: topics.known_retention(self.topic)
@@ -183,6 +184,18 @@ class SubscribedShard:
         """Starts the grace period. Call this when serving begins, because no consumer can reconnect before that."""
         self.grace_ends_at = asyncio.get_running_loop().time() + RECONNECT_GRACE_S
 
+    def defer_grace(self) -> None:
+        """Makes the first consumer start the grace period again, because the shard was opened without a request.
+
+        After a restart, clients may need more than the whole period to notice that the broker is back.
+        """
+        self._is_grace_deferred = not self.subscriptions
+
+    def _begin_deferred_grace(self) -> None:
+        if self._is_grace_deferred:
+            self._is_grace_deferred = False
+            self.begin_grace()
+
     async def subscription(
         self,
         name: str,
@@ -209,6 +222,7 @@ class SubscribedShard:
         """
         self.check_served()
         self.note_activity()
+        self._begin_deferred_grace()
         if (known := self._matching(name, kind, where, is_local=is_local)) is not None:
             self._unused.used.add(name)
             return known
@@ -238,6 +252,7 @@ class SubscribedShard:
         A missing subscription is created without the other shards. One that has no consumer here gets the given type,
         unless a native consumer or an operator chose its type.
         """
+        self._begin_deferred_grace()
         records, applied = self._topics.subscriptions, self._applied_records.get(name)
         if applied is not None and applied.type is kind:
             return
