@@ -35,7 +35,9 @@ from year.visitors import DAY_S, Visitors  # noqa: E402
 from magnetar.broker.topics import unused_names  # noqa: E402
 from magnetar.shard.producers import dedup  # noqa: E402
 
-SHAPE = Shape(bookies=3, lease_s=3.0, segment_s=3600.0, cursor_ledger_bytes=1 << 10, has_copies=True, has_probes=True)
+SHAPE = Shape(
+    bookies=3, lease_s=3.0, segment_s=3600.0, cursor_ledger_bytes=1 << 10, has_copies=True, has_probes=True, merges=True
+)
 SETTLE_S = 1.0
 
 
