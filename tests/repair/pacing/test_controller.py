@@ -75,18 +75,26 @@ def write(latency: WriteLatency, start: float, seconds: float, latency_s: float,
 
 def test_background_work_cannot_raise_the_usual_latency_but_other_causes_can() -> None:
     latency = WriteLatency()
-    assert write(latency, 0, 20, 0.004) == 0
-    assert write(latency, 20, 60, 0.007, is_disturbed=True) == 0
-    assert write(latency, 80, 60, 0.009, is_disturbed=True) == 3000
-    write(latency, 140, 12, 0.009)
-    assert latency.limit_s == 0.018
-    write(latency, 152, 10, 0.005, is_disturbed=True)
-    assert latency.limit_s == 0.01
+    write(latency, 0, 4, 0.04)
+    assert write(latency, 4, 16, 0.04) == 0
+    assert write(latency, 20, 60, 0.07, is_disturbed=True) == 0
+    assert write(latency, 80, 60, 0.09, is_disturbed=True) == 3000
+    write(latency, 140, 12, 0.09)
+    assert latency.limit_s == 0.18
+    write(latency, 152, 10, 0.05, is_disturbed=True)
+    assert latency.limit_s == 0.1
+
+
+def test_a_write_that_is_only_a_few_milliseconds_slower_than_usual_is_not_slow() -> None:
+    latency = WriteLatency()
+    write(latency, 0, 20, 0.004)
+    assert write(latency, 20, 10, 0.018, is_disturbed=True) == 0
+    assert write(latency, 30, 10, 0.02, is_disturbed=True) == 500
 
 
 def test_a_slot_counts_its_slowest_write_and_a_stall_counts_many_times() -> None:
     latency = WriteLatency()
-    for latency_s in (0.001, 0.03, 0.11, 0.002):
+    for latency_s in (0.001, 0.03, 0.13, 0.002):
         latency.observe(latency_s, 5.0)
     assert (latency.writes, latency.slow) == (1, 5)
     latency.observe(0.001, 1.0)  # The clock was set back.

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from simulation.loop import SimulatedLoop
 
+from magnetar.ledger.pacing import write_latency
 from magnetar.ledger.pacing.controller import FLOOR, UNLIMITED
 from magnetar.ledger.pacing.pacer import Work
 from magnetar.ledger.pacing.traffic_reports import TrafficReports
@@ -126,10 +127,16 @@ def simulate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("narrow", ["disk", "link"])
-def test_a_copy_gives_way_to_a_producer_on_a_slow_disk_or_a_narrow_link(simulate, narrow: str) -> None:
+@pytest.mark.parametrize(("margin_s", "rate_max"), [(write_latency.SLOW_MARGIN_S, 4 * FLOOR), (0.003, 2 * FLOOR)])
+def test_a_copy_gives_way_to_a_producer_on_a_slow_disk_or_a_narrow_link(
+    simulate, monkeypatch, narrow: str, margin_s: float, rate_max: float
+) -> None:
+    monkeypatch.setattr(write_latency, "SLOW_MARGIN_S", margin_s)
+
     async def body(site: Site) -> None:
         await site.start_producer()
-        assert 0.95 * FLOOR < await site.copy() < 2 * FLOOR
+        assert 0.95 * FLOOR < await site.copy() < rate_max
+        assert sorted(site.latencies)[len(site.latencies) * 9 // 10] < 2 * FSYNC_S + 0.015
         assert "clients" in site.limits
 
     simulate(body, **{narrow: 50e6})

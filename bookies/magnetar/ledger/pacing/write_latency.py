@@ -20,8 +20,12 @@ BLOCK_S = 2.0
 BLOCK_SLOTS_MIN = 10
 BLOCKS = 5
 SLOW_FACTOR = 2.0
-SLOW_MARGIN_S = 0.003
-"""A write must also take this much longer than usual to be slow."""
+SLOW_MARGIN_S = 0.015
+"""A write must also take this much longer than usual to be slow.
+
+A single chunk of a copy can delay a write by several milliseconds at any rate, so a smaller margin would keep the rate
+near its floor without making producers much faster.
+"""
 FIRST_USUAL_S = 0.01
 STALL_COUNT_MAX = 20
 DISTURBED_S = 2.0
