@@ -95,7 +95,7 @@ class DispatchTask:
     def acked(self) -> None:
         """Triggers a dispatch pass, unless there is nothing that an acknowledgement could have unblocked."""
         if not self._is_drained():
-            self._woken.set()
+            self.wake()
 
     def _is_drained(self) -> bool:
         return self.core.is_drained(self._log.stable_offset) and self._log.record.state is not ShardState.SEALED
