@@ -375,6 +375,9 @@ class SqliteEngine:
                 return self._run_group(tables, group)
             kind = MetadataUnavailable if self._broken else DiskFull
             _fail(group, f"the metadata database failed: path=`{self.path}` error=`{error}`", kind)
+        except OSError as error:  # The group is committed, but the file with its revision cannot be written.
+            self._broken = self._failure(error)
+            _fail(group, self._broken)
         except Exception as error:
             log.exception("the metadata thread failed", path=str(self.path))
             self._broken = f"the metadata thread failed: path=`{self.path}` error=`{error!r}`"
@@ -412,6 +415,9 @@ class SqliteEngine:
         else:
             if _is_full(error) or (_is_failed_write(error) and _is_over_quota(self.path)):
                 return ""
+        return self._failure(error)
+
+    def _failure(self, error: Exception) -> str:
         log.error("the metadata database failed: restart the process", path=str(self.path), error=str(error))
         return f"the metadata database failed: restart the process: path=`{self.path}` error=`{error}`"
 
