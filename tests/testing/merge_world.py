@@ -29,6 +29,9 @@ class Aged(Undoable):
             await self.send(TOPIC, [number])
             await self.next_hour()
 
+    async def start_broker(self, *arguments, **settings):
+        return await super().start_broker(*arguments, **{"merge_segments": True, **settings})
+
     async def segments(self):
         return [segment for shard in (await self.admin.topics.describe(TOPIC)).shards for segment in shard.segments]
 
