@@ -3,7 +3,7 @@
 A merge is a rewrite, as in `compaction_round.py`, that copies every entry byte for byte. Offsets, times, batches,
 producers' sequences, the tags of transactions and the placeholders of lost messages therefore stay as they are.
 
-1. The shard record links a new ledger as unfinished. Whoever closes or takes over the log deletes such a ledger.
+1. The shard record links a new ledger as unfinished. A close or a takeover of the log deletes such a ledger.
 2. The entries are copied. They must cover the group's offsets without a gap, and reach all replicas.
 3. One transaction closes the new ledger, replaces the group and deletes its ledgers.
 
