@@ -122,13 +122,16 @@ async def test_a_merged_segment_is_archived_in_objects_that_expire_one_by_one(cl
     log = await cluster.merge()
     await cluster.policy(retention=1997.5 * 3600)
     await eventually(lambda: log.start_offset == 2)
+    # An object knows the time of its last message, so this retention would drop the first object at once.
+    await cluster.policy(retention="365d")
+    await eventually(lambda: log.trimmer.rules.retention_us == 365 * 24 * HOUR_US)
     await cluster.admin.tier.set(URL)
     await cluster.policy(offload_after=0, local_retention=0)
     await cluster.evicted()
     assert (len(cluster.bucket.names()), await contents(cluster)) == (7, before[2:])
     await cluster.policy(retention=1994.5 * 3600)
-    await eventually(lambda: log.start_offset >= 5)
-    assert log.start_offset <= 6
+    await eventually(lambda: log.start_offset >= 6)
+    assert await contents(cluster) == before[6:]
 
 
 async def test_missing_objects_of_a_merged_segment_are_uploaded_again(cluster):
