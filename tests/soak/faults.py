@@ -47,7 +47,7 @@ async def rebalance(trial: Trial) -> None:
     plan = await trial.admin.rebalance.plan()
     trial.say(f"the plan has {len(plan.moves)} moves")
     if plan.moves:
-        await trial.admin.rebalance.apply(plan)
+        await trial.admin.rebalance.apply(plan, throttle="auto")
 
 
 async def drain_and_rebalance(trial: Trial, name: str) -> None:

@@ -164,7 +164,9 @@ def test_status_shows_what_limits_the_copies_and_auto_lifts_the_throttle(fresh: 
         assert asked(cluster, *settings)["adaptive"]
         assert "lift it with `--throttle auto`" in cluster.call(*settings, "--throttle", "1MB/s").out
         assert asked(cluster, *settings, "--throttle", "auto")["adaptive"]
-    assert asked(cluster, "rebalance", "apply", "--dry-run")["adaptive"]
+    default = asked(cluster, "rebalance", "apply", "--dry-run")
+    assert (default["adaptive"], default["throttle"]) == (False, 50_000_000)
+    assert asked(cluster, "rebalance", "apply", "--dry-run", "--throttle", "auto")["adaptive"]
     started = asked(cluster, "rebalance", "apply", "--throttle", "10B/s")
     assert not started["adaptive"]
     deadline = time.monotonic() + 30

@@ -114,7 +114,7 @@ class Balancing(Feature):
 
     async def _empty_new_bookie(self, client: Client) -> None:
         plan = await client.admin.rebalance.plan(drain=[NEW])
-        await client.admin.rebalance.apply(replace(plan, drain=()))
+        await client.admin.rebalance.apply(replace(plan, drain=()), throttle="auto")
 
     async def _read(self, client: Client) -> None:
         async with client.reader(KEPT, start=EARLIEST, stop=LATEST) as reader:

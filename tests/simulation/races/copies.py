@@ -126,7 +126,7 @@ async def cancel_after_move(race: Race, client: Client) -> None:
     world.with_workers = partial(rebalancing.Workers.start, world)  # The spares get them when they start again.
     await _closed_ledger(race, client)
     copied = Gate(Replicator, "_finish")
-    await rebalance.apply(replace(await rebalance.plan(drain=MEMBERS[:1]), drain=()))
+    await rebalance.apply(replace(await rebalance.plan(drain=MEMBERS[:1]), drain=()), throttle="auto")
     await copied.reached()
     next_pass, copies = Gate(OperationsTask, "_pass"), world.boundaries.copies
     await next_pass.reached()

@@ -69,7 +69,7 @@ ThrottleOption = Annotated[
         "--throttle",
         parser=parse_throttle,
         metavar="RATE",
-        help="Limit on the total rate of all copies, or auto. A saved plan has 50MB/s by default, a new one auto.",
+        help="Limit on the total rate of all copies, or auto. Default: the rate in the saved plan, or 50MB/s.",
     ),
 ]
 OperationArgument = Annotated[str, typer.Argument(help="Id of the operation.")]

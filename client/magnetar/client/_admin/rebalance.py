@@ -109,7 +109,7 @@ class Rebalance(LedgerVerifier):
         Args:
             plan: The plan.
             throttle: The rate limit in bytes per second, or "auto" to copy as fast as clients permit. The default is a
-                saved plan's throttle, or else "auto". Does not apply to shard moves.
+                saved plan's throttle, or else 50 MB/s. Does not apply to shard moves.
             dry_run: If true, nothing is changed.
 
         Returns:
@@ -282,7 +282,7 @@ def _throttle(given: Throttle | None, default: int = THROTTLE_DEFAULT) -> int:
     return throttle
 
 
-def _throttle_of(plan: RebalancePlan) -> Throttle | None:
+def _throttle_of(plan: RebalancePlan) -> int | None:
     if plan.of_brokers:
         return None
-    return AUTO if plan.throttle is None else plan.throttle
+    return THROTTLE_DEFAULT if plan.throttle is None else plan.throttle
