@@ -6,16 +6,18 @@ import asyncio
 from contextlib import AsyncExitStack
 
 import pytest
+from grpc import ChannelConnectivity
 
 from magnetar.catalog.partitions import Partitions
 from magnetar.client import EARLIEST, connect
-from magnetar.client._transport import reconnect, rpc
+from magnetar.client._transport import layout_feed, reconnect, rpc
 from magnetar.placement import peers
 from magnetar.placement.peers import ADMIN_SERVICE, NoResponse, Peers
 from magnetar.rpc.channel import CHANNEL_OPTIONS, open_channel
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard.subscriptions import consumer_count, shard_subscriptions
 from magnetar.shard.subscriptions.consumer_count import COUNTED_MAX, UNKNOWN, ConsumerCount
+from magnetar.shard.subscriptions.shard_subscriptions import RECONNECT_GRACE_S
 from magnetar.v1 import admin_pb2
 from testing.broker_world import PATIENCE_S, TOPIC, ProduceClient, batch, eventually
 from testing.consume_world import ConsumeClient
@@ -28,10 +30,10 @@ def endless_grace(monkeypatch):
     monkeypatch.setattr(shard_subscriptions, "RECONNECT_GRACE_S", FOREVER_S)
 
 
-def slow_channel(address, tls=None):
+def slow_channel(address, options=CHANNEL_OPTIONS, tls=None):
     """Returns a channel that does not try again after a failed attempt to connect."""
     backoffs = {f"grpc.{name}_reconnect_backoff_ms": 1000 * FOREVER_S for name in ("initial", "max")}
-    return open_channel(address, tuple((dict(CHANNEL_OPTIONS) | backoffs).items()), tls)
+    return open_channel(address, tuple((dict(options) | backoffs).items()), tls)
 
 
 async def crash(cluster, broker):
@@ -125,6 +127,48 @@ async def test_a_consumer_ends_its_backoff_when_the_only_broker_is_back(cluster,
         await eventually(lambda: FOREVER_S in delays)
         again = await cluster.start_broker("a", listen=a.address)
         await eventually(lambda: any(shard.consumers().get("s") for shard in again.served))
+
+
+async def test_a_client_notices_the_only_brokers_return_well_within_the_grace_period(cluster, monkeypatch):
+    class Longest(ExponentialBackoff):
+        def next_s(self, *, at_least_s=0.0, at_once=False):
+            return self._max_s
+
+    def noting_channel(address, options=CHANNEL_OPTIONS, tls=None):
+        grpc_delays.append(1.2 * dict(options)["grpc.max_reconnect_backoff_ms"] / 1000)  # gRPC's jitter is a fifth.
+        return open_channel(address, options, tls)
+
+    a = await cluster.start_broker("a")
+    delays, grpc_delays, open_after = [], [], layout_feed.LayoutFeed._open_after
+    monkeypatch.setattr(rpc, "open_channel", noting_channel)
+    monkeypatch.setattr(layout_feed, "ExponentialBackoff", Longest)
+    async with connect(a.address) as client, client.queue_consumer(TOPIC, subscription="s"):
+        await crash(cluster, a)
+        monkeypatch.setattr(
+            layout_feed.LayoutFeed, "_open_after", lambda feed, s: (delays.append(s), open_after(feed, s))
+        )
+        await eventually(lambda: len(delays) >= 2)
+        assert delays[-1] + max(grpc_delays) < 0.6 * RECONNECT_GRACE_S
+        again = await cluster.start_broker("a", listen=a.address)
+        await eventually(lambda: any(shard.consumers().get("s") for shard in again.served))
+
+
+async def test_a_client_connects_at_once_to_the_only_broker_that_it_also_knows_by_a_name(cluster, monkeypatch):
+    def channel(address, options=CHANNEL_OPTIONS, tls=None):
+        return (slow_channel if address == a.address else open_channel)(address, options, tls)
+
+    a = await cluster.start_broker("a")
+    monkeypatch.setattr(rpc, "open_channel", channel)
+    name = a.address.replace("127.0.0.1", "localhost")
+    async with connect(name) as client, client.queue_consumer(TOPIC, subscription="s"):
+        calls, layouts = client._entered().rpc, client._entered().consuming.layouts
+        await eventually(lambda: layouts.pushed(TOPIC))
+        await crash(cluster, a)
+        await eventually(lambda: not layouts.pushed(TOPIC))
+        registered = a.address  # Layouts name the owner by this address.
+        await eventually(lambda: calls._channel(registered).get_state(True) is ChannelConnectivity.TRANSIENT_FAILURE)
+        await cluster.start_broker("a", listen=registered)
+        await eventually(lambda: calls._channel(registered).get_state(True) is ChannelConnectivity.READY)
 
 
 async def test_a_client_connects_at_once_to_a_broker_that_has_registered_again(cluster, monkeypatch):

@@ -16,7 +16,7 @@ from contextlib import suppress
 from itertools import islice
 
 from magnetar.client._transport.bootstrap import ATTEMPT_S_MAX, Brokers
-from magnetar.client._transport.broker_error import UNSUPPORTED, BrokerError
+from magnetar.client._transport.broker_error import UNAVAILABLE, UNSUPPORTED, BrokerError
 from magnetar.client._transport.bulk_lookups import OLD_BROKERS_S
 from magnetar.client._transport.rpc import BROKER_SERVICE, RpcStream
 from magnetar.runtime.backoff import ExponentialBackoff
@@ -24,6 +24,10 @@ from magnetar.runtime.timeouts import stepped_timeout
 from magnetar.v1 import broker_pb2
 
 RETRY_S_MAX = 1.0
+UNREACHED_S_MAX = 0.25
+"""The longest delay after a broker was unavailable. The feed is how consumers learn that the only broker is back, and
+they must all return within the second for which their messages stay reserved.
+"""
 STEADY_S = 1.0
 """If a stream lasted at least this long, the backoff starts over."""
 SPARE_S = 1.0
@@ -39,6 +43,7 @@ class _Stream:
     Attributes:
         last: The brokers of the last response. None before the first response.
         is_unsupported: Whether the broker is too old for the call.
+        is_unreached: Whether the call ended because the broker is unavailable.
     """
 
     def __init__(
@@ -50,7 +55,7 @@ class _Stream:
         self.address = address
         self.began = asyncio.get_running_loop().time()
         self.last: broker_pb2.FollowLayoutsResponse | None = None
-        self.is_unsupported = False
+        self.is_unsupported = self.is_unreached = False
         self._brokers = brokers
         self._changed = changed
         self._unsent: dict[str, bool] = {}
@@ -71,6 +76,7 @@ class _Stream:
             await self._talk(self._brokers.stream(self.address, BROKER_SERVICE + "FollowLayouts"))
         except BrokerError as refused:
             self.is_unsupported = refused.reason == UNSUPPORTED
+            self.is_unreached = refused.reason == UNAVAILABLE
         except TimeoutError:
             pass
         except Exception:
@@ -238,6 +244,7 @@ class LayoutFeed:
         self._brokers.learn(response.brokers)
         if main is not self._responding:
             self._responding, self.connected_at = main, self.received_at
+            self._listed = frozenset()  # Any broker may have restarted while no stream worked.
         listed, before = frozenset(response.brokers), self._listed
         self._listed = listed
         self._brokers.registered(listed - before)
@@ -262,7 +269,8 @@ class LayoutFeed:
             self._set_supported(False)
             self._open_after(OLD_BROKERS_S)
         else:
-            self._open_after(self._delays.next_s(at_once=True))
+            delay_s = self._delays.next_s(at_once=True)
+            self._open_after(min(delay_s, UNREACHED_S_MAX) if main.is_unreached else delay_s)
 
     def _set_supported(self, is_supported: bool) -> None:
         if is_supported != self.is_supported:

@@ -25,7 +25,7 @@ from magnetar.client._transport.broker_error import (
 from magnetar.client._transport.credentials import Credentials, TokenSource
 from magnetar.client._transport.tls import diagnose_tls
 from magnetar.rpc.address import BROKER_PORT
-from magnetar.rpc.channel import Channel, ChannelTls, error_of, open_channel, other_protocol
+from magnetar.rpc.channel import CHANNEL_OPTIONS, Channel, ChannelTls, error_of, open_channel, other_protocol
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.tasks import is_cancelled
 from magnetar.v1 import common_pb2
@@ -36,6 +36,9 @@ CLOSE_S_MAX = 1.0
 
 PROBE_S = 2.0
 """The timeout for probing whether a server is a broker."""
+
+CLIENT_OPTIONS = tuple((dict(CHANNEL_OPTIONS) | {"grpc.max_reconnect_backoff_ms": 250}).items())
+"""After a broker's restart, gRPC's delay uses up part of the second in which consumers must reconnect."""
 
 CHANNELS_MAX = 256
 """Beyond this many addresses, the oldest channel is replaced. Each deployment may give the brokers new addresses."""
@@ -217,7 +220,7 @@ class GrpcRpc:
             if not GrpcRpc._has_started_grpc:
                 settings.enter_context(older_engine())
                 settings.enter_context(without_notices())
-            channel: Channel = open_channel(address, tls=self._credentials.tls)
+            channel: Channel = open_channel(address, CLIENT_OPTIONS, self._credentials.tls)
         GrpcRpc._has_started_grpc = True
         return channel
 
