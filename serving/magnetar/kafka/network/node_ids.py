@@ -34,8 +34,9 @@ async def node_number(store: MetadataStore, keyspace: Keyspace, broker_id: str) 
         is_next = unchanged(counter, 0 if last is None else last.mod_revision)
         value = encode_counter(number)
         if (await store.txn([absent(key), is_next], [Put(key, value), Put(counter, value)])).succeeded:
-            with suppress(MetadataError):  # The next new broker continues.
-                await _forget_until(store, keyspace, number - NODES_KEPT)
+            if number > NODES_KEPT:
+                with suppress(MetadataError):  # The next new broker continues.
+                    await _forget_oldest(store, keyspace)
             return number
     raise MetadataError(
         "could not allocate a Kafka node id because too many brokers are starting: restart this broker "
@@ -43,15 +44,14 @@ async def node_number(store: MetadataStore, keyspace: Keyspace, broker_id: str) 
     )
 
 
-async def _forget_until(store: MetadataStore, keyspace: Keyspace, number: int) -> None:
-    """Deletes some of the records whose ids are at most `number`."""
-    if number < 1:
-        return
+async def _forget_oldest(store: MetadataStore, keyspace: Keyspace) -> None:
+    """Deletes some of the records that have NODES_KEPT newer ones. It counts records, because a restore skips ids."""
+    items = [item async for item in listing.items(store, keyspace.kafka_nodes_prefix())]
+    items.sort(key=lambda item: decode_counter(item.value))
     deleted = 0
-    async for item in listing.items(store, keyspace.kafka_nodes_prefix()):
-        if decode_counter(item.value) <= number:
-            is_gone = absent(keyspace.broker(keyspace.parse_kafka_node(item.key)))
-            result = await store.txn([unchanged(item.key, item.mod_revision), is_gone], [Delete(item.key)])
-            deleted += result.succeeded
-            if deleted == DELETED_PER_START_MAX:
-                return
+    for item in items[:-NODES_KEPT]:
+        is_gone = absent(keyspace.broker(keyspace.parse_kafka_node(item.key)))
+        result = await store.txn([unchanged(item.key, item.mod_revision), is_gone], [Delete(item.key)])
+        deleted += result.succeeded
+        if deleted == DELETED_PER_START_MAX:
+            return
