@@ -95,7 +95,7 @@ async def test_a_reset_creates_no_group(native, reset):
     await subscriptions.create("orders", "mailer")
     await native.admin.topics.create("shop/eu/orders")
     for topic, group in ("orders", "typo"), ("shop/eu/orders", GROUP):
-        with pytest.raises(SubscriptionNotFound):
+        with pytest.raises(SubscriptionNotFound, match=r"has no offsets in this topic.*kafka-consumer-groups"):
             await subscriptions.reset_offsets(topic, group, EARLIEST)
     with pytest.raises(OrderRefused, match="subscriptions seek"):
         await subscriptions.reset_offsets("orders", "mailer", EARLIEST)

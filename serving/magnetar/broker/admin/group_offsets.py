@@ -13,7 +13,7 @@ from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker_api.groups import GroupHooks, shard_of_group
-from magnetar.catalog.errors import operation_refused, subscription_not_found, topic_name
+from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.partitions import partition_shards
 from magnetar.catalog.topics import TopicCatalog
@@ -23,6 +23,7 @@ from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
+from magnetar.v1 import common_pb2
 from magnetar.v1 import group_offsets_pb2 as pb
 from magnetar.wire.names import is_name
 
@@ -66,7 +67,12 @@ class GroupOffsetAdmin:
                 "this is a subscription, not a consumer group of Kafka clients: move it with `magnetar subscriptions "
                 f"seek` (topic=`{topic}` subscription=`{name}`)"
             )
-        return subscription_not_found(topic, name[:255])
+        return RpcError(
+            common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND,
+            f"the group has no offsets in this topic: choose one that `magnetar subscriptions list {topic}` shows, or "
+            f"set its first offsets with a Kafka tool such as kafka-consumer-groups (topic=`{topic}` "
+            f"group=`{name[:255]}`)",
+        )
 
     async def _ask_coordinator(
         self, topic: str, group: str, changes: Sequence[pb.OffsetChange] = ()
