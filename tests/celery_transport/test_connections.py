@@ -97,6 +97,25 @@ def test_an_urgent_message_overtakes_a_backlog_and_queues_take_turns(url):
     assert min(bodies.count("jobs"), bodies.count("other")) >= 10
 
 
+@pytest.mark.parametrize("error", [KeyError("id"), GatewayUnavailable("down"), SystemExit()], ids=repr)
+def test_only_a_message_that_crashes_its_consumer_uses_up_an_attempt(url, client, namespace, error):
+    def crash(_):
+        raise error
+
+    options = {"max_deliveries": 1, "lease_timeout": 600}
+    with Connection(url, transport_options=options) as connection:
+        for body in ("malformed", "prefetched"):
+            send(connection, body)
+        with connection.Consumer([JOBS], on_message=crash), pytest.raises(type(error)):
+            connection.drain_events(timeout=PATIENCE_S)
+    left = ["prefetched"] if isinstance(error, KeyError) else ["malformed", "prefetched"]
+    with Connection(url, transport_options=options) as connection, consuming(connection) as receive:
+        assert sorted(receive().payload for _ in left) == left
+        if isinstance(error, KeyError):
+            with client.reader(f"{namespace}/jobs.celery.dead", start=EARLIEST) as reader:
+                assert reader.receive(timeout=PATIENCE_S).payload == b"malformed"
+
+
 def test_closing_sends_acknowledgements_releases_the_rest_and_leaves_no_thread(url):
     before = set(threading.enumerate())
     options = {"max_deliveries": 1, "lease_timeout": 600}

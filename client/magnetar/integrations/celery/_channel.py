@@ -20,7 +20,7 @@ from kombu import Message, Queue
 from kombu.transport.base import StdChannel
 
 from magnetar.integrations.celery._broadcasts import Listener, end_of
-from magnetar.integrations.celery._errors import Refused
+from magnetar.integrations.celery._errors import GatewayUnavailable, Refused
 from magnetar.integrations.celery._holdings import Lease, Outcome
 from magnetar.integrations.celery._messages import opened
 from magnetar.integrations.celery._receiver import Receiver
@@ -229,7 +229,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         if self._receiver is None or (lease := self._receiver.take()) is None:
             return None
         consumer = self._consumers[lease.source.consumer]
-        return partial(consumer.callback, self._leased_message(lease, consumer.no_ack))
+        return partial(_deliver, consumer, lease, self._leased_message(lease, consumer.no_ack))
 
     def _topics_to_pull(self, queue: str) -> list[str]:
         topics = list(map(self._session.sender.create_queue, self._session.settings.topics_of(queue)))
@@ -252,6 +252,14 @@ class Channel(StdChannel):  # type: ignore[misc]
         if self._session.revocations is not None:
             self._session.revocations.apply(fields, sent_s)
         return Message(channel=self, delivery_tag=tag, **fields)
+
+
+def _deliver(consumer: _Consumer, lease: Lease, message: Any) -> None:
+    try:
+        consumer.callback(message)
+    except Exception as error:
+        lease.has_raised = not isinstance(error, GatewayUnavailable)  # An outage is not the message's fault.
+        raise
 
 
 def _selected(audience: Audience, position: str, message: Mapping[str, Any]) -> object:

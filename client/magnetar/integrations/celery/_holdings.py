@@ -71,6 +71,7 @@ class Lease:
         message: The message as the gateway returned it, until the application takes it.
         renewed_s: A time at which the lease had not begun yet, or had not been renewed yet.
         is_lost: Whether a gateway has refused to renew the lease.
+        has_raised: Whether the consumer raised an exception when it got the message, which ends a Celery worker.
     """
 
     source: Source
@@ -78,6 +79,7 @@ class Lease:
     message: Mapping[str, Any]
     renewed_s: float
     is_lost: bool = False
+    has_raised: bool = False
     outcome: Outcome | None = None
 
 
@@ -197,9 +199,12 @@ class Holdings:
             self.end(lease, lease.outcome)
 
     def remaining(self) -> Batches:
-        """Returns all unconfirmed outcomes, with acknowledgements first, and releases the messages that have none."""
+        """Returns all unconfirmed outcomes, with acknowledgements first, and releases the messages that have none.
+
+        A message that made its consumer raise uses up an attempt instead. Otherwise it would end workers forever.
+        """
         batches: Batches = defaultdict(list)
         for lease in sorted(self.held.values(), key=lambda lease: lease.outcome is not Outcome.ACK):
-            lease.outcome = lease.outcome or Outcome.RELEASE
+            lease.outcome = lease.outcome or (Outcome.NACK if lease.has_raised else Outcome.RELEASE)
             batches[lease.source.topic, lease.outcome].append(lease)
         return batches
