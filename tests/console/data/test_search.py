@@ -62,6 +62,11 @@ def test_a_place_that_no_search_gave_is_refused(rest: str) -> None:
         left_of(WHOLE, rest, is_backward=True)
 
 
+def test_a_text_is_found_although_json_has_escaped_it() -> None:
+    payload = rb'{"name": "Zo\u00eb \ud83d\ude00"}'
+    assert [Filter(contains=text).matches(None, payload) for text in ("Zoë", "😀", "Zoé")] == [True, True, False]
+
+
 def test_a_filter_takes_keys_and_texts_as_they_are() -> None:
     assert Filter().matches(None, b"")
     assert Filter("a", "é").matches("a", "café".encode())

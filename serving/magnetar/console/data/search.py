@@ -12,10 +12,12 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import cached_property
 from typing import NamedTuple, TypeAlias
 
 from magnetar.client import MessageId, ShardDescription, TopicDescription
@@ -179,12 +181,12 @@ def message_bytes(shard: ShardDescription) -> int:
     return sum(segment.bytes for segment in shard.segments) // max(1, messages)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Filter:
     """What a message must have. An empty value matches anything.
 
     Attributes:
-        contains: Text in the payload.
+        contains: Text in the payload, where it may have the escapes of a JSON string.
         properties: Conditions on the properties (`conditions.py`).
         fields: Conditions on the fields of the decoded payload. `matches` does not check them.
     """
@@ -197,9 +199,14 @@ class Filter:
     def matches(self, key: str | bytes | None, payload: bytes, properties: Mapping[str, str] | None = None) -> bool:
         return (
             (not self.key or key == self.key)
-            and self.contains.encode(errors="replace") in payload
+            and any(form in payload for form in self._forms)
             and filters.matches(self.properties, properties)
         )
+
+    @cached_property
+    def _forms(self) -> set[bytes]:
+        """Python's JSON escapes every character outside ASCII, but pages show those characters as they are."""
+        return {self.contains.encode(errors="replace"), json.dumps(self.contains)[1:-1].encode()}
 
 
 def beginning(payload: bytes) -> bytes:

@@ -43,7 +43,7 @@ FOLLOW = "follow"
 _FIELDS = (
     FormField("from", "from", "latest", hint=HINT),
     FormField("key", "key", hint="exact match"),
-    FormField("contains", "contains", hint="text in the message"),
+    FormField("contains", "contains", hint="text in the payload"),
     FormField("fields", "fields", hint='such as total=10 user.name="Ann Lee"'),
     FormField("properties", "properties", hint="or Kafka headers, such as type=paid"),
     FormField("shard", "shard", hint="default: all shards"),
