@@ -103,7 +103,7 @@ async def test_a_mistake_is_undone_after_the_messages_were_trimmed(cluster, mist
     await cluster.new_broker()
     await cluster.collect()
     await cluster.send("t", [20])
-    with pytest.raises(AlreadyExists, match="--as"):
+    with pytest.raises(AlreadyExists, match="--as public/default/t-restored"):
         await cluster.admin.topics.restore("t", at)
     assert (await cluster.admin.topics.restore("t", at, as_topic="u")).subscriptions == ("s",)
     wanted = list(range(5, 20 if mistake == "recreate" else 21))
@@ -133,6 +133,18 @@ async def test_compaction_is_undone_and_not_repeated(cluster):
     assert (await cluster.admin.topics.policy("u")).cleanup == "delete"
     await cluster.admin.topics.restore("t", later, as_topic="v")
     assert await cluster.numbers("v") == [19]
+
+
+async def test_a_restored_topic_treats_repeats_as_before(cluster):
+    await cluster.send("t", [0])
+    settings = {"strict_idempotency": "on", "pulsar_deduplication": "on", "pulsar_schemas": "full"}
+    before = await cluster.admin.topics.policy("t", idempotency_window="1d", **settings)
+    at = await cluster.moment()
+    await cluster.admin.topics.delete("t")
+    await cluster.admin.topics.restore("t", at)
+    after = await cluster.admin.topics.policy("t")
+    for name in ("idempotency_window", *settings):
+        assert getattr(after, name) == getattr(before, name)
 
 
 async def test_a_loss_is_named_and_must_be_accepted(cluster):

@@ -66,7 +66,7 @@ from magnetar.v1.common_pb2 import ERROR_REASON_ALREADY_EXISTS
 from magnetar.v1.tier_pb2 import ArchiveDescription
 from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
 from magnetar.wire.entry import EntryKind
-from magnetar.wire.names import schedule_of
+from magnetar.wire.names import restored_name, schedule_of
 
 SubscriptionPairs = Sequence[tuple[SubscriptionRecord, SubscriptionRecord]]
 
@@ -139,7 +139,9 @@ class TopicRestoreAt:
         stored = await self._parts.topics.find(topic)
         if stored is not None and (stored.record.deleting or not stored.record.restoring):
             raise RpcError(
-                ERROR_REASON_ALREADY_EXISTS, f"the topic exists: choose a new name with --as (topic=`{topic}`)"
+                ERROR_REASON_ALREADY_EXISTS,
+                "the topic exists, and running clients may have created it again: choose a new name, such as "
+                f"--as {restored_name(topic)} (topic=`{topic}`)",
             )
         if stored is not None and stored.record.restoring != self._mark:
             raise _other_attempt(topic)
