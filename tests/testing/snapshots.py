@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -69,3 +70,8 @@ def moved(record: LedgerRecord, move: CopyMove) -> LedgerRecord:
             for f in record.fragments
         ),
     )
+
+
+def niceness(_snapshot):
+    """A computation that returns the niceness of its process. A child process can import it from here."""
+    return os.nice(0)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
@@ -26,8 +28,10 @@ from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.rebalance import computing
 from magnetar.repair.rebalance.operations_task import OperationsTask
 from magnetar.repair.rebalance.requests import InvalidOperation, RebalanceRequests
+from magnetar.repair.rebalance.snapshot import EncodedLedgers
 from magnetar.repair.space import NO_SPACE
 from magnetar.repair.window import COPIES_AT_ONCE
+from testing import snapshots
 from testing.broker_world import eventually
 from testing.faulty_store import FaultyStore
 from testing.repair_world import MIB, RepairWorld, closed_ledger
@@ -395,6 +399,14 @@ async def test_a_child_process_makes_the_same_plan(cluster: Rebalanced, monkeypa
     monkeypatch.setattr("sys.executable", "false")
     with pytest.raises(computing.ComputationFailed, match="exit_code=`1`"):
         await cluster.orders.plan(Goal.BYTES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "lowered_by"), [({}, 0), ({"can_wait": True}, computing.NICENESS)])
+async def test_a_child_process_has_a_low_priority_only_if_nobody_waits(monkeypatch, options, lowered_by) -> None:
+    monkeypatch.setattr(computing, "IN_THREAD_LEDGERS_MAX", -1)
+    empty = replace(snapshots.snapshot([], []), ledgers=EncodedLedgers())
+    assert await computing.compute(snapshots.niceness, empty, **options) == min(19, os.nice(0) + lowered_by)
 
 
 # Drains in a plan.

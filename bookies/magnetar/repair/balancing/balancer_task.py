@@ -288,7 +288,7 @@ class Balancer:
                 set(self._stalled),
                 self._continues,
             )
-            found = await compute(partial(plan_round, given=given), await self._records.snapshot())
+            found = await compute(partial(plan_round, given=given), await self._records.snapshot(), can_wait=True)
         except (ComputationFailed, DamagedRecord) as error:
             self._become(BalancingState.BLOCKED, str(error))
             return None

@@ -2,7 +2,10 @@
 
 A thread would hold the interpreter lock for milliseconds at a time, and a million decoded records would make the
 garbage collector pause the server. For a large cluster, the server therefore passes the undecoded records to a child
-process with a low priority. The child is this module run as a program, and the two exchange pickles through pipes.
+process. The child is this module run as a program, and the two exchange pickles through pipes.
+
+The child has a low priority only if no request waits for it. On a saturated machine, a low priority stretches half a
+second of CPU time beyond the client's timeout, and each retry would start from the beginning.
 """
 
 from __future__ import annotations
@@ -32,8 +35,10 @@ class ComputationFailed(Exception):
     """The child process ended without a result."""
 
 
-async def compute(function: Callable[[LedgerSnapshot], T], snapshot: LedgerSnapshot) -> T:
+async def compute(function: Callable[[LedgerSnapshot], T], snapshot: LedgerSnapshot, *, can_wait: bool = False) -> T:
     """Returns `function(snapshot)`. The function and its result must be picklable.
+
+    With `can_wait`, the child process gives way to all other processes.
 
     Raises DamagedRecord or ComputationFailed.
     """
@@ -43,7 +48,7 @@ async def compute(function: Callable[[LedgerSnapshot], T], snapshot: LedgerSnaps
     header = function, replace(snapshot, ledgers=replace(ledgers, pages=[]))
     # The search path is passed on, so that the child runs the same code as this process.
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    command = sys.executable, "-P", "-m", __name__
+    command = sys.executable, "-P", "-m", __name__, str(NICENESS if can_wait else 0)
     child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)  # noqa: ASYNC220
     try:
         result: T | DamagedRecord = await asyncio.to_thread(_exchange, child, [header, *ledgers.pages])
@@ -69,7 +74,7 @@ def _exchange(child: subprocess.Popen[bytes], parts: list[object]) -> Any:
 
 def _main() -> None:
     with suppress(OSError):  # A system call filter may forbid this.
-        os.nice(NICENESS)
+        os.nice(int(sys.argv[1]))
     gc.disable()
     with suppress(OSError):  # If memory runs out, Linux should kill this process rather than the server.
         Path("/proc/self/oom_score_adj").write_text("1000")
