@@ -64,6 +64,7 @@ async def test_partitions_are_kept_and_no_retention_deletes_old_messages(
         return [[(row["offset"], row["payload"]) for row in rows if row["shard"] == shard] for shard in shards]
 
     await cluster.create(partitions=4)
+    before = await cluster.admin.topics.policy("orders", idempotency_window="1d")
     await cluster.publish(3)
     await cluster.evict()
     await empty.admin.namespaces.policy("public/default", ttl=1, retention=1, retention_bytes=1)
@@ -71,6 +72,7 @@ async def test_partitions_are_kept_and_no_retention_deletes_old_messages(
     assert await partitions(empty) == await partitions(cluster)
     policy = await empty.admin.topics.policy("orders")
     assert (policy.retention.days, bool(policy.ttl), bool(policy.retention_bytes)) == (36_500, False, False)
+    assert policy.idempotency_window == before.idempotency_window
 
 
 @pytest.mark.slow

@@ -59,13 +59,20 @@ def restoring_topic(
         replace(shard, shard_id=ids[shard.shard_id], parents=tuple(ids[one] for one in shard.parents if one in ids))
         for shard in old.shards
     )
+    keeping = replace(
+        KEEP_EVERYTHING,
+        idempotency_window_us=old.policy.keeping.idempotency_window_us,
+        strict_idempotency=old.policy.keeping.strict_idempotency,
+        pulsar_deduplication=old.policy.keeping.pulsar_deduplication,
+        pulsar_schemas=old.policy.keeping.pulsar_schemas,
+    )
     return TopicRecord(
         name,
         old.layout_epoch,
         shards,
         created_us=now_us,
         by_use=old.by_use,
-        policy=Policy(scaling=old.policy.scaling, keeping=KEEP_EVERYTHING, tiering=effective.tiering),
+        policy=Policy(scaling=old.policy.scaling, keeping=keeping, tiering=effective.tiering),
         partitions=old.partitions,
         kafka_settings=tuple(pair for pair in old.kafka_settings if not pair[0].startswith("retention.")),
         exact_retention=old.exact_retention,

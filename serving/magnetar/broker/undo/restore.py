@@ -208,15 +208,7 @@ def offset_ranges(sources: Sequence[Source], first: int, end: int) -> list[Offse
 def hidden_topic(old: TopicRecord, name: str, shard_ids: Sequence[int], now_us: int, mark: str) -> TopicRecord:
     """Returns the record of the new topic. Nothing in its policy deletes or compacts the restored messages."""
     record = restoring_topic(old, old.policy, name, shard_ids, now_us, mark)
-    before = old.policy.keeping
-    keeping = replace(
-        record.policy.keeping,
-        erase_deleted=before.erase_deleted,
-        idempotency_window_us=before.idempotency_window_us,
-        strict_idempotency=before.strict_idempotency,
-        pulsar_deduplication=before.pulsar_deduplication,
-        pulsar_schemas=before.pulsar_schemas,
-    )
+    keeping = replace(record.policy.keeping, erase_deleted=old.policy.keeping.erase_deleted)
     return replace(
         record,
         policy=replace(record.policy, keeping=keeping, placement=old.policy.placement),
