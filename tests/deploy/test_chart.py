@@ -368,6 +368,16 @@ def test_the_backup_job_can_rebuild_from_the_bookies(variant: str) -> None:
     assert ("--tls-dir" in words) == bool(settings_of(variant, "bookie").internal_listen)
 
 
+@pytest.mark.parametrize("answer", ["yes", "no", "false", ""])
+def test_the_restore_job_accepts_a_loss_only_if_the_answer_is_yes(answer: str) -> None:
+    container = next(container for role, _, container in workloads("default") if role == "backup")
+    shell, flags, script, name = container["command"]
+    command = [shell, flags, script.replace("cd /backup", "").replace("exec ", "echo "), name]
+    environment = {"RESTORE": "1230.backup", "ACCEPT_LOSS": answer}
+    words = subprocess.run(command, env=environment, capture_output=True, text=True).stdout.split()
+    assert words == ["magnetar", "cluster", "restore", "1230.backup", *["--accept-loss"] * (answer == "yes")]
+
+
 def test_only_brokers_and_the_backup_job_get_the_credentials_of_the_bucket() -> None:
     given = {
         role: (pod.get("serviceAccountName"), container.get("envFrom"))

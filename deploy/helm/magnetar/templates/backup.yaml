@@ -63,7 +63,8 @@ spec:
                     exec magnetar cluster backup "$(date -u +%H%M).backup" --cluster {{ .Values.cluster }} "$@"
                   fi
                   if [ "$RESTORE" = bookies ]; then RESTORE=--from-bookies={{ join "," $bookies }}; fi
-                  exec magnetar cluster restore "$RESTORE" ${ACCEPT_LOSS:+--accept-loss} "$@"
+                  if [ "$ACCEPT_LOSS" = yes ]; then set -- --accept-loss "$@"; fi
+                  exec magnetar cluster restore "$RESTORE" "$@"
                 - backup
               args:
                 - --metadata
