@@ -39,6 +39,7 @@ FILES = {
     ),
     "process": (
         "broker/server/test_metadata_outage.py",
+        "broker/undo/test_pipeline_topics.py",
         "celery_transport",
         "celery_transport/*",
         "cli/servers/test_roles.py",

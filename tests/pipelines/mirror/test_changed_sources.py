@@ -11,6 +11,7 @@ from magnetar.pipelines import Pipeline, Postgres
 from magnetar.pipelines._runtime import runner, stale_inputs
 from magnetar.pipelines._runtime.metrics import RunCollector
 from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines._tools.admin import delete_pipeline
 from testing.mirrored_shop import eventually
 
 
@@ -89,6 +90,19 @@ async def test_a_table_is_filled_again_after_a_drop_and_on_request_after_a_trunc
     assert said(shop, "run the pipeline with --rebuild copy") == 1
     await copy(shop, query, rebuild=["copy"])
     assert (is_copied(shop, query), said(shop, "is empty")) == (True, 0)
+
+
+async def test_a_topic_that_was_created_again_is_reported_with_a_remedy(shop):
+    shop.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
+    await copy(shop, query := "SELECT * FROM t")
+    await shop.client.admin.topics.delete(shop.topic)
+    shop.sql("DELETE FROM t WHERE id = 2")
+    await copy(shop, query)
+    assert said(shop, f"such rows, run `magnetar pipelines delete {shop.name}`") == 1
+    await delete_pipeline(shop.client, shop.name)
+    shop.sql("DROP TABLE c")
+    await copy(shop, query)
+    assert (is_copied(shop, query), said(shop, "created again")) == (True, 0)
 
 
 async def test_a_rebuild_replaces_a_rejected_row_that_was_corrected(shop):

@@ -20,7 +20,13 @@ async def create_targets(
     """
     for topic in (step.target for step in pipeline.queries if step.is_changing and not is_sink(step.target)):
         if last_number(state, topic):
-            continue
+            if not await _is_missing(client, topic):
+                continue
+            options = " ".join(f"--rebuild {step.name}" for step in pipeline.queries if step.target == topic)
+            report(
+                f"{topic} was deleted, and gets only new results: to write the earlier ones again, run the pipeline "
+                f"with {options}"
+            )
         with suppress(AlreadyExists, NotAuthorized, OrderRefused):
             await client.admin.topics.create(topic)
             await client.admin.topics.policy(topic, cleanup="compact")
@@ -29,6 +35,15 @@ async def create_targets(
                 f"{topic} is not known to be compacted, so retention may delete results that are still current: run "
                 f"`magnetar topics policy {topic} --cleanup compact`"
             )
+
+
+async def _is_missing(client: Client, topic: str) -> bool:
+    try:
+        with suppress(NotAuthorized):
+            await client.admin.topics.describe(topic)
+    except TopicNotFound:
+        return True
+    return False
 
 
 async def compacted(client: Client, topics: Sequence[str]) -> set[str]:

@@ -50,6 +50,7 @@ from magnetar.pipelines._state.changelog import RUN, PipelineLog, count_instance
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.counters import DEAD_LETTERS, MISSING_ROWS
 from magnetar.pipelines._state.processed_rows import processed_offsets
+from magnetar.pipelines._state.replaced_topics import follow_replaced_topics
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import (
     COLUMNS,
@@ -164,6 +165,8 @@ class PipelineInstance:
             await self._stack.enter_async_context(self._log)
         state_epoch = max(one.layout_epoch for one in core_of(presence).by_topic)
         date_positions(self._state, self._log.position_times, state_epoch)
+        with self._waiting.on("the input topics are looked up"):
+            await follow_replaced_topics(self._client, self._pipeline, self._state, self._options.report)
         if self._pipeline.queries and not self._state.rows(COLUMNS):
             await self._check_queries()
         edit = Edit(self._client, self._pipeline, self._state, self._options, self._waiting)

@@ -1,0 +1,103 @@
+"""A pipeline whose topics were deleted, restored or created again neither repeats rows nor loses results silently."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from magnetar.client import EARLIEST, LATEST, InvalidArgument
+from magnetar.pipelines import Pipeline
+from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines._state.changelog import is_running
+from magnetar.pipelines._tools.admin import reset_pipeline
+from testing.geo_admin import until
+
+SUMS = "SELECT k, sum(n) AS n FROM t GROUP BY k"
+
+
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch):
+    monkeypatch.setattr("magnetar.pipelines._runtime.instance.IDLE_S", 0.05)
+    monkeypatch.setattr("magnetar.shard.subscriptions.shard_subscriptions.RECONNECT_GRACE_S", 0.0)
+
+
+async def send(cluster, n, keys="abcdefgh"):
+    async with cluster.client.producer("t") as producer:
+        for key in keys:
+            row = {"k": key, "n": n, "at": "2026-01-01T00:00:00Z"}
+            await producer.send(json.dumps(row).encode(), key=key)
+
+
+async def run(cluster, query=SUMS, rebuild=(), *, is_table=False, **arguments):
+    """Runs a query to the end of its input, and returns the reports."""
+
+    async def is_stopped():
+        return not await is_running(cluster.client, "p")
+
+    pipeline, reports = Pipeline("p"), []
+    pipeline.table("t") if is_table else pipeline.stream("t", time="at")
+    pipeline.sql(query, to="out", **arguments)
+    try:
+        await PipelineRun(cluster.client, pipeline, wait=False, rebuild=rebuild, report=reports.append).run()
+    finally:
+        await until(is_stopped)
+    return "\n".join(reports)
+
+
+async def sums(cluster):
+    found = {}
+    async with cluster.client.reader("out", start=EARLIEST, stop=LATEST) as reader:
+        while messages := await reader.receive_batch():
+            found |= {one.key: json.loads(one.payload)["n"] for one in messages}
+    return found
+
+
+@pytest.mark.parametrize("splits", [0, 1])
+async def test_processed_rows_of_a_restored_topic_are_not_counted_again(cluster, splits):
+    await cluster.admin.topics.create("t")
+    await cluster.admin.topics.policy("t", retention="3650d")
+    for _ in range(splits):
+        await cluster.admin.topics.split("t")
+    await send(cluster, 1)
+    await run(cluster)
+    before = await cluster.moment()
+    await send(cluster, 2)
+    await run(cluster)
+    await send(cluster, 4)
+    await cluster.admin.topics.delete("t")
+    await cluster.admin.topics.restore("t", before)
+    for rebuild in ((), ["out"]):
+        await run(cluster, rebuild=rebuild)
+        assert await sums(cluster) == dict.fromkeys("abcdefgh", 7)
+
+
+async def test_windows_of_a_restored_topic_need_a_reset(cluster):
+    await send(cluster, 1)
+    await run(cluster, every="1 day")
+    before = await cluster.moment()
+    await cluster.admin.topics.delete("t")
+    await cluster.admin.topics.restore("t", before)
+    with pytest.raises(InvalidArgument, match="pipelines reset p --from earliest --accept-loss"):
+        await run(cluster, every="1 day")
+    await reset_pipeline(cluster.client, "p", EARLIEST, accept_loss=True)
+    await run(cluster, every="1 day")
+
+
+async def test_a_topic_that_was_created_again_is_read_from_its_start(cluster):
+    await send(cluster, 1, "ab")
+    await run(cluster)
+    await cluster.admin.topics.delete("t")
+    await send(cluster, 2, "acd")
+    await run(cluster)
+    assert await sums(cluster) == {"a": 3, "b": 1, "c": 2, "d": 2}
+
+
+async def test_a_deleted_target_is_reported_and_compacted_again(cluster):
+    await send(cluster, 1, "ab")
+    await run(cluster, is_table=True)
+    await cluster.admin.topics.delete("out")
+    assert "run the pipeline with --rebuild out" in await run(cluster, is_table=True)
+    assert (await cluster.admin.topics.policy("out")).cleanup == "compact"
+    assert "was deleted" not in await run(cluster, rebuild=["out"], is_table=True)
+    assert await sums(cluster) == {"a": 1, "b": 1}
