@@ -56,7 +56,7 @@ suite-spark-flink: $(VENV)/.dev ## Download Spark and Flink and check that they 
 suite-random-queries: $(VENV)/.dev ## Compare random subqueries, and random queries over messy columns, with DuckDB; FACTOR=20 multiplies their number
 	EXAMPLES_FACTOR=$(or $(FACTOR),20) $(BIN)/python -m pytest tests/pipelines/sql/test_messy_columns.py tests/pipelines/sql/test_subqueries.py tests/compat/test_running_queries_of_93672703.py
 
-suite-full-size: $(VENV)/.dev etcd ## Run the full-size tests: Kafka clients with 1,000 lost responses and 500 shard moves, ten consumers reading 4 GB concurrently, an hour of splits and kills, and a million scheduled messages; needs 15 GB of disk
+suite-full-size: $(VENV)/.dev etcd ## Run the full-size tests: Kafka clients with 1,000 lost responses and 500 shard moves, ten consumers reading 4 GB concurrently, an hour of splits and kills, an upgrade of filled bookies, and a million scheduled messages; needs 15 GB of disk
 	FULL_SIZE=1 $(BIN)/python -m pytest -s -m full_size $(or $(ONLY),tests/broker/tier tests/kafka/test_faults.py tests/kafka/transactions tests/cluster)
 
 suite-soak: $(VENV)/.dev ## Run one cluster with a fault every minute, and check every message and that its use of resources levels off; MINUTES=60, TOPICS=9, FILL_GB=3, SEED=x

@@ -5,18 +5,21 @@ Clients of both versions publish and consume at the same time, so that each pair
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from cluster import stock
 from cluster.harness import METADATA, Cluster, MetadataKind, until
 from cluster.kafka_load import KafkaLoad
 from cluster.load import Judge, Load
 
 from magnetar.client import MagnetarError
 from magnetar.client.sync import Client, connect
+from testing.full_size import sized
 from testing.released_version import RELEASES, released_environment
 
 pytestmark = pytest.mark.together
@@ -28,6 +31,9 @@ BETWEEN = 300
 """Messages that must be answered before the next process is replaced."""
 
 LEVEL_NOTICED_S = 6.0
+
+STOCK_BYTES = sized(20_000_000, 2_000_000_000)
+"""The size of the messages that the latest release stores before its upgrade."""
 
 Version = tuple[str, ...]
 """What runs a program with the sources of a version."""
@@ -99,6 +105,10 @@ def replace(cluster: Cluster, client: Client, name: str, version: Version, loads
         load.run_until_answered(BETWEEN)
 
 
+def ledgers_of(client: Client, bookie: str) -> int:
+    return next(one.ledgers for one in client.admin.bookies.list() if one.id == bookie)
+
+
 def check_that_nothing_is_split(cluster: Cluster, topic: str) -> None:
     """The first broker was upgraded, the other one was not. It does not matter which of them owns the shard."""
     with connect(cluster.address(cluster.brokers[0])) as client:
@@ -127,7 +137,8 @@ def test_each_process_is_replaced_and_put_back_under_load(
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
+@pytest.mark.full_size
+@pytest.mark.timeout(sized(600, 1800))
 @pytest.mark.parametrize("metadata", ["etcd", "server"])
 def test_the_latest_release_is_upgraded_and_its_level_is_raised_under_load(
     metadata: MetadataKind, tmp_path_factory: pytest.TempPathFactory, judge: Judge
@@ -143,6 +154,7 @@ def test_the_latest_release_is_upgraded_and_its_level_is_raised_under_load(
         KafkaLoad(cluster, folder("load"), "kafka", shards=4, per_s=PER_S),
     ]
     with cluster, cluster.connect() as client, ExitStack() as running:
+        asyncio.run(stock.store(cluster, STOCK_BYTES))
         for load in loads:
             running.enter_context(closing(load)).start()
         old_level = client.admin.cluster.level().level
@@ -158,7 +170,12 @@ def test_the_latest_release_is_upgraded_and_its_level_is_raised_under_load(
             cluster.kill(cluster.owner(client, loads[0].topic))
             for load in loads:
                 load.run_until_answered(10 * BETWEEN)
+        # This moves entries from the old layout of a store to the new one.
+        assert client.admin.bookies.drain("bookie0").ledgers > 0
+        until("bookie0 is empty", lambda: ledgers_of(client, "bookie0") == 0, sized(120, 600))
         for load in loads:
             judge(load)
+        assert cluster.processes["bookie0"].terminate() == 0
+        asyncio.run(stock.check(cluster, STOCK_BYTES))
         with client.producer(loads[0].topic) as producer:
             assert producer.send(b"once", idempotency_key="a") == producer.send(b"once", idempotency_key="a")
