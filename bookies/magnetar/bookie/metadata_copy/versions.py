@@ -224,6 +224,21 @@ def versions_of(table: Table, key: str) -> Iterator[Version]:
         yield Version(stored[_VERSION.size :], _VERSION.unpack_from(stored)[1])
 
 
+def next_values(table: Table, key: str, position: bytes, size_bytes: int) -> tuple[list[bytes], bytes | None]:
+    """Returns values of a key's versions, oldest first, and the position to continue with, or None at the end.
+
+    The first position is empty. The values have about `size_bytes` in total.
+    """
+    values = []
+    for row, stored in table.scan(position or _row(key) + b"\0", _row(key) + b"\1"):
+        if size_bytes <= 0:
+            # A current version that ends meanwhile gets a lower row, but one above all rows that were read.
+            return values, position
+        values.append(stored[_VERSION.size :])
+        position, size_bytes = row + b"\0", size_bytes - len(stored)
+    return values, None
+
+
 def ended_keys(table: Table, number: int) -> tuple[list[str], int]:
     """Returns the keys of some past versions, from the one with this number on, and the number to continue with."""
     header = read_header(table)
