@@ -31,6 +31,7 @@ async def churn(data_dir: Path, total_bytes: int, collect_s_max: float) -> dict[
     """Publishes so many bytes in small batches, then gives the bookies so many seconds to free what was deleted."""
     with target(None, ClusterSize(COPIES, 1), data_dir) as cluster:
         async with connect(cluster.servers, timeout=60.0) as client:
+            await client.admin.cluster.undo_window(period=0)  # By default, deleted data would stay for a day.
             topics = [f"churn-{number}" for number in range(TOPICS)]
             await in_groups(topics, client.admin.topics.create)
             before = _written(cluster)
