@@ -229,7 +229,7 @@ def next_values(table: Table, key: str, position: bytes, size_bytes: int) -> tup
 
     The first position is empty. The values have about `size_bytes` in total.
     """
-    values = []
+    values: list[bytes] = []
     for row, stored in table.scan(position or _row(key) + b"\0", _row(key) + b"\1"):
         if size_bytes <= 0:
             # A current version that ends meanwhile gets a lower row, but one above all rows that were read.
