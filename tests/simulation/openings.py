@@ -21,8 +21,8 @@ from simulation.boundaries import Boundaries
 
 from magnetar.v1 import broker_pb2
 
-OPEN = bytes([broker_pb2.ProduceRequest.OPEN_FIELD_NUMBER << 3 | 2])
-"""What a frame begins with that asks for an opening; others are not looked into."""
+BATCHES = bytes([broker_pb2.ProduceRequest.BATCHES_FIELD_NUMBER << 3 | 2])
+"""The first byte of a frame with batches. Such frames are not parsed."""
 
 
 class Asked(NamedTuple):
@@ -49,10 +49,10 @@ class Openings:
 
     def asked(self, stream: object, broker: str, frame: bytes) -> None:
         """This frame arrived at the broker."""
-        if not frame.startswith(OPEN):
+        if frame.startswith(BATCHES):
             return
-        opening = broker_pb2.ProduceRequest.FromString(frame).open
-        if opening.name:
+        request = broker_pb2.ProduceRequest.FromString(frame)
+        for opening in (one.open for one in (request, *request.changes.requests) if one.open.name):
             shard, boundaries = opening.shard_id, self._boundaries
             owned, replaced = boundaries.owned(broker, shard), not boundaries.owns(broker, shard)
             name = f"{opening.topic}/{opening.name}"
