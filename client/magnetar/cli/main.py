@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import atexit
 import importlib
 import io
 import logging
 import os
 import sys
 import warnings
+from contextlib import suppress
 from typing import Any
 
 INTERRUPTED = 130
+SERVERS = ("standalone", "metadata", "bookie", "broker", "console", "gateway")
 
 
 def main() -> None:
@@ -19,6 +22,9 @@ def main() -> None:
     _ignore_stderr_errors()
     _escape_unencodable_output()
     _keep_libraries_quiet()
+    code = 0
+    if sys.argv[1:] and sys.argv[1] in SERVERS:
+        atexit.register(lambda: _skip_finalization(code))  # It runs after the functions that are registered later.
     try:
         # Imported here, so that Ctrl-C during the import is also handled.
         from magnetar.cli.verbs import run_command_line
@@ -27,6 +33,19 @@ def main() -> None:
     except KeyboardInterrupt:
         code = INTERRUPTED
     sys.exit(code)
+
+
+def _skip_finalization(code: int) -> None:
+    """Ends the process of a failed server at once.
+
+    The failure can leave gRPC's thread running. If that thread woke up while Python is finalized, the process would end
+    with a segmentation fault instead of its exit code.
+    """
+    if code:
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            with suppress(OSError, ValueError):
+                stream.flush()
+        os._exit(code)
 
 
 def _open_closed_descriptors() -> None:

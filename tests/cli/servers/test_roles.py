@@ -9,6 +9,7 @@ import resource
 import shutil
 import signal
 import socket
+import subprocess
 import sys
 import time
 import urllib.error
@@ -433,3 +434,18 @@ def test_the_address_for_http_is_one_that_others_can_use() -> None:
     assert told(listen="0.0.0.0:7650", advertised_address="host7:7650") == "host7:7651"
     assert told(listen="127.0.0.1:7650", http_listen="[::]:7651") == "127.0.0.1:7651"
     assert told(listen="0.0.0.0:7650", advertised_address="host7:7650", http_listen="10.0.0.7:7651") == "10.0.0.7:7651"
+
+
+def test_a_failed_server_keeps_its_exit_code_although_a_library_would_crash_during_finalization():
+    program = """
+import os
+from magnetar.cli.main import main
+class Crashing:
+    def __del__(self, abort=os.abort):
+        abort()
+crashing = Crashing()
+main()"""
+    command = [sys.executable, "-c", program, "broker", "--no-such-option"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 2
+    assert "--no-such-option" in done.stderr
