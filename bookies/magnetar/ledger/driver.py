@@ -50,6 +50,10 @@ def log_report(report: Report, metrics: LedgerMetrics) -> None:
     level(report.kind.value, bookie=report.bookie, detail=report.detail)
 
 
+def do_nothing(*_: object) -> None:
+    """Replaces a callback that is no longer needed."""
+
+
 class Alarm:
     """A timer that fires once, at the earliest of the times it has been set to."""
 
@@ -69,7 +73,9 @@ class Alarm:
         self._at = at
         self._call = self._loop.call_at(at, self._fire)
 
-    def cancel(self) -> None:
+    def close(self) -> None:
+        """Cancels the timer and drops the callback, which forms a reference cycle with the timer's owner."""
+        self._ring = do_nothing
         if self._call is not None:
             self._call.cancel()
             self._call = None

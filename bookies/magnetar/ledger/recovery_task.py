@@ -77,7 +77,7 @@ class RecoveryTask:
             raise
         finally:
             forget_bookies()
-            self._alarm.cancel()
+            self._alarm.close()
         self._metrics.recoveries.labels("recovered").inc()
         return recovered
 

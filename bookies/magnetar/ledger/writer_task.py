@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 
-from magnetar.ledger.add_queue import AddQueue
-from magnetar.ledger.driver import NO_LAC_RESPONSE, Alarm, log, log_report, response_of
+from magnetar.ledger.add_queue import AddQueue, Listener
+from magnetar.ledger.driver import NO_LAC_RESPONSE, Alarm, do_nothing, log, log_report, response_of
 from magnetar.ledger.effects import Broadcast, Commit, Confirmed, Lost, Report, RollNeeded, Send, Wake, WriterEffect
 from magnetar.ledger.ensemble import Randomness
 from magnetar.ledger.errors import LedgerLost, LostReason, WriterClosed
@@ -68,7 +68,7 @@ class WriterTask:
         self._lost: LedgerLost | None = None
         self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
         self._alarm = Alarm(self._loop, self._tick)
-        self._listener = self._on_response
+        self._listener: Listener = self._on_response
         """A single bound method reused for all responses, because there are three responses per entry."""
         self._forget_bookies = bookies.on_change(self._bookies_changed)
         # Fills a vacant replica slot, and replaces an unregistered member, before the first add.
@@ -120,6 +120,11 @@ class WriterTask:
     @property
     def lost(self) -> LedgerLost | None:
         return self._lost
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the writer was closed or abandoned, or has lost its ledger."""
+        return self._core.phase not in (Phase.OPEN, Phase.SEALED)
 
     @property
     def unreplicated(self) -> list[Unreplicated]:
@@ -324,11 +329,14 @@ class WriterTask:
             detail=str(lost),
             writer=writer,
         )
+        on_lost = self._on_lost
         self._end(lost)
-        self._on_lost(lost)
+        on_lost(lost)
 
     def _end(self, error: LedgerLost | WriterClosed) -> None:
-        self._alarm.cancel()
+        # The callbacks refer to this writer, and a server collects such cycles only once in several hours.
+        self._listener = self._on_confirmed = self._on_lost = do_nothing
+        self._alarm.close()
         self._forget_bookies()
         waiters, self._waiters = self._waiters, []
         for _, future in waiters:

@@ -13,7 +13,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NoReturn, Protocol, TypeVar
-from weakref import WeakValueDictionary
 
 import structlog
 from pyroaring import BitMap64
@@ -195,8 +194,8 @@ class OwnedShard:
         self._missing_bookies = ""
         self._silence_watchers: dict[Callable[[], None], None] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._writers: WeakValueDictionary[int, WriterTask] = WeakValueDictionary()
-        self._writers_made = 0
+        self._writers: list[WriterTask] = []
+        """A writer that has ended stays until its ledger is closed, because that transaction needs `unreplicated`."""
         self._recovered: dict[int, tuple[Unreplicated, ...]] = {}
 
     @property
@@ -296,6 +295,7 @@ class OwnedShard:
     def _has_changed(self) -> None:
         for ledger_id in [ledger_id for ledger_id in self._recovered if ledger_id not in self.ledgers]:
             del self._recovered[ledger_id]
+        self._writers = [one for one in self._writers if one.ledger_id in self.ledgers or not one.has_ended]
         self._store_responded()
         for listener in self.on_changed:
             listener(self.record)
@@ -323,9 +323,7 @@ class OwnedShard:
         """Returns the ledger's under-replicated entries, as found by its recovery or reported by its writer."""
         if ledger_id in self._recovered:
             return self._recovered[ledger_id]
-        return [
-            gap for writer in self._writers.values() if writer.ledger_id == ledger_id for gap in writer.unreplicated
-        ]
+        return [gap for writer in self._writers if writer.ledger_id == ledger_id for gap in writer.unreplicated]
 
     def _claimed_by(self, owner: Owner | None) -> NoReturn:
         released = Released(owner, "another broker claimed the shard")
@@ -334,7 +332,7 @@ class OwnedShard:
 
     def _store_is_silent(self) -> None:
         self._silent = True
-        for writer in list(self._writers.values()):
+        for writer in list(self._writers):
             writer.hold_changes(True)
         for watcher in list(self._silence_watchers):
             watcher()
@@ -342,7 +340,7 @@ class OwnedShard:
     def _store_responded(self) -> None:
         if self._silent:
             self._silent = False
-            for writer in list(self._writers.values()):
+            for writer in list(self._writers):
                 writer.hold_changes(False)
 
     @contextmanager
@@ -405,8 +403,7 @@ class OwnedShard:
             on_lost=on_lost,
             on_roll_needed=on_roll_needed,
         )
-        self._writers[self._writers_made] = handle
-        self._writers_made += 1
+        self._writers.append(handle)
         return handle
 
     async def _commit_ensemble(self, old: LedgerRecord, new: LedgerRecord) -> CommitOutcome:
@@ -522,7 +519,7 @@ class OwnedShard:
 
     def _end(self, released: Released) -> None:
         self.released = released
-        for writer in list(self._writers.values()):
+        for writer in list(self._writers):
             writer.abandon()
         for stop in self.on_lost:
             stop(released)
