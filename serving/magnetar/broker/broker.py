@@ -269,7 +269,7 @@ class Broker:
             on_lost=self._session_lost,
         )
         self.clock = self._clock_task(store, keyspace, bookies, registry, now_us)
-        self._follow_rules(store, keyspace, now_us, registry, identity_provider)
+        self._follow_rules(store, keyspace, bookies, now_us, registry, identity_provider)
         self.authorizer: Authorizer = authorizer or self.access.authorizer
         self.tier = TierService(
             settings=settings,
@@ -351,13 +351,16 @@ class Broker:
         self,
         store: MetadataStore,
         keyspace: Keyspace,
+        bookies: Bookies,
         now_us: Callable[[], int],
         registry: CollectorRegistry,
         identity_provider: Authenticate | None,
     ) -> None:
         """Creates the components that track cluster-wide settings: feature level, bookie drains, access and schemas."""
         self.features = EnabledFeatures(store, keyspace, lambda: self._native.level_raised())
-        self._leaving = LeavingBookies(store, keyspace, lambda: self.tasks.spawn(self._leave_soon, "leave bookies"))
+        self._leaving = LeavingBookies(
+            store, keyspace, bookies, lambda: self.tasks.spawn(self._leave_soon, "leave bookies")
+        )
         self.metadata_space: MetadataSpaceTask = MetadataSpaceTask(
             store,
             keyspace,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.model.codec import decode_loss
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import Change, KeyValue, MetadataStore
@@ -18,7 +19,10 @@ from magnetar.runtime.supervisor import Supervisor
 class LeavingBookies:
     """`on_drain` is called when a drain has started."""
 
-    def __init__(self, store: MetadataStore, keyspace: Keyspace, on_drain: Callable[[], object]) -> None:
+    def __init__(
+        self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, on_drain: Callable[[], object]
+    ) -> None:
+        self._bookies = bookies
         self._on_drain = on_drain
         self._keyspace = keyspace
         self._drained: set[str] = set()
@@ -38,7 +42,13 @@ class LeavingBookies:
             await follower.close()
 
     def bookies(self) -> frozenset[str]:
-        return frozenset(self._drained | self._given_up)
+        """Returns the bookies whose open ledgers must end.
+
+        A lost bookie that has returned is not among them, although its record stays until the auditor's next pass. It
+        already gets new ledgers, which would otherwise end in every round of trimming.
+        """
+        registered = {bookie.bookie_id for bookie in self._bookies.registered()}
+        return frozenset(self._drained | (self._given_up - registered))
 
     def _drains_listed(self, items: Sequence[KeyValue]) -> None:
         self._drained = {self._keyspace.parse_bookie_drain(item.key) for item in items}
