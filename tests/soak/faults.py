@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
+from itertools import chain, cycle, islice, repeat
 from random import Random
 
 from cluster.harness import LEASE_S, METADATA
@@ -68,14 +69,18 @@ REPEATED: list[Fault] = [
 ]  # fmt: skip
 
 
-def schedule(rng: Random) -> Iterator[Fault]:
-    yield from FIRST
-    while True:
-        yield from rng.sample(REPEATED, len(REPEATED))
+def schedule(rng: Random, count: int) -> Iterator[Fault]:
+    """Returns the faults of a run that has time for `count` of them. Its last two thirds have the same faults.
+
+    `levelling.py` compares these thirds. The faults decide how many shards a broker owns, and so how much memory it
+    needs. With different faults, a change of that number could pass for a leak, or hide one.
+    """
+    shuffled = chain.from_iterable(rng.sample(faults, len(faults)) for faults in repeat(REPEATED))
+    return chain(FIRST, cycle(islice(shuffled, max(count // 3, len(REPEATED)))))
 
 
-def start(trial: Trial, every_s: float) -> None:
-    faults, cluster = schedule(Random(trial.seed)), trial.cluster
+def start(trial: Trial, every_s: float, minutes: float) -> None:
+    faults, cluster = schedule(Random(trial.seed), round(60 * minutes / every_s)), trial.cluster
 
     async def inject() -> None:
         await trial.pause(every_s / 4)

@@ -80,7 +80,7 @@ async def run(trial: Trial, options: argparse.Namespace) -> None:
         await many_topics.start(trial, topics, ages.retention_s)
     await sample()
     trial.sender("sampling", sample, SAMPLE_S * (1 + topics // TOPICS_PER_PAUSE))
-    faults.start(trial, options.fault_every_s)
+    faults.start(trial, options.fault_every_s, minutes)
     await watch(trial, minutes, samples)
     judge_resources(trial, samples, is_long=is_long)
     trial.say(f"retention deleted {ages.deleted:,} ledgers; the oldest was closed for {ages.oldest_s:.0f} s")
