@@ -37,6 +37,7 @@ def test_only_the_planted_leaks_grow_in_shards_that_stay_open() -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("options", [(), ("--keep-shards",)], ids=["moving shards", "open shards"])
 def test_nothing_grows_in_a_year(options: tuple[str, ...]) -> None:
     assert growing_in("--cycles=53", *options) == set()
