@@ -119,7 +119,7 @@ def test_names_match_in_another_case_and_structs_gain_fields(table):
 def test_a_null_list_of_structs_stays_null_when_another_row_is_replaced(table):
     write(table.sink, id=[1, 2, 3], lines=[None, [], [{"a": 1}]])
     write(table.sink, id=[3], lines=[[{"a": 2}]])
-    assert [row["lines"] for row in table.read() if row["id"] < 3] == [None, []]
+    assert {row["id"]: row["lines"] for row in table.read() if row["id"] < 3} == {1: None, 2: []}
 
 
 def test_a_write_without_rows_advances_the_number(table):

@@ -184,6 +184,10 @@ def test_delta_computes_the_generated_column_of_a_replaced_row(tmp_path):
     write(sink := Delta(str(tmp_path), "id"), *({"id": id, "n": 1} for id in (1, 2, 3)))
     write(sink, {"id": 1, "n": 2}, 2, {"id": 2, "n": 3}, 3)
     assert in_delta(tmp_path) == [(1, None, 2, 20), (2, None, 3, 30)]
+    write(sink, {"id": 1, "n": 4, "added": "a"}, 2, {"id": 2, "n": 5}, {"id": 3, "n": 6})
+    assert in_delta(tmp_path) == [(1, None, 4, 40, "a"), (2, None, 5, 50, None), (3, None, 6, 60, None)]
+    write(sink, 1, 2)
+    assert in_delta(tmp_path) == [(3, None, 6, 60, None)]
 
 
 def test_a_feature_of_delta_that_the_library_lacks_is_no_outage(tmp_path):

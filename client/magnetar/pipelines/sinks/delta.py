@@ -401,8 +401,9 @@ def _merge(table: DeltaTable, changes: Changes, commit: CommitProperties, *, evo
     source = _with_deletions(changes.rows, gone)
     # Schema evolution would drop NOT NULL from the table too. New columns can wait until there are rows.
     only_deletes = not stored and source.schema != changes.rows.schema
-    # The library adds the generated columns to the source, but an update assigns them only if they are listed.
-    values = {_quoted(name): f"new.{_quoted(name)}" for name in (*changes.rows.column_names, *_generated(table))}
+    generated = _generated(table)
+    assigned = [*changes.rows.column_names, *(generated if _generates_in_source() else ())]
+    values = {_quoted(name): f"new.{_quoted(name)}" for name in assigned}
     merge = table.merge(
         source.append_column(_ACTION, pa.array(actions, pa.int8())),
         " AND ".join(f"old.{name} = new.{name}" for name in map(_quoted, changes.key)),
@@ -414,11 +415,21 @@ def _merge(table: DeltaTable, changes: Changes, commit: CommitProperties, *, evo
     if len(gone):
         merge = merge.when_matched_delete(f"new.{_ACTION} = {_DELETE}")
     if recreated:
-        nulls = {_quoted(field.name): "NULL" for field in table.schema().fields}
+        nulls = {_quoted(field.name): "NULL" for field in table.schema().fields if field.name not in generated}
         merge = merge.when_matched_update(nulls | values, f"new.{_ACTION} = {_RECREATE}")
     if not only_deletes:
         merge = merge.when_matched_update(values).when_not_matched_insert(values, f"new.{_ACTION} <> {_DELETE}")
     merge.execute()
+
+
+def _generates_in_source() -> bool:
+    """Returns whether a merge must assign the generated columns, which the library has added to its source.
+
+    From version 1.8, deltalake adds nothing to the source, and computes the generated columns that are not assigned.
+    """
+    import deltalake
+
+    return tuple(map(int, deltalake.__version__.split(".")[:2])) < (1, 8)
 
 
 def _with_deletions(rows: pa.Table, keys: pa.Table) -> pa.Table:
