@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from typing import Any
 
@@ -346,6 +347,30 @@ async def test_an_auditor_of_an_earlier_term_changes_nothing(world: RepairWorld)
     await world.drain("a")
     await world.until(lambda: paused.refused, "it sent what it had decided")
     assert paused.applied == 0
+
+
+async def test_a_term_that_ends_just_before_a_pass_leaves_no_watch_behind(world: RepairWorld) -> None:
+    """After a process was suspended, the auditor's lease and its wait for the next pass end at the same moment."""
+
+    def watches() -> set[asyncio.Task]:
+        return {task for task in asyncio.all_tasks() if task.get_name().startswith("follow ")}
+
+    await world.start("abc", replicate=False)
+    others, waiting = watches(), asyncio.Event()
+    auditor = world.start_auditor()
+
+    async def suspended(_due_us: int | None) -> None:
+        waiting.set()
+        await auditor._election._lease.wait_lost()
+
+    auditor._wait_for_changes = suspended
+    await waiting.wait()
+    first_term = watches() - others
+    assert first_term
+    waiting.clear()
+    await auditor._election._lease.revoke()
+    await waiting.wait()
+    assert [task.get_name() for task in first_term if not task.done()] == []
 
 
 async def test_no_task_is_created_for_a_bookie_that_has_just_registered(world: RepairWorld) -> None:

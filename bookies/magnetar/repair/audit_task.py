@@ -218,6 +218,9 @@ class AuditTask:
             self.supervisor.report_bug(error, "audit", self, candidate=self._candidate)
             await asyncio.sleep(RETRY_S)
         finally:
+            # The end of the term can cancel this task while it waits, so cancel all followers before waiting for one.
+            for follower in followers:
+                follower.cancel()
             for follower in followers:
                 await follower.close()
 
