@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -38,7 +39,7 @@ from magnetar.metadata.model.records import (
     TieringPolicy,
     TopicRecord,
 )
-from magnetar.metadata.store import Delete, MetadataStore, Operation, Put, absent
+from magnetar.metadata.store import Delete, MetadataStore, MetadataUnavailable, Operation, Put, absent
 from magnetar.repair.balancing.balancer_task import STALLED_S, Balancer
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.rebalance.requests import RebalanceRequests
@@ -303,3 +304,27 @@ async def test_a_round_leaves_a_quarter_free_only_on_separate_disks(world: World
     for name in "ab":
         await world.register(name, 0.78, disk_id)
     assert (await world.after()).startswith(state)
+
+
+@pytest.mark.parametrize("is_lost", [False, True], ids=["progress is stored first", "the request is lost"])
+async def test_a_failed_cancellation_is_repeated_even_after_the_delay(world: World, monkeypatch, is_lost: bool) -> None:
+    assert await world.after() == MOVING
+    await world.register("c")
+
+    async def disturbed(*arguments):
+        monkeypatch.undo()
+        if is_lost:
+            raise MetadataUnavailable("no response")
+        stored = await world.store.get(KEYS.operation("rebalance-1"))
+        await world.write(Put(stored.key, stored.value))
+        return await world.store.txn(*arguments)
+
+    monkeypatch.setattr(world.store, "txn", disturbed)
+    with suppress(MetadataUnavailable):
+        await world.balancer.step(world.now_s)
+    assert [one.state.name for one in await world.requests.operations()] == ["RUNNING"]
+    world.now_s += DELAY_S
+    assert await world.after() == "WAITING: the plan of rebalance-1 is out of date"
+    assert await world.finish() == []
+    assert (await world.after()).startswith("MOVING")
+    assert {move.target for move in await world.finish()} == {"b", "c"}

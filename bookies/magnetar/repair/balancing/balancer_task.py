@@ -100,6 +100,8 @@ class Balancer:
         _checked: The circumstances of the last check. Another check is due when they change.
         _history: What is known about how fast shards are trimmed, or None before the first check.
         _filling: The bookies that were filling up when the running round was planned.
+        _abandoned: The last round that was to be cancelled. The attempt can fail, and its reason can pass before the
+            next one.
     """
 
     def __init__(
@@ -128,6 +130,7 @@ class Balancer:
         self._history: History | None = None
         self._continues = False
         self._filling: set[str] = set()
+        self._abandoned = ""
         self._stalled: deque[int] = deque(maxlen=STALLED_LEDGERS_MAX)
 
     async def is_due(self, now_s: float) -> bool:
@@ -231,6 +234,7 @@ class Balancer:
         """Cancels the round unless an operator has paused it, and records that no operator has cancelled it."""
         if running is None or running.operation.state is not OperationState.RUNNING:
             return
+        self._abandoned = running.operation.operation_id
         txn = change_operation(self._keyspace, running, replace(running.operation, state=OperationState.CANCELLED))
         status = replace(self._status, settled=number(running))
         if (await self._store.txn([*txn.compares, self._leader], [*txn.operations, self._put(status)])).succeeded:
@@ -249,6 +253,9 @@ class Balancer:
             await self._cancel(running)
         elif not self._filling.issuperset(filling(seen.cluster.bookies)):
             self._become(BalancingState.WAITING, "a disk is filling up, which needs a new plan")
+            await self._cancel(running)
+        elif operation.state is OperationState.RUNNING and name == self._abandoned:
+            self._become(BalancingState.WAITING, f"the plan of {name} is out of date")
             await self._cancel(running)
         elif operation.state is OperationState.RUNNING:
             self._become(BalancingState.MOVING, operation.trigger)
