@@ -26,7 +26,10 @@ GATHER_S_MAX = 0.04
 """The longest time that a request waits for others."""
 
 BUSY_S = 0.25
-"""After a batch of several requests, all requests are batched for this long, because their callers will make more."""
+"""After a batch of several requests, all requests are batched for this long, because their callers will make more.
+
+The period ends early once a request has waited while no other one was in progress.
+"""
 
 RequestT = TypeVar("RequestT")
 RequestT_contra = TypeVar("RequestT_contra", contravariant=True)
@@ -125,6 +128,8 @@ class Batcher(Generic[RequestT, ResultT]):
         self._gathered, self._admission, self._timer = [], self._new_admission(), None
         if len(batch) == 1:
             batch[0][1].set_result(None)
+            if self._callers == 1:
+                self._busy_until_s = -math.inf
         elif batch:
             self._last_size, self._busy_until_s = len(batch), asyncio.get_running_loop().time() + BUSY_S
             self._sending.spawn(self._send(batch), "send a batch")

@@ -84,6 +84,24 @@ async def test_cancelled_callers_do_not_affect_the_others_of_their_batch():
     assert [call.result() for call in calls[UNBATCHED_MAX:]] == ["k4", "k5", "k6"]
 
 
+async def test_sequential_requests_after_a_batch_wait_for_others_only_once(monkeypatch):
+    async def send_all(txns):
+        return ["batched"] * len(txns)
+
+    monkeypatch.setattr("magnetar.runtime.batcher.BUSY_S", 60.0)
+    alone, sent_at_once = [], []
+    batcher = batcher_with(send_all, alone)
+    await asyncio.gather(*map(batcher.ask, puts(8)))
+    assert await asyncio.gather(*map(batcher.ask, puts(2))) == ["batched"] * 2
+    for txn in puts(3):
+        alone.clear()
+        call = asyncio.create_task(batcher.ask(txn))
+        await asyncio.sleep(0)
+        sent_at_once.append(bool(alone))
+        assert await call == "alone"
+    assert sent_at_once == [False, True, True]
+
+
 # --- with etcd and with `magnetar metadata` ---
 
 
