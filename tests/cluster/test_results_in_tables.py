@@ -32,7 +32,7 @@ TIMEOUT_S = 60.0
 
 PROGRAM = """
 from magnetar.pipelines import *
-from magnetar.pipelines import runner
+from magnetar.pipelines._runtime import runner
 
 runner.STANDBY_S = 0.2
 pipeline = Pipeline("flights-to-{kind}")

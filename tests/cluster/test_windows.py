@@ -26,7 +26,8 @@ END_S = 1200.0
 """For what is left when the last process was killed."""
 
 PROGRAM = f'''
-from magnetar.pipelines import Pipeline, runner, sources
+from magnetar.pipelines import Pipeline
+from magnetar.pipelines._runtime import runner, sources
 
 runner.STANDBY_S = 0.2
 sources.GROUP_ROWS_MAX = 100

@@ -45,7 +45,8 @@ NOON_US = int(NOON.timestamp()) * 1_000_000
 PROGRAM = """
 from datetime import datetime
 
-from magnetar.pipelines import Delta, Iceberg, Pipeline, runner
+from magnetar.pipelines import Delta, Iceberg, Pipeline
+from magnetar.pipelines._runtime import runner
 
 runner.STANDBY_S = 0.2
 pipeline = Pipeline("lakes")
