@@ -154,6 +154,12 @@ PULSAR_EXTRAS = "pulsar-extras"
 Native producers can use Pulsar's key hashes.
 """
 
+REPLICATION_FACTORS = "replication-factors"
+"""The record of a topic stores the replication factor that a Kafka client has requested."""
+
+KAFKA_ACLS = "kafka-acls"
+"""Kafka's ACLs are stored as they were given, including those for groups and transactional ids."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -200,6 +206,8 @@ FEATURE_LEVELS = {
     METADATA_SIZES: 10,
     ESCAPED_NAMES: 10,
     PULSAR_EXTRAS: 10,
+    REPLICATION_FACTORS: 11,
+    KAFKA_ACLS: 11,
 }
 """The minimum feature level of each feature."""
 
