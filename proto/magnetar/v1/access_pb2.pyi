@@ -51,6 +51,22 @@ class Grant(_message.Message):
     granted_us: int
     def __init__(self, principal: _Optional[str] = ..., topics: _Optional[str] = ..., actions: _Optional[_Iterable[_Union[Action, str]]] = ..., subscriptions: _Optional[str] = ..., granted_by: _Optional[str] = ..., granted_us: _Optional[int] = ...) -> None: ...
 
+class KafkaAcl(_message.Message):
+    __slots__ = ("principal", "namespace", "resource_type", "operation", "name", "is_prefix")
+    PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    RESOURCE_TYPE_FIELD_NUMBER: _ClassVar[int]
+    OPERATION_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    IS_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    principal: str
+    namespace: str
+    resource_type: int
+    operation: int
+    name: str
+    is_prefix: bool
+    def __init__(self, principal: _Optional[str] = ..., namespace: _Optional[str] = ..., resource_type: _Optional[int] = ..., operation: _Optional[int] = ..., name: _Optional[str] = ..., is_prefix: bool = ...) -> None: ...
+
 class Token(_message.Message):
     __slots__ = ("token_id", "name", "expires_us", "digest", "created_by", "created_us", "scram_sha_256", "scram_sha_512")
     TOKEN_ID_FIELD_NUMBER: _ClassVar[int]

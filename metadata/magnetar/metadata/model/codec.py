@@ -591,6 +591,7 @@ def encode_topic(record: TopicRecord) -> bytes:
         created_by=record.created_by,
         used_by_pulsar=record.used_by_pulsar,
         is_partitioned=record.is_partitioned,
+        replication_factor=record.replication_factor,
         has_pulsar_keys=record.has_pulsar_keys,
         restoring=record.restoring,
         lost_tails=[
@@ -624,6 +625,7 @@ def decode_topic(data: bytes) -> TopicRecord:
         created_by=message.created_by,
         used_by_pulsar=message.used_by_pulsar,
         is_partitioned=message.is_partitioned,
+        replication_factor=message.replication_factor,
         has_pulsar_keys=message.has_pulsar_keys,
         restoring=message.restoring,
         lost_tails=tuple(LostTail(one.shard_id, one.epoch, one.offset, one.leader_epoch) for one in message.lost_tails),

@@ -26,6 +26,7 @@ producers/<t>/<n>/<topic>/<p>       ProducerRecord              the broker that 
 access/mode                         AccessSettings              any broker, for an operator         never
 access/tokens/<id>                  Token                       any broker, for an operator         revoked/long expired
 access/grants/<p>/<t>/<n>/<t>/<s>   Grant to a principal        any broker, CAS                     revoked
+access/acls/<principal>/<hash>      KafkaAcl                    any broker, CAS                     revoked
 policies/<t>/<n>                    Policy                      any broker, for an operator, CAS    when it is empty
 policies/cluster                    Policy                      any broker, for an operator, CAS    when it is empty
 declared/<t>/<n or *>               settings, JSON text         any broker, for Pulsar's admin API  by that API
@@ -123,6 +124,7 @@ class KeyKind(Enum):
     ACCESS_MODE = ("access", "mode")
     TOKEN = ("access", "tokens", NAME)
     GRANT = ("access", "grants", NAME, NAME, NAME, NAME, NAME)
+    ACL = ("access", "acls", NAME, NAME)
     DRAINED = ("drained", NUMBER, NUMBER)
     SHARD = ("shards", NUMBER, "record")
     SHARD_LEDGER = ("shards", NUMBER, "ledgers", NUMBER)
@@ -443,7 +445,7 @@ class Keyspace:
     # Access.
 
     def access_prefix(self) -> str:
-        """Returns the prefix of the grants, the tokens and the access mode."""
+        """Returns the prefix of the grants, the ACLs, the tokens and the access mode."""
         return f"{self.root}access/"
 
     def access_mode(self) -> str:
@@ -461,6 +463,13 @@ class Keyspace:
 
     def grants_prefix(self, principal: str = "") -> str:
         return self._prefix(KeyKind.GRANT, *_given(principal))
+
+    def acl(self, principal: str, digest: str) -> str:
+        """Returns the key of one of Kafka's ACLs. `principal` is percent-encoded."""
+        return self._key(KeyKind.ACL, principal, digest)
+
+    def acls_prefix(self, principal: str = "") -> str:
+        return self._prefix(KeyKind.ACL, *_given(principal))
 
     def drained(self, shard_id: int, subscription_id: int) -> str:
         return self._key(KeyKind.DRAINED, shard_id, subscription_id)
