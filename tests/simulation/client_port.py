@@ -36,9 +36,6 @@ class SimulatedPort:
     def serve(self) -> None:
         self._ports[self.process.name] = self
 
-    def notices(self) -> list[str]:
-        return []
-
     async def stop(self) -> None:
         self._ports.pop(self.process.name, None)
 

@@ -21,6 +21,7 @@ from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.deleted.origins import Origins
 from magnetar.client import Client
 from magnetar.kafka import server as kafka_server
+from magnetar.kafka.network import listeners as kafka_listeners
 from magnetar.pulsar import server as pulsar_server
 from testing.memory_store import MemoryStore
 
@@ -57,7 +58,7 @@ class AgingCluster:
             partial(kafka_server.KafkaServer, keyspace=world.keyspace),
             lambda _: pulsar_server.PulsarServer(),
         ]
-        kafka_server.ClientPort = partial(SimulatedPort, self.kafka_ports)
+        kafka_listeners.ClientPort = partial(SimulatedPort, self.kafka_ports)
         pulsar_server.ClientPort = partial(SimulatedPort, self.pulsar_ports)
 
     async def _with_workers(self, name: str, process: Process, bookie: Bookie) -> Workers:

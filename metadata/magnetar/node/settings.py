@@ -26,6 +26,7 @@ from pydantic import (
 )
 
 from magnetar.metadata.backends.leases import TTL_S_MIN
+from magnetar.node.named_listeners import KafkaListener, named_addresses, named_folders
 from magnetar.rpc.address import PORT_MAX, split_address
 
 KIB = 1 << 10
@@ -77,6 +78,22 @@ def _address_or_default(value: str) -> str:
 def _reachable_or_default(value: str) -> str:
     if value and is_every_interface(split_address(value)[0]):
         raise ValueError("must name this host, not every interface, because others connect to it")
+    return value
+
+
+def _listeners(value: str) -> str:
+    named_addresses(value)
+    return value
+
+
+def _advertised_listeners(value: str) -> str:
+    for address in named_addresses(value).values():
+        _reachable_or_default(address)
+    return value
+
+
+def _tls_listeners(value: str) -> str:
+    named_folders(value)
     return value
 
 
@@ -330,6 +347,15 @@ class BrokerSettings(Joining):
         str, AfterValidator(_address_or_default), Field(description="The address for Kafka clients. Disabled if empty.")
     ] = ""
     kafka_advertised_address: AdvertisedAddress = ""
+    kafka_listeners: Annotated[str, AfterValidator(_listeners)] = Field(
+        default="", description="More addresses for Kafka clients, as NAME://host:port, separated by commas."
+    )
+    kafka_advertised_listeners: Annotated[str, AfterValidator(_advertised_listeners)] = Field(
+        default="", description="The addresses that clients of kafka_listeners connect to, in the same form."
+    )
+    kafka_tls_listeners: Annotated[str, AfterValidator(_tls_listeners)] = Field(
+        default="", description="The listeners that require TLS, as NAME, or NAME=FOLDER for their own certificate."
+    )
     kafka_namespace: Annotated[str, AfterValidator(_namespace)] = "public/default"
     kafka_auto_create: bool = Field(
         default=True, description=("Whether to create missing topics that Kafka clients request.")
@@ -349,7 +375,7 @@ class BrokerSettings(Joining):
     kafka_transaction_timeout_max_s: float = Field(
         default=3600.0, ge=1, le=604_800, description="The highest transaction timeout that a Kafka producer may set."
     )
-    kafka_require_tls: bool = Field(default=False, description="Whether the Kafka port rejects plaintext connections.")
+    kafka_require_tls: bool = Field(default=False, description="Whether all Kafka ports reject plaintext connections.")
     kafka_connections_per_host: int = Field(
         default=0, ge=0, description=("The maximum number of Kafka connections from one host, or 0 for no limit.")
     )
@@ -487,6 +513,36 @@ class BrokerSettings(Joining):
                 f"(jwt_keys=`{self.jwt_keys}`)"
             )
         return self
+
+    @model_validator(mode="after")
+    def _kafka_listeners_are_complete(self) -> Self:
+        listeners, folders = named_addresses(self.kafka_listeners), named_folders(self.kafka_tls_listeners)
+        if listeners and not self.kafka_listen:
+            raise ValueError("kafka_listeners adds to the first Kafka port: set kafka_listen or --kafka-port too")
+        for name in (*named_addresses(self.kafka_advertised_listeners), *folders):
+            if name not in listeners:
+                raise ValueError(f"the Kafka listener {name} has no port: add {name}://HOST:PORT to kafka_listeners")
+        for name in listeners:
+            if name in folders and not (folders[name] or self.tls_dir):
+                raise ValueError(
+                    f"the Kafka listener {name} needs a certificate: set tls_dir, or kafka_tls_listeners={name}=FOLDER"
+                )
+            if name in ("ssl", "sasl_ssl") and name not in folders and not self.kafka_require_tls:
+                raise ValueError(f"a listener's name does not make it require TLS: add {name} to kafka_tls_listeners")
+        return self
+
+    @property
+    def all_kafka_listeners(self) -> list[KafkaListener]:
+        """The ports for Kafka clients, beginning with `kafka_listen`. Use it only in a broker that serves them."""
+        advertised = {"": self.kafka_advertised_address, **named_addresses(self.kafka_advertised_listeners)}
+        folders, found = named_folders(self.kafka_tls_listeners), []
+        for name, listen in {"": self.kafka_listen, **named_addresses(self.kafka_listeners)}.items():
+            host, port = split_address(self.advertised_address or listen)[0], 0
+            if advertised.get(name):
+                host, port = split_address(advertised[name])
+            requires_tls = self.kafka_require_tls or name in folders
+            found.append(KafkaListener(name, listen, host, port, requires_tls, folders.get(name, "")))
+        return found
 
     @property
     def kafka_host(self) -> str:

@@ -1,4 +1,4 @@
-"""The Kafka server, which assembles the request handlers and owns the listener.
+"""The Kafka server, which assembles the request handlers and owns the listeners.
 
 The server accepts connections while the broker is serving. Its address is part of the broker's registration, because
 every broker advertises the addresses of all brokers to clients.
@@ -18,7 +18,6 @@ from prometheus_client import CollectorRegistry
 from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.groups import Backlog, GroupHooks
 from magnetar.broker_api.network.isolation import CHECK_S, Isolation
-from magnetar.broker_api.network.listener import ClientPort
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.failover import GroupFailover
@@ -46,13 +45,14 @@ from magnetar.kafka.handlers.topics import TopicRequests
 from magnetar.kafka.handlers.transaction_admin import TransactionList
 from magnetar.kafka.handlers.transactions import TransactionHandler
 from magnetar.kafka.network.connection import ConnectionProtocol
+from magnetar.kafka.network.listeners import Listeners
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.node_ids import node_number
 from magnetar.kafka.network.request_memory import RequestMemory
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.partitions.topic_ids import TopicIds
-from magnetar.kafka.protocol.apis import ApiKey, Handlers
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, Listener
 from magnetar.kafka.transactions.coordinator import TransactionCoordinator, join
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker
@@ -99,12 +99,12 @@ class KafkaServer(GroupHooks):
         self._metrics = KafkaMetrics(registry or CollectorRegistry(), lambda: len(self._connections))
         self._handlers: Handlers = {}
         self.groups = self
-        self._port: ClientPort | None = None
+        self.listeners: Listeners | None = None
         self.address = ""
         """The address advertised to clients. It is set by `listen`."""
 
     async def listen(self, broker: BrokerApi, registration: BrokerRegistration) -> BrokerRegistration:
-        """Binds the port, and adds the advertised address and the node id to the registration.
+        """Binds the ports, and adds the advertised addresses and the node id to the registration.
 
         Connections are refused until `serve` is called. Raises ListenError or MetadataError.
         """
@@ -123,27 +123,22 @@ class KafkaServer(GroupHooks):
         isolation = Isolation(broker)
         broker.tasks.every(CHECK_S, isolation.ask_peers, "check whether other brokers have a session")
 
-        def new_connection(kind: PortKind) -> ConnectionProtocol:
+        def new_connection(listener: str, kind: PortKind) -> ConnectionProtocol:
             authorizer = replace(broker.authorizer, check_current=isolation.check_current)
-            return ConnectionProtocol(self._handlers, self._connections, self._memory, self._metrics, authorizer, kind)
+            via = Listener(listener, listeners.addresses[listener])
+            return ConnectionProtocol(
+                self._handlers, self._connections, self._memory, self._metrics, authorizer, kind, via
+            )
 
-        self._port = ClientPort(
-            settings.kafka_listen,
-            broker.tasks.group(),
-            new_connection,
-            self._context,
-            settings.kafka_connections_per_host,
-            settings.kafka_require_tls,
-            protocol="Kafka",
-            ports=1 + bool(settings.pulsar_listen),
-        )
-        self.address = settings.kafka_advertised_address or f"{settings.kafka_host}:{self.port}"
-        return replace(registration, kafka_address=self.address, kafka_node=node)
+        listeners = self.listeners = Listeners(settings, broker.tasks, self._context)
+        listeners.bind(new_connection)
+        (_, self.address), *others = sorted(listeners.addresses.items())
+        return replace(registration, kafka_address=self.address, kafka_node=node, kafka_listeners=tuple(others))
 
     @property
     def port(self) -> int:
-        """The port that the server listens on, or 0 before `listen` is called."""
-        return 0 if self._port is None else self._port.number
+        """The port of `kafka_listen`, or 0 before `listen` is called."""
+        return 0 if self.listeners is None else self.listeners.ports[""].number
 
     def _parts(self, broker: BrokerApi, node: int, topic_ids: TopicIds) -> Handlers:
         """Collects the handlers of all components. The server advertises exactly these APIs to clients."""
@@ -187,19 +182,19 @@ class KafkaServer(GroupHooks):
         return handlers
 
     async def serve(self) -> None:
-        assert self._port is not None
-        self._port.serve()
+        assert self.listeners is not None
+        self.listeners.serve()
         self._group_lag.start()
         self._failover.start()
         log.info("serving Kafka clients", port=self.port)
 
     def notices(self) -> list[str]:
-        return [] if self._port is None else self._port.notices()
+        return [] if self.listeners is None else self.listeners.notices()
 
     async def stop(self) -> None:
-        if self._port is None:
+        if self.listeners is None:
             return
-        await self._port.stop()
+        await self.listeners.stop()
         await asyncio.gather(*(connection.stop() for connection in list(self._connections)))
         self._failover.stop()
         self._coordinator.stop()

@@ -71,6 +71,7 @@ class LiveBroker:
     unfit: str = ""
     end_reason: str = ""
     pulsar_address: str = ""
+    kafka_listeners: tuple[tuple[str, str], ...] = ()
 
     @property
     def is_stopping(self) -> bool:
@@ -280,6 +281,7 @@ class ClusterView:
             registration.unfit,
             registration.end_reason,
             registration.pulsar_address,
+            registration.kafka_listeners,
         )
 
     def _sessions_changed(self, brokers: Iterable[LiveBroker]) -> None:

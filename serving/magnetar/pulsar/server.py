@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.network.isolation import CHECK_S, Isolation
-from magnetar.broker_api.network.listener import ClientPort
+from magnetar.broker_api.network.listener import ClientPort, connection_limits
 from magnetar.metadata.model.records import BrokerRegistration
 from magnetar.pulsar.consumers.session import Consumers
 from magnetar.pulsar.network.connection import Connection, Shared
@@ -72,15 +72,15 @@ class PulsarServer:
             self._metrics,
             self._connections,
         )
+        self._limits = connection_limits("Pulsar", settings.pulsar_connections_per_host, settings)
         self._port = ClientPort(
             settings.pulsar_listen,
             broker.tasks.group(),
             partial(Connection, shared),
             self._context,
-            settings.pulsar_connections_per_host,
+            self._limits,
             settings.pulsar_require_tls,
-            protocol="Pulsar",
-            ports=1 + bool(settings.kafka_listen),
+            setting="pulsar_listen",
         )
         self.port = self._port.number
         self.address = settings.pulsar_advertised_address or f"{settings.pulsar_host}:{self.port}"
@@ -111,7 +111,8 @@ class PulsarServer:
         log.info("serving Pulsar clients", port=self.port)
 
     def notices(self) -> list[str]:
-        return [] if self._port is None else [*self._port.notices(), *self._key_notices()]
+        now_s = asyncio.get_running_loop().time()
+        return [] if self._port is None else [*self._limits.notices(now_s), *self._key_notices()]
 
     async def stop(self) -> None:
         if self._port is not None:

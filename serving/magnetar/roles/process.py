@@ -155,6 +155,14 @@ def _check_reachable(settings: Listening) -> None:
             "Kafka clients need an address that they can connect to: set it with --set "
             f"kafka_advertised_address=HOST:PORT (kafka_listen=`{settings.kafka_listen}`)"
         )
+    for listener in (
+        settings.all_kafka_listeners if isinstance(settings, BrokerSettings) and settings.kafka_listen else ()
+    ):
+        if is_every_interface(listener.host):
+            raise RoleError(
+                "Kafka clients need an address that they can connect to: set it with --set "
+                f"kafka_advertised_listeners={listener.name}://HOST:PORT (listen=`{listener.listen}`)"
+            )
     if isinstance(settings, BrokerSettings) and settings.pulsar_listen and is_every_interface(settings.pulsar_host):
         raise RoleError(
             "Pulsar clients need an address that they can connect to: set it with --set "
@@ -165,6 +173,8 @@ def _check_reachable(settings: Listening) -> None:
 def exposed(settings: Listening, is_enforced: bool) -> list[str]:
     """Returns the addresses at which other hosts can use the role without a token or certificate."""
     ports = [getattr(settings, key, "") for key in ("listen", "tls_listen", "kafka_listen", "pulsar_listen")]
+    if isinstance(settings, BrokerSettings) and settings.kafka_listen:
+        ports += [listener.listen for listener in settings.all_kafka_listeners if listener.name]
     if is_enforced or not any(ports):
         return []
     listening = (*ports, settings.http_address)

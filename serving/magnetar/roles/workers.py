@@ -27,6 +27,7 @@ import structlog
 
 from magnetar.node.logs import configure_logging
 from magnetar.node.memory_limit import WORKERS
+from magnetar.node.named_listeners import named_addresses
 from magnetar.node.settings import BrokerSettings
 from magnetar.roles.child import MAGNETAR, child_environment
 from magnetar.roles.process import RoleError
@@ -58,6 +59,10 @@ def worker_assignments(settings: BrokerSettings, number: int) -> list[str]:
         address = getattr(settings, key)
         if address:
             assignments.append(f"{key}={_shifted(address, number, ports=1)}")
+    for key in ("kafka_listeners", "kafka_advertised_listeners"):
+        if addresses := named_addresses(getattr(settings, key)):
+            shifted = (f"{name}://{_shifted(address, number, ports=1)}" for name, address in addresses.items())
+            assignments.append(f"{key}={','.join(shifted)}")
     return assignments
 
 

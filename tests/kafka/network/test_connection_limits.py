@@ -25,4 +25,4 @@ async def test_health_names_a_host_that_has_reached_its_limit(cluster):
         assert await reader.read() == b""
         writer.close()
         assert "127.0.0.1 has reached its limit" in str((await native.admin.cluster.health()).notices)
-    await eventually(lambda: not broker.protocols[0]._port._limits._hosts)
+    await eventually(lambda: not broker.protocols[0].listeners._limits._hosts)

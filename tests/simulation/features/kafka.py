@@ -19,6 +19,7 @@ from magnetar.client import (
     Producer,
 )
 from magnetar.kafka import server
+from magnetar.kafka.network import listeners
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from testing.kafka_client import RawKafkaClient
@@ -53,7 +54,7 @@ class Connection(RawKafkaClient):
 def serve_kafka(sites: Iterable[Site]) -> dict[str, SimulatedPort]:
     """Makes the brokers serve Kafka clients. The result gets the port of each broker that starts."""
     ports: dict[str, SimulatedPort] = {}
-    server.ClientPort = partial(SimulatedPort, ports)
+    listeners.ClientPort = partial(SimulatedPort, ports)
     for site in sites:
         site.world.protocols.append(partial(server.KafkaServer, keyspace=site.world.keyspace))
     return ports

@@ -1053,6 +1053,8 @@ class BrokerRegistration:
     unfit: str = ""
     end_reason: str = ""
     pulsar_address: str = ""
+    kafka_listeners: tuple[tuple[str, str], ...] = ()
+    """The name and advertised address of each additional Kafka listener, sorted by name."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -414,10 +414,17 @@ def without_pulsar_port(brokers: Collection[BrokerRegistration]) -> list[str]:
 
 
 def without_kafka_port(brokers: Collection[BrokerRegistration]) -> list[str]:
-    """Returns one notice for each broker without a Kafka port, or nothing if no broker has such a port."""
+    """Returns one notice for each Kafka port or listener that a broker lacks although another broker has it."""
     if not any(broker.kafka_address for broker in brokers):
         return []
-    return [
+    names = {name for broker in brokers for name, _ in broker.kafka_listeners}
+    without_listener = [
+        f"broker {broker.broker_id}: clients of the Kafka listener {name} cannot reach the partitions that it serves: "
+        f"add {name} to kafka_listeners on this broker"
+        for broker in brokers
+        for name in sorted(names - dict(broker.kafka_listeners).keys())
+    ]
+    return without_listener + [
         f"broker {broker.broker_id}: Kafka clients cannot reach the partitions that it serves: set kafka_listen on "
         "this broker"
         for broker in brokers

@@ -16,7 +16,7 @@ class ConnectionLimits:
     """Counts the open connections. A `per_host_max` of 0 means that one host may use all of them."""
 
     def __init__(self, total_max: int, per_host_max: int, protocol: str) -> None:
-        self._protocol = protocol
+        self.protocol = protocol
         self._total_max = total_max
         self._per_host_max = per_host_max or total_max
         self._total = 0
@@ -27,9 +27,9 @@ class ConnectionLimits:
     def admit(self, host: str, now_s: float) -> str:
         """Counts a new connection and returns "", or returns the reason why the connection is rejected."""
         if self._total >= self._total_max:
-            self._rejection = f"the {self._protocol} port is full"
+            self._rejection = f"the {self.protocol} port is full"
         elif self._hosts[host] >= self._per_host_max:
-            self._rejection = f"the host {host} has reached its limit of {self._protocol} connections"
+            self._rejection = f"the host {host} has reached its limit of {self.protocol} connections"
         else:
             self._total += 1
             self._hosts[host] += 1
@@ -46,14 +46,14 @@ class ConnectionLimits:
     def notices(self, now_s: float) -> list[str]:
         """Returns a health notice if the port is full or has recently rejected a connection."""
         if self._total >= self._total_max:
-            cause = f"the {self._protocol} port is full and rejects new connections"
+            cause = f"the {self.protocol} port is full and rejects new connections"
         elif now_s - self._rejected_s < NOTICE_S:
             cause = f"connections were recently rejected because {self._rejection}"
         else:
             return []
         host, count = max(self._hosts.items(), key=lambda one: one[1], default=("", 0))
         return [
-            f"{cause}: check the clients for leaked connections, change {self._protocol.lower()}_connections_per_host, "
+            f"{cause}: check the clients for leaked connections, change {self.protocol.lower()}_connections_per_host, "
             f"or add brokers (connections=`{self._total}` max=`{self._total_max}` "
             f"busiest_host=`{host}` its_connections=`{count}`)"
         ]

@@ -20,6 +20,7 @@ import structlog
 from magnetar.broker_api.network.connection_limits import ConnectionLimits
 from magnetar.node.authorization import PortKind
 from magnetar.node.rpc import ListenError
+from magnetar.node.settings import BrokerSettings
 from magnetar.rpc.address import split_address
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.runtime.tasks import TaskSet
@@ -55,15 +56,22 @@ class ClientConnection(asyncio.Protocol):
         raise NotImplementedError
 
 
+def connection_limits(protocol: str, per_host_max: int, settings: BrokerSettings) -> ConnectionLimits:
+    """Returns the limits for all ports of a protocol. A `per_host_max` of 0 means no limit for a single host."""
+    files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    shares = max(1, bool(settings.kafka_listen) + bool(settings.pulsar_listen))
+    share = CONNECTIONS_MAX if files_max == resource.RLIM_INFINITY else files_max // 2 // shares
+    return ConnectionLimits(min(CONNECTIONS_MAX, share), per_host_max, protocol)
+
+
 class ClientPort:
     """Accepts connections from the clients of one protocol. `number` is the bound port number.
 
     Args:
         context: Returns the TLS context for each new connection. None disables TLS.
-        per_host_max: The maximum number of connections from one host, or 0 for no limit.
+        limits: The limits that all ports of the protocol share.
         requires_tls: Whether plaintext connections are closed.
-        protocol: The protocol's name, with which the names of its settings begin.
-        ports: The number of such ports in this process.
+        setting: The name of the setting from which `listen` comes.
     """
 
     def __init__(
@@ -72,21 +80,17 @@ class ClientPort:
         tasks: Supervisor,
         new_connection: Callable[[PortKind], ClientConnection],
         context: Callable[[], ssl.SSLContext] | None,
-        per_host_max: int = 0,
+        limits: ConnectionLimits,
         requires_tls: bool = False,
         *,
-        protocol: str,
-        ports: int = 1,
+        setting: str,
     ) -> None:
         """Binds the port. Connections are refused until `serve` is called. Raises ListenError."""
+        protocol = limits.protocol
         if requires_tls and context is None:
             raise ListenError(f"{protocol.lower()}_require_tls needs a certificate: set tls_dir")
         self._requires_tls = requires_tls
-        files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        total_max = (
-            CONNECTIONS_MAX if files_max == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files_max // 2 // ports)
-        )
-        self._limits = ConnectionLimits(total_max, per_host_max, protocol)
+        self._limits = limits
         self._protocol = protocol
         self._log = structlog.get_logger(f"magnetar.{protocol.lower()}")
         self._new_connection = new_connection
@@ -105,18 +109,20 @@ class ClientPort:
             self._socket.bind(address)
         except OSError as error:
             raise ListenError(
-                f"cannot listen for {protocol} clients: choose another port ({protocol.lower()}_listen=`{listen}` "
+                f"cannot listen for {protocol} clients: choose another port ({setting}=`{listen}` "
                 f"cause=`{(error.strerror or str(error)).lower()}`)"
             ) from None
         self.number: int = self._socket.getsockname()[1]
 
     def serve(self) -> None:
-        self._socket.listen(BACKLOG)
+        """Starts accepting connections. Raises ListenError."""
+        try:
+            self._socket.listen(BACKLOG)
+        except OSError:  # Two sockets can bind the same port, as long as neither listens.
+            raise ListenError(
+                f"cannot listen for {self._protocol} clients: give each listener its own port (port=`{self.number}`)"
+            ) from None
         self._accepting = self._tasks.keep_running(self._accept, f"accept {self._protocol} clients")
-
-    def notices(self) -> list[str]:
-        """Returns the health notices about the port's connection limits."""
-        return self._limits.notices(asyncio.get_running_loop().time())
 
     async def stop(self) -> None:
         tasks = [*self._clients, *([self._accepting] if self._accepting else [])]

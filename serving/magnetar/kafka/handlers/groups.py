@@ -92,7 +92,7 @@ class GroupHandler:
                 self._has_warned = True
                 log.warning("Kafka clients cannot consume in groups", reason=refused.message)
             return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE, "error_message": refused.message, **NO_NODE}
-        nodes = self._cluster.nodes(request.connection.local)
+        nodes = self._cluster.nodes(request.connection)
         leader = self._cluster.leader(shard_id, nodes)
         for node in nodes.values():
             if node.number == leader:

@@ -32,7 +32,7 @@ class LogDirs:
     async def _describe(self, request: KafkaRequest) -> Response:
         asked = request.body["topics"]
         wanted = None if asked is None else {topic["topic"]: frozenset(topic["partitions"]) for topic in asked}
-        nodes = self._cluster.nodes(request.connection.local)
+        nodes = self._cluster.nodes(request.connection)
         topics = []
         for record in [record async for record in self._cluster.visible(request)]:
             name = record.topic.rpartition("/")[2]

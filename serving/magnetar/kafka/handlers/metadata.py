@@ -19,7 +19,7 @@ from magnetar.catalog.partitions import Partitions, missing_shards, partition_sh
 from magnetar.kafka.handlers.inapplicable import UNADVERTISED
 from magnetar.kafka.partitions.epochs import AdvertisedEpochs
 from magnetar.kafka.partitions.topic_ids import NO_ID, TopicIds
-from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaRequest, Message, Response
+from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.operations import NOT_REQUESTED, cluster_operations, topic_operations
 from magnetar.kafka.protocol.slices import in_slices
@@ -99,7 +99,7 @@ class MetadataHandler:
         return {"api_keys": offered} | _FEATURES
 
     async def _describe_cluster(self, request: KafkaRequest) -> Response:
-        nodes = self.nodes(request.connection.local)
+        nodes = self.nodes(request.connection)
         if request.body.get("endpoint_type", BROKERS) != BROKERS:
             problem = "this server is a broker: list it in bootstrap.servers, not in bootstrap.controllers"
             code = ErrorCode.MISMATCHED_ENDPOINT_TYPE
@@ -113,7 +113,7 @@ class MetadataHandler:
         }
 
     async def _metadata(self, request: KafkaRequest) -> Response:
-        cluster_id, nodes = await self.topic_ids.cluster_id(), self.nodes(request.connection.local)
+        cluster_id, nodes = await self.topic_ids.cluster_id(), self.nodes(request.connection)
         asked = request.body["topics"]
         if asked is None or (not asked and request.version == 0):
             async with aclosing(self.visible(request)) as records:
@@ -133,19 +133,17 @@ class MetadataHandler:
 
     # --- brokers ---
 
-    def nodes(self, local: str = "") -> dict[str, KafkaNode]:
-        """Returns the reachable brokers by broker id.
-
-        `local` is the address that the client connected to. It is used for a broker that has no better address.
-        """
+    def nodes(self, connection: KafkaConnection) -> dict[str, KafkaNode]:
+        """Returns the brokers that have the listener to which the client has connected, by broker id."""
+        name, local = connection.listener.name, connection.local
         found = {
-            broker.owner.broker_id: _node(broker.kafka_node, broker.kafka_address, local)
+            broker.owner.broker_id: _node(broker.kafka_node, address, local)
             for broker in self._broker.lookup.brokers()
-            if broker.kafka_address
+            if (address := dict(broker.kafka_listeners).get(name) if name else broker.kafka_address)
         }
         # This broker is not registered because its session has expired, but clients can still reach it.
         if self._broker.settings.id not in found:
-            found[self._broker.settings.id] = _node(self._node, local, local)
+            found[self._broker.settings.id] = _node(self._node, connection.listener.address, local)
         return found
 
     def leader(self, shard_id: int, nodes: Mapping[str, KafkaNode]) -> int:

@@ -24,7 +24,16 @@ from magnetar.kafka.network.flow import ConnectionFlow
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.request_memory import RequestMemory
 from magnetar.kafka.network.request_queue import SMALL_BYTES, RequestQueue
-from magnetar.kafka.protocol.apis import OPEN, ApiKey, Handler, KafkaConnection, KafkaRequest, Message, Response
+from magnetar.kafka.protocol.apis import (
+    OPEN,
+    ApiKey,
+    Handler,
+    KafkaConnection,
+    KafkaRequest,
+    Listener,
+    Message,
+    Response,
+)
 from magnetar.kafka.protocol.requests import (
     FRAME_BYTES_MAX,
     Frame,
@@ -104,6 +113,7 @@ class ConnectionProtocol(ClientConnection):
         metrics: KafkaMetrics,
         authorizer: Authorizer = OPEN,
         port: PortKind = PortKind.PLAIN,
+        listener: Listener | None = None,
     ) -> None:
         self._handlers = handlers
         self._connections = connections
@@ -111,6 +121,7 @@ class ConnectionProtocol(ClientConnection):
         self._metrics = metrics
         self._authorizer = authorizer
         self._port = port
+        self._listener = listener
         self._responses: deque[tuple[RequestHeader, asyncio.Future[Any]]] = deque()
         self._writable, self._capacity, self._closed = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._writable.set()
@@ -136,7 +147,9 @@ class ConnectionProtocol(ClientConnection):
         peer, local = (address_of(transport.get_extra_info(name)) for name in ("peername", "sockname"))
         self._request_queue = RequestQueue(self._transport, self._memory, self.disconnect, _host(peer), self._is_slow)
         self._flow = ConnectionFlow(self._request_queue, self._send_completed)
-        self._connection = KafkaConnection(peer, local, self.disconnect, self._authorizer, self._port, self._flow)
+        self._connection = KafkaConnection(
+            peer, local, self.disconnect, self._authorizer, self._port, self._flow, self._listener
+        )
         self._connections.add(self)
         self._authorizer.streams.add(self)
         if self._connection.must_log_in:

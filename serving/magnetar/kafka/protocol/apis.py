@@ -178,6 +178,14 @@ class Flow:
         """
 
 
+@dataclass(frozen=True, slots=True)
+class Listener:
+    """The name and the advertised address of one of this broker's ports. The name is empty for `kafka_listen`."""
+
+    name: str = ""
+    address: str = ""
+
+
 class KafkaConnection:
     """A client's connection.
 
@@ -185,6 +193,7 @@ class KafkaConnection:
         peer: The client's address, as `host:port`.
         host: The client's host.
         local: The broker address that the client connected to.
+        listener: The listener that accepted the connection.
         flow: Pauses, throttles or finishes the connection.
         software: The name of the client library, or "" if the client has not sent it.
         sends_raw_sasl: Whether the next frame is a SASL message without a request header, as after SaslHandshake 0.
@@ -199,11 +208,13 @@ class KafkaConnection:
         authorizer: Authorizer = OPEN,
         port: PortKind = PortKind.PLAIN,
         flow: Flow | None = None,
+        listener: Listener | None = None,
     ) -> None:
         self.number = next(_connections)
         self.peer = peer
         self.host = peer.rpartition(":")[0]
         self.local = local
+        self.listener = listener or Listener("", local)
         self.flow = flow or Flow()
         self.software = ""
         self.sends_raw_sasl = False
