@@ -55,7 +55,9 @@ def api(*modules: str) -> str:
         is_blocking = module.__name__.endswith(".sync")
         own = {key for key, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__}
         # The blocking client also exports the asyncio client's errors and results, which are documented there.
-        names = own if is_blocking else own | set(getattr(module, "__all__", ()))
+        names = own | set(getattr(module, "__all__", ()))
+        if is_blocking:
+            names = {name for name in names if getattr(module, name).__module__.startswith(module.__name__)}
         for name in sorted((name for name in names if name[0] != "_"), key=str.lower):
             value = getattr(module, name)
             if inspect.isfunction(value):

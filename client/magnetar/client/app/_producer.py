@@ -22,6 +22,7 @@ from magnetar.client.errors import MagnetarError, TopicNotFound
 from magnetar.client.message_id import MessageId
 from magnetar.client.producer import Producer
 from magnetar.client.schema import ValueT_contra
+from magnetar.client.sync._producer import Sender
 
 log = logging.getLogger("magnetar.client")
 
@@ -38,7 +39,7 @@ class _SendOptions(_MessageOptions, total=False):
     deliver_after: Duration | None
 
 
-class SharedProducer(sync._Sender[ValueT_contra]):
+class SharedProducer(Sender[ValueT_contra]):
     """Sends messages to one topic, from any thread. Declare it with `SharedClient.producer`.
 
     The methods take the same arguments as those of `magnetar.client.Producer`. During an outage, a call waits for the

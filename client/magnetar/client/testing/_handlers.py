@@ -163,5 +163,7 @@ def _handle(queue: sync.QueueConsumer[Any], handle: Handler, message: Message[An
 async def _check(queue: sync.QueueConsumer[Any]) -> tuple[str, object]:
     """Returns why the subscription of any of the consumer's topics is not empty, or "", and the end offsets."""
     await queue._core.acks_ended()
-    checks = [await _waiting.check(queue._admin, one.topic, queue.subscription, False) for one in queue._core.by_topic]
+    checks = [
+        await _waiting.check(queue._client.admin, one.topic, queue.subscription, False) for one in queue._core.by_topic
+    ]
     return next((problem for problem, _ in checks if problem), ""), [ends for _, ends in checks]
