@@ -41,7 +41,8 @@ class Channel(StdChannel):  # type: ignore[misc]
     """The methods have the names and arguments that kombu expects."""
 
     def __init__(self, connection: Transport, session: Session, channel_id: int) -> None:
-        self.connection: Transport | None = connection
+        self._transport = connection
+        self._client = connection.client
         self.channel_id = channel_id
         self.closed = False
         self._session = session
@@ -50,6 +51,15 @@ class Channel(StdChannel):  # type: ignore[misc]
         self._prefetch = 0
         self._consumers: dict[str, _Consumer] = {}
         self._receiver: Receiver | None = None
+
+    @property
+    def connection(self) -> Transport:
+        """The connection's current transport, which lets a closed channel still declare and send.
+
+        kombu closes the channel after an error, and replaces it only if it can reconnect during the same call. After
+        a longer outage, a producer that lives long, such as that of beat, therefore still has the closed channel.
+        """
+        return self._client.transport if self.closed else self._transport
 
     def close(self) -> None:
         if self.closed:
@@ -60,9 +70,7 @@ class Channel(StdChannel):  # type: ignore[misc]
                 self.basic_cancel(tag)
             if self._receiver is not None:
                 self._receiver.close()
-        connection, self.connection = self.connection, None
-        if connection is not None:
-            connection.close_channel(self)
+        self._transport.close_channel(self)
 
     # --- exchanges and queues ---
 
@@ -123,8 +131,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         self._routes.queues.discard(queue)
         for bindings in list(self._routes.bindings.values()):
             bindings.difference_update([binding for binding in list(bindings) if binding[0] == queue])
-        if self.connection is not None:
-            self.connection.client.declared_entities.discard(hash(Queue(queue)))
+        self._client.declared_entities.discard(hash(Queue(queue)))
         return purged
 
     def after_reply_message_received(self, queue: str) -> None:
