@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from itertools import count, repeat
 from types import MappingProxyType, TracebackType
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, Self
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, Protocol, Self
 
 from magnetar.client._core import hooks
 from magnetar.client._core.dead_letters import reason_of
@@ -184,7 +184,8 @@ class Message(Generic[ValueT_co]):
     @property
     def key(self) -> str | bytes | None:
         """The key: a str if it is valid UTF-8, otherwise bytes. None if the message has no key."""
-        return readable_key(self._batch.key_column[self._index]) if self._batch.key_column else None
+        batch = self._batch
+        return (batch._keys or batch._decode_keys())[self._index]
 
     @property
     def properties(self) -> dict[str, str]:
@@ -342,6 +343,13 @@ class Message(Generic[ValueT_co]):
         return f"<Message {self.id} of {self.topic}, {len(self.payload)} bytes>"
 
 
+class SentPart(NamedTuple):
+    """The messages that a broker has cut out of a stored batch, as a selection of its `stored_count` messages."""
+
+    stored_count: int
+    selected: bytes
+
+
 class MessageBatch(Generic[ValueT_co]):
     """The messages of one delivery from one shard, in order, as columns.
 
@@ -361,6 +369,7 @@ class MessageBatch(Generic[ValueT_co]):
         redeliveries: Mapping[int, int] | None = None,
         generation: int = 0,
         hold: Hold | None = None,
+        sent: SentPart | None = None,
     ) -> None:
         """Wraps a stored batch.
 
@@ -369,6 +378,7 @@ class MessageBatch(Generic[ValueT_co]):
             chosen: The selection of messages that were delivered.
             redeliveries: The number of earlier deliveries, by index in the stored batch.
             generation: The source's generation at the time of delivery.
+            sent: Which messages of the stored batch `data` has, or None if it has all.
         """
         self.source = source
         self.generation = generation
@@ -379,13 +389,17 @@ class MessageBatch(Generic[ValueT_co]):
         self._header = header
         self.publish_time_us = publish_time_us
         self._redeliveries = redeliveries
-        self._length = length = selection.count_of(chosen, header.count) if chosen else header.count
+        self._sent = sent
+        self._stored_count = header.count if sent is None else sent.stored_count
+        self._length = length = selection.count_of(chosen, self._stored_count) if chosen else header.count
         if not chosen:  # Each acknowledgement needs these, and a cached property is slow on its first use.
             self.indices, self.offsets = range(length), range(first_offset, first_offset + length)
 
     decode: Callable[[bytes], Any] | None = None
     """Converts a payload to a value, if the consumer has a schema."""
     _single: Single | None = None
+    _sent: SentPart | None = None
+    _keys: Sequence[str | bytes | None] = ()
     cursor_version = 0
     """The version of the cursor that delivered the batch, or 0 for a reader."""
     is_key_ordered = False
@@ -409,7 +423,8 @@ class MessageBatch(Generic[ValueT_co]):
 
     def __reduce__(self) -> tuple[object, ...]:
         values = self.topic, self.shard, self._data, self.first_offset, self.publish_time_us
-        return unpickled, (*values, self.chosen, self._redeliveries), self._pickled_state()
+        sent = () if self._sent is None else (tuple(self._sent),)
+        return unpickled, (*values, self.chosen, self._redeliveries, *sent), self._pickled_state()
 
     def __len__(self) -> int:
         return self._length
@@ -453,7 +468,15 @@ class MessageBatch(Generic[ValueT_co]):
     @cached_property
     def keys(self) -> list[str | bytes | None]:
         """The key of each message. See `Message.key`."""
-        return list(map(readable_key, self.key_column)) if self.key_column else [None] * self._length
+        return list(self._keys or self._decode_keys())
+
+    def _decode_keys(self) -> Sequence[str | bytes | None]:
+        column: Sequence[Any] = self.key_column or ()
+        try:
+            self._keys = list(map(bytes.decode, column)) if column else [None] * self._length
+        except (TypeError, UnicodeDecodeError):  # A message has no key, or a binary one.
+            self._keys = list(map(readable_key, column))
+        return self._keys
 
     @cached_property
     def properties(self) -> list[dict[str, str]]:
@@ -523,14 +546,25 @@ class MessageBatch(Generic[ValueT_co]):
 
     def _decoded_single(self) -> Single | None:
         """Returns the batch's only message, or None if the batch needs `body`, which takes much longer to create."""
-        if self._single is None and self._header.count == 1 and not self.chosen:
+        if self._single is None and self._header.count == 1 and self._length:
             self._single = decode_single(self._data)
         return self._single
+
+    @property
+    def _chosen_in_data(self) -> bytes:
+        """The messages as a selection of those that the broker has sent."""
+        sent = self._sent
+        return self.chosen if sent is None else selection.within(self.chosen, sent.selected, sent.stored_count)
+
+    @cached_property
+    def sent_indices(self) -> Sequence[int]:
+        """The index of each message among those that the broker has sent, which `kafka_records` holds."""
+        return self.indices if self._sent is None else selection.indices(self._chosen_in_data, self._header.count)
 
     @cached_property
     def body(self) -> BatchBody:
         try:
-            return BatchBody(self._data, self._header, selection=self.chosen)
+            return BatchBody(self._data, self._header, selection=self._chosen_in_data)
         except MalformedBatch as error:
             raise self._undecodable(error) from error
 
@@ -553,18 +587,18 @@ class MessageBatch(Generic[ValueT_co]):
     def _originals(self) -> tuple[int, Sequence[int]] | None:
         """The shard and the offsets of the originals, if the stored batch is a copy."""
         try:
-            return original_ids(self._data, self._header)
+            return original_ids(self._data, self._header, self._stored_count)
         except MalformedBatch as error:
             raise self._undecodable(error) from error
 
     @cached_property
     def indices(self) -> Sequence[int]:
         """The index of each message in the stored batch."""
-        return selection.indices(self.chosen, self._header.count) if self.chosen else range(self._length)
+        return selection.indices(self.chosen, self._stored_count) if self.chosen else range(self._length)
 
     @property
     def kafka_records(self) -> memoryview | None:
-        """The stored Kafka record batch, or None if a native client published the messages."""
+        """The delivered Kafka record batch, or None if a native client published the messages."""
         return kafka_records_of(self._data)
 
     @cached_property
@@ -587,12 +621,12 @@ class MessageBatch(Generic[ValueT_co]):
                 if (keys := self.key_column) is not None:
                     return [self._header.min_slot if key is None else slot_of(key) for key in keys]
         stored = slots(self._data, self._header)
-        return [stored[index] for index in self.indices]
+        return [stored[index] for index in self.sent_indices]
 
     @property
     def key_column(self) -> list[bytes | None] | None:
-        if (single := self._decoded_single()) is not None and single[1] is not None:
-            return [single[1]]
+        if (single := self._decoded_single()) is not None:
+            return None if single[1] is None else [single[1]]
         return self.body.keys
 
     @property
@@ -601,7 +635,7 @@ class MessageBatch(Generic[ValueT_co]):
 
     @property
     def size_bytes(self) -> int:
-        """The size of the stored batch, which counts against the flow control credit."""
+        """The size of the delivered data, which counts against the flow control credit."""
         return len(self._data)
 
     def part(self, start: int, stop: int | None = None) -> MessageBatch:
@@ -649,10 +683,11 @@ class MessageBatch(Generic[ValueT_co]):
             self._header,
             first_offset=self.first_offset,
             publish_time_us=self.publish_time_us,
-            chosen=selection.from_indices(self._header.count, indices),
+            chosen=selection.from_indices(self._stored_count, indices),
             redeliveries=self._redeliveries,
             generation=self.generation,
             hold=self.hold,
+            sent=self._sent,
         )
         some._inherit(self)
         return some
@@ -823,6 +858,7 @@ def unpickled(
     publish_time_us: int,
     chosen: bytes,
     redeliveries: Mapping[int, int] | None,
+    sent: tuple[int, bytes] | None = None,
 ) -> MessageBatch:
     return MessageBatch(
         Origin(topic, shard),
@@ -832,6 +868,7 @@ def unpickled(
         publish_time_us=publish_time_us,
         chosen=chosen,
         redeliveries=redeliveries,
+        sent=None if sent is None else SentPart(*sent),
     )
 
 

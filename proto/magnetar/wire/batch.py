@@ -1,6 +1,6 @@
 """The batch format. A batch holds messages that a producer packed together.
 
-Brokers read only the header. Consumers also read the body. A *slot* is the 16-bit hash of a key (see `slots.py`).
+Brokers store a batch by its header alone. A *slot* is the 16-bit hash of a key (see `slots.py`).
 
 The header is big-endian and has 72 bytes:
 
@@ -96,12 +96,14 @@ __all__ = [
     "decode_batch",
     "decode_single",
     "encode_batch",
+    "encode_part",
     "extension_of",
     "extensions",
     "kafka_records_of",
     "may_have_tombstones",
     "only_subscription",
     "overwritten",
+    "parse_body",
     "parse_header",
     "restamp",
     "slots",
@@ -168,6 +170,8 @@ _ONE_SLOT = struct.Struct(">H")
 _FLAGS_AND_BODY_OFFSET = struct.Struct(">H54xI")
 _FLAGS_COUNT_AND_BODY_OFFSET = struct.Struct(">H2xI48xI")
 _FLAGS_AT = 12
+_PART_FIELDS = struct.Struct(">HBBIHH40sII")
+"""Like _FIELDS, but with byte 15, and with the producer and its sequence numbers as one value."""
 _EXTENSION = struct.Struct(">HI")
 _DIRECTORY = struct.Struct(">HH")
 _DIRECTORY_BLOCK = struct.Struct(">IIHHII")
@@ -274,6 +278,24 @@ def encode_batch(
     )
     directory = _DIRECTORY.pack(1, 0) + _DIRECTORY_BLOCK.pack(0, count, low, high, body_size, stored_size)
     return _seal([fields, column, extra, directory, *block])
+
+
+def encode_part(
+    head: bytes, count: int, slots: bytes, extensions: Sequence[tuple[int, bytes]], body: Sequence[bytes]
+) -> bytes:
+    """Encodes an uncompressed batch with `count` messages of the verified batch whose header is `head`.
+
+    Args:
+        slots: The slots of these messages, as they are stored.
+        body: The pieces of one block, or of a record batch if the extension is KAFKA_RECORDS.
+    """
+    flags, _, copied, _, low, high, producer, _, _ = _PART_FIELDS.unpack_from(head, _CHECKED_FROM)
+    extra = b"".join([_EXTENSION.pack(kind, len(data)) + data for kind, data in extensions])
+    size, body_offset = sum(map(len, body)), HEADER_SIZE + len(slots) + len(extra)
+    fields = _PART_FIELDS.pack(flags, Codec.NONE, copied, count, low, high, producer, size, body_offset)
+    if extra != _KAFKA_EXTENSION:
+        extra += _DIRECTORY.pack(1, 0) + _DIRECTORY_BLOCK.pack(0, count, low, high, size, size)
+    return _seal([fields, slots, extra, *body])
 
 
 def wrap_kafka_records(
@@ -491,7 +513,7 @@ class BatchBody:
         self.header = header = parse_header(data) if header is None else header
         if header.count == 1 and not may_be_chunk and _slots_end(header) < header.body_offset:
             _check_no_chunk(data, header)
-        self._block = _parse_body(bytes(data), self.header, max_body_bytes)
+        self._block = parse_body(bytes(data), self.header, max_body_bytes)
         self._narrow(selection)
 
     def select(self, chosen: bytes) -> BatchBody:
@@ -720,7 +742,7 @@ def _check_selection(chosen: bytes, count: int) -> None:
         raise MalformedBatch(str(error)) from error
 
 
-def _parse_body(data: bytes, header: BatchHeader, max_body_bytes: int) -> Block:
+def parse_body(data: bytes, header: BatchHeader, max_body_bytes: int) -> Block:
     """Returns the columns of all messages. All sizes are checked before anything is decompressed."""
     if header.body_size > max_body_bytes:
         raise MalformedBatch(f"the batch body is too large (bytes=`{header.body_size}` max=`{max_body_bytes}`)")

@@ -169,6 +169,43 @@ def join_blocks(blocks: Sequence[Block]) -> Block:
     )
 
 
+class BlockSlicer:
+    """Encodes blocks that have some messages of a parsed block, without decoding their values."""
+
+    def __init__(self, block: Block) -> None:
+        self._source, self._event_times = block.source, block.event_times
+        self._payload_lengths = block.payload_lengths
+        self._payload_starts = array("I", accumulate(block.payload_lengths, initial=block.payload_start))
+        self._flags = 0 if block.event_times is None else EVENT_TIMES
+        self._others: list[tuple[array[int], array[int]]] = []
+        """The stored lengths and the starts of the keys and of the properties."""
+        for flag, stored, sizes, start in (
+            (KEYS, block.key_lengths, key_sizes(block), block.key_start),
+            (PROPERTIES, block.property_lengths, block.property_lengths, block.property_start),
+        ):
+            if stored is not None and sizes is not None:
+                self._flags |= flag
+                self._others.append((stored, array("I", accumulate(sizes, initial=start))))
+
+    def encode(self, ranges: Sequence[tuple[int, int]]) -> list[bytes]:
+        """Like `encode_block` for the messages in these half-open ranges."""
+        parts = [bytes((self._flags, 0, 0, 0)), _encode_lengths(_numbers_in(self._payload_lengths, ranges))]
+        for lengths, starts in self._others:
+            parts.append(_encode_lengths(_numbers_in(lengths, ranges)))
+            parts += self._values_in(starts, ranges)
+        if self._event_times is not None:
+            parts.append(_encode_event_times(_numbers_in(self._event_times, ranges)))
+        return parts + self._values_in(self._payload_starts, ranges)
+
+    def _values_in(self, starts: array[int], ranges: Sequence[tuple[int, int]]) -> list[bytes]:
+        source = self._source
+        return [source[starts[start] : starts[end]] for start, end in ranges]
+
+
+def _numbers_in(column: array[int], ranges: Sequence[tuple[int, int]]) -> list[int]:
+    return list(chain.from_iterable([column[start:end] for start, end in ranges]))
+
+
 def payloads_of(block: Block, mask: bytes | None = None) -> list[bytes]:
     """Returns the payloads. With a mask, returns only the payloads of the messages whose mask byte is 1."""
     return _split_values(block.source, block.payload_start, block.payload_lengths, mask)

@@ -72,7 +72,7 @@ def source_of(data: bytes | memoryview, header: BatchHeader | None = None) -> So
     """Returns the source of a replicated batch. Raises MalformedBatch."""
     header = header or batches.parse_header(data, check=False)
     origin, first_slot, last_slot = _ID.unpack(header.producer_id)
-    covered, _ = _coverage(data, header)
+    covered, _ = _coverage(data, header, header.count)
     if not is_replicated(data) or not first_slot <= header.min_slot <= header.max_slot <= last_slot:
         raise MalformedBatch(f"the batch is not a replicated batch of its slots (slots=`{first_slot}-{last_slot}`)")
     flags, shard_id = divmod(header.epoch, 1 << SHARD_ID_BITS)
@@ -80,17 +80,21 @@ def source_of(data: bytes | memoryview, header: BatchHeader | None = None) -> So
     return Source(origin, first_slot, last_slot, end - covered, end, header.previous, shard_id, flags)
 
 
-def original_ids(data: bytes | memoryview, header: BatchHeader) -> tuple[int, Sequence[int]] | None:
-    """Returns the shard and the offsets of the originals, or None if the local ids apply. Raises MalformedBatch."""
-    if not is_replicated(data) or not (source := source_of(data, header)).shard_id or source.flags & AMBIGUOUS:
+def original_ids(data: bytes | memoryview, header: BatchHeader, count: int = 0) -> tuple[int, Sequence[int]] | None:
+    """Returns the shard and the offsets of the originals, or None if the local ids apply. Raises MalformedBatch.
+
+    If the data is a delivered part, `count` is that of the stored batch, and the offsets are too.
+    """
+    flags, shard_id = divmod(header.epoch, 1 << SHARD_ID_BITS)
+    if not is_replicated(data) or not shard_id or flags & AMBIGUOUS:
         return None
-    return source.shard_id, positions_of(data, header)
+    return shard_id, positions_of(data, header, count)
 
 
-def positions_of(data: bytes | memoryview, header: BatchHeader | None = None) -> Sequence[int]:
+def positions_of(data: bytes | memoryview, header: BatchHeader | None = None, count: int = 0) -> Sequence[int]:
     """Returns the position of each message of a replicated batch, in ascending order. Raises MalformedBatch."""
     header = header or batches.parse_header(data, check=False)
-    covered, chosen = _coverage(data, header)
+    covered, chosen = _coverage(data, header, count or header.count)
     positions = range(header.last + 1 - covered, header.last + 1)
     return list(compress(positions, selection.to_mask(chosen, covered))) if chosen else positions
 
@@ -129,14 +133,14 @@ def _extensions_at(header: BatchHeader) -> int:
     return batches.HEADER_SIZE + (header.count * _SLOT_SIZE if header.keyed else 0)
 
 
-def _coverage(data: bytes | memoryview, header: BatchHeader) -> tuple[int, bytes]:
+def _coverage(data: bytes | memoryview, header: BatchHeader, count: int) -> tuple[int, bytes]:
     """Returns how many positions the batch covers, and the selection of those that its messages have."""
     if not has_origin_extension(data, header):
-        return header.count, selection.ALL
+        return count, selection.ALL
     value = batches.extensions(data, header)[0][1]
     covered, chosen = int.from_bytes(value[: _COVERED.size], "big"), value[_COVERED.size :]
     try:
-        is_valid = covered <= header.last + 1 and selection.count_of(chosen, covered) == header.count
+        is_valid = covered <= header.last + 1 and selection.count_of(chosen, covered) == count
     except selection.InvalidSelection:
         is_valid = False
     if not is_valid:

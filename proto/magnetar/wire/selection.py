@@ -7,12 +7,14 @@ messages is always written as empty bytes, never as a bitmap of ones. A selectio
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import compress
+import re
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, chain, compress, pairwise
 
 ALL = b""
 
 _UNPACKED = [bytes(byte >> bit & 1 for bit in range(8)) for byte in range(256)]
+_SELECTED = re.compile(b"\1+")
 _TO_DIGITS = bytes([ord("0"), ord("1")]) + bytes(254)
 
 
@@ -65,7 +67,39 @@ def indices(selection: bytes, count: int) -> list[int]:
     """Returns the indices of the selected messages in ascending order. Raises InvalidSelection."""
     if not selection:
         return list(range(count))
-    return list(compress(range(count), to_mask(selection, count)))
+    first, mask = _trimmed_mask(selection, count)
+    return list(compress(range(first, count), mask))
+
+
+def ranges(selection: bytes, count: int) -> list[tuple[int, int]]:
+    """Returns the selected messages as ascending half-open ranges. Raises InvalidSelection."""
+    if not selection:
+        return [(0, count)]
+    first, mask = _trimmed_mask(selection, count)
+    return [(first + run.start(), first + run.end()) for run in _SELECTED.finditer(mask)]
+
+
+def _trimmed_mask(selection: bytes, count: int) -> tuple[int, bytes]:
+    """Returns a mask without most of the zeros at its ends, and the index of the message with which it starts."""
+    check(selection, count)
+    rest = selection.lstrip(b"\0")
+    return 8 * (len(selection) - len(rest)), b"".join(map(_UNPACKED.__getitem__, rest.rstrip(b"\0")))
+
+
+def to_runs(count: int, ranges: Iterable[tuple[int, int]]) -> list[int]:
+    """Returns how many messages are left out, selected, left out, and so on. The numbers add up to `count`."""
+    return [end - start for start, end in pairwise(chain((0,), *ranges, (count,)))]
+
+
+def from_runs(runs: Sequence[int]) -> bytes:
+    """Returns the selection that `to_runs` has described. The caller must limit the sum of the numbers."""
+    edges = list(accumulate(runs))
+    return from_ranges(edges[-1], zip(edges[::2], edges[1::2], strict=False))
+
+
+def within(inner: bytes, outer: bytes, count: int) -> bytes:
+    """Returns `inner` as a selection from a batch that has only the messages of `outer`."""
+    return ALL if inner == outer else from_mask(bytes(compress(to_mask(inner, count), to_mask(outer, count))))
 
 
 def count_of(selection: bytes, count: int) -> int:

@@ -69,6 +69,13 @@ class ShardConsumer:
         elif self.reader is not None:
             self.reader.credit(messages, size_bytes)
 
+    def refund(self, size_bytes: int) -> None:
+        """Restores byte credit while a delivery is carried out, because less than its whole batch is sent."""
+        if self.subscription is not None:
+            self.subscription.refund(self._port, size_bytes)
+        elif self.reader is not None:
+            self.reader.refund(size_bytes)
+
     def keep_whole(self, is_unit: Callable[[LoadedBatch], bool]) -> None:
         """See `Dispatch.keep_whole`."""
         if self.subscription is not None:

@@ -37,6 +37,7 @@ from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LEASES, LIMITS
 from magnetar.native.handshake import handshake, violation
 from magnetar.native.outbox import Outbox
+from magnetar.native.parts import PARTS, PartCutter
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
 from magnetar.runtime.shielding import shield
@@ -151,6 +152,10 @@ class OpenConsumer:
             if self._cannot_read(delivery):
                 return
         if self.source is not None:
+            if delivery.selection and (cutter := self._session.cutter) is not None:
+                stored_bytes = delivery.batch.size_bytes
+                delivery = cutter.narrow(self.source.shard.shard_id, delivery)
+                self.source.refund(stored_bytes - delivery.batch.size_bytes)
             self.source.shard.count_delivered(delivery.messages, delivery.batch.size_bytes)
         self._session.deliver(self.handle, delivery)
 
@@ -286,7 +291,9 @@ class OpenConsumer:
 class ConsumeSession:
     """The broker's side of one Consume stream. Implements the rules in the module docstring."""
 
-    def __init__(self, stream: ServerStream, broker: BrokerApi) -> None:
+    def __init__(self, stream: ServerStream, broker: BrokerApi, cutter: PartCutter | None = None) -> None:
+        self.cutter = cutter
+        """None if the client accepts only whole batches."""
         self.outbox = Outbox(self._wake_writer, self._capacity_changed)
         self.metrics = broker.metrics
         self._stream = stream
@@ -330,6 +337,8 @@ class ConsumeSession:
         self.can_release = DELIVERY in frame.hello.features
         self.knows_geo = GEO in frame.hello.features
         self.reads_kafka_records = KAFKA in frame.hello.features
+        if PARTS not in frame.hello.features:
+            self.cutter = None
         self._client = f"{frame.hello.name[:NAME_CHARACTERS_MAX]} {self._stream.peer}".strip()
         reply = broker_pb2.ConsumeResponse(hello=handshake(frame.hello, self._stream, self._broker))
         self._cluster = reply.hello.cluster

@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
 
+from magnetar.native.parts import Part
 from magnetar.node.rpc import RpcError
 from magnetar.shard.dispatch.dispatcher import Deliver, LoadedRun
 from magnetar.shard.dispatch.flow import Watermarks
@@ -254,6 +255,8 @@ def _delivery_bytes(delivery: Deliver) -> int:
     if isinstance(run := delivery.batch, LoadedRun):
         return run.size_bytes + ITEM_BYTES * len(run.parts)
     numbers = len(delivery.redeliveries) + len(delivery.excused) + len(delivery.expired)
+    if isinstance(delivery.batch, Part):
+        numbers += len(delivery.batch.runs)
     return len(delivery.batch.data) + len(delivery.selection) + NUMBER_BYTES * numbers + ITEM_BYTES
 
 
@@ -270,6 +273,8 @@ def _delivery_field(handle: int, delivery: Deliver) -> Pieces:
         selection=delivery.selection,
         redeliveries=delivery.redeliveries,
     )
+    if isinstance(batch, Part):
+        rest.part.extend(batch.runs)
     if delivery.redeliveries:
         rest.excused.extend(delivery.excused)
         rest.expired.extend(delivery.expired)

@@ -16,8 +16,8 @@ from magnetar.metadata.model.schema_records import (
     SubjectVersion,
 )
 from magnetar.runtime.shielding import shield
+from magnetar.runtime.sized_cache import SizedCache
 from magnetar.schema_registry.avro_schema import unread_fields
-from magnetar.schema_registry.cache import SizedCache
 from magnetar.schema_registry.compatibility import canonical, compared_versions, problems, stored
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.identity import CheckedSchema, Match

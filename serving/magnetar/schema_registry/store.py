@@ -45,7 +45,7 @@ from magnetar.metadata.store import (
     absent,
     unchanged,
 )
-from magnetar.schema_registry.cache import SizedCache
+from magnetar.runtime.sized_cache import SizedCache
 from magnetar.schema_registry.compatibility import DEFAULT
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem, no_schema
 from magnetar.schema_registry.subjects import from_key, to_key

@@ -165,6 +165,10 @@ class ShardReader:
             table_state=self._table_state,
         )
 
+    def refund(self, size_bytes: int) -> None:
+        """Restores the byte credit that the current delivery did not need."""
+        self._core.refund(_ONLY_CONSUMER, 0, size_bytes)
+
     def credit(self, messages: int, size_bytes: int) -> None:
         """Adds flow control credit. Raises RpcError(INVALID_ARGUMENT) if the credit is invalid."""
         try:

@@ -350,7 +350,7 @@ def _decoded(batch: MessageBatch, index: int) -> Letter:
 
 def _undecoded(batch: MessageBatch, index: int, *, with_records: bool) -> Letter:
     payload = bytes(batch.kafka_records or b"") if with_records else b""
-    return Letter(MessageId(batch.shard, batch.offsets[index]), payload, {KAFKA_RECORD: str(batch.indices[index])})
+    return Letter(MessageId(batch.shard, batch.offsets[index]), payload, {KAFKA_RECORD: str(batch.sent_indices[index])})
 
 
 def _closed() -> ClusterUnavailable:

@@ -10,7 +10,7 @@ the broker may deliver. The package docstring defines the other terms.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Set
+from collections.abc import Callable, Sequence, Set
 from typing import Protocol
 
 from magnetar.client._core.acks import CreditBudget
@@ -26,11 +26,11 @@ from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import ShardLocation
 from magnetar.client._transport.reconnect import LinkContext, ShardLink
 from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError
-from magnetar.client.message import MessageBatch
+from magnetar.client.message import MessageBatch, SentPart
 from magnetar.client.positions import ShardPosition
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire import selection
-from magnetar.wire.batch import MalformedBatch, parse_header
+from magnetar.wire.batch import COUNT_MAX, MalformedBatch, parse_header
 from magnetar.wire.filters import Filter
 
 
@@ -285,9 +285,11 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         try:
             header = parse_header(data)
             count = selection.count_of(selected, header.count) if selected else header.count
+            sent = _sent_part(delivery.part, header.count) if delivery.part else None
         except (MalformedBatch, selection.InvalidSelection) as error:
             self._reopen(unavailable(f"a delivery was damaged: {error}"))
             return
+        stored_count, selected = sent or (header.count, selected)
         self._progressed()
         self._delivered_all = False
         self._credits.delivered(count, len(data))
@@ -295,7 +297,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         redelivered = dict(zip(counts[::2], counts[1::2], strict=False)) if counts else {}
         first_offset = delivery.first_offset
         chosen, hold, void = self._progress.delivered(
-            delivery.cursor_epoch, first_offset, header.count, selected, redelivered=redelivered
+            delivery.cursor_epoch, first_offset, stored_count, selected, redelivered=redelivered
         )
         if void is not Void.NONE:
             self._forget(void)
@@ -312,6 +314,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
             redeliveries=redelivered,
             generation=self._progress.generation,
             hold=hold,
+            sent=sent,
         )
         if chosen and len(batch) < count:
             self._free(count - len(batch), 0)
@@ -580,3 +583,11 @@ class ReaderFetcher(ShardFetcher):
         start = self.start_position
         request.open_readers.add(handle=number, topic=self.topic, shard_id=self.shard_id, start=start)
         return 0
+
+
+def _sent_part(runs: Sequence[int], count: int) -> SentPart:
+    """Decodes `Delivery.part` for data with `count` messages. Raises MalformedBatch."""
+    runs = list(runs)
+    if (stored_count := sum(runs)) > COUNT_MAX or sum(runs[1::2]) != count:
+        raise MalformedBatch(f"the part does not have the messages that it names (count=`{count}`)")
+    return SentPart(stored_count, selection.from_runs(runs))

@@ -79,11 +79,12 @@ UNREACHABLE_S = 0.1
 
 PROTOCOL_VERSION = 2
 CLIENT_NAME = "magnetar-python"
-FEATURES = ("elastic", "delivery", "kafka", "limits", "geo", "leases")
+FEATURES = ("elastic", "delivery", "kafka", "limits", "geo", "leases", "parts")
 """The features that this client supports. elastic: producers follow shard splits and merges. delivery: stream consumers
 release shards. kafka: the client can read messages that Kafka clients published.
 limits: producers wait while they are throttled, and stream consumers and readers accept a batch in parts.
 geo: the client knows the error NOT_PRIMARY. leases: queue consumers can inherit key order.
+parts: a delivery may have only the selected messages of its batch.
 """
 
 _REQUEST_BATCHES_FIELD = 3

@@ -30,7 +30,7 @@ one. It never receives such a message. The message stays unacknowledged until a 
 A transaction that acknowledges messages *holds* them until it ends. Held messages are not delivered again. If their
 consumer leaves, a plain queue passes over them, and a stream or a key-ordered queue waits for the outcome.
 
-The broker does not unpack batches, which may be compressed. To deliver some messages of a batch, it sends the whole
+A dispatcher does not unpack batches, which may be compressed. To deliver some messages of a batch, it names the whole
 batch with a *selection*: a bitmap of the messages that are meant for this consumer. Several deliveries can thus need
 the same batch, so `LoadedBatches` caches batches, up to a limit in bytes.
 

@@ -1,8 +1,8 @@
 """Flow control for delivery: consumer credit, limits on unacknowledged messages, and stream buffer watermarks.
 
 The client grants credit in messages and in bytes. A delivery spends the number of selected messages and the size of the
-whole batch that carries them. Both credits must be positive before a delivery. A delivery may overdraw the byte credit,
-because a batch is always sent whole.
+whole batch that carries them. Both credits must be positive before a delivery. A delivery may overdraw the byte credit.
+A protocol that sends only the selected messages refunds the bytes that it saves.
 
 Pure: this module does no I/O.
 """

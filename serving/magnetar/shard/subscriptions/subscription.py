@@ -311,6 +311,10 @@ class Subscription(ABC):
             raise invalid_argument(str(error)) from None
         self._task.wake()
 
+    def refund(self, port: ConsumerPort, size_bytes: int) -> None:
+        """Restores the byte credit that the current delivery did not need."""
+        self._core.refund(self._ids[port], 0, size_bytes)
+
     def limit_slots(self, port: ConsumerPort, messages_max: int) -> None:
         """Limits how many messages of one slot a key-ordered consumer holds; 0 removes the limit."""
         return

@@ -1,4 +1,4 @@
-"""A cache for schemas, whose sizes differ by orders of magnitude.
+"""A cache for values whose sizes differ by orders of magnitude.
 
 Pure: this module does no I/O.
 """
