@@ -11,6 +11,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie import garbage_collector
+from magnetar.bookie.deleted.expiry import Limits
 from magnetar.bookie.garbage_collector import TOMBSTONE_US, Collector
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.storage.disk import DiskUsage
@@ -124,7 +125,7 @@ async def test_a_record_is_decoded_again_only_if_it_has_changed_or_may_name_a_le
     bookies: Any, records: Records, writer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bookie = await bookies.start()
-    bookie.collector.keep_deleted_us = 1_000_000
+    bookie.collector.kept.limits = Limits(protected_us=1_000_000)
     await bookie.local().add(writer(4).add(0))
     for ledger_id in range(1, 10):
         await records.put(ledger_id, "a", "b", "c", closed=True)
@@ -204,7 +205,7 @@ async def test_a_ledger_that_moved_after_the_backup_is_kept_until_its_named_book
 async def test_a_deleted_ledger_is_kept_for_a_while_in_case_of_a_restore(bookies: Any, writer: Any) -> None:
     bookie = await bookies.start()
     await bookie.local().add(writer(7).add(0))
-    bookie.collector.keep_deleted_us = 1_000_000
+    bookie.collector.kept.limits = Limits(protected_us=1_000_000)
     assert (await bookie.collector.collect()).deleted == ()
     bookies.now_us += 999_999
     assert (await bookie.collector.collect()).deleted == ()

@@ -179,7 +179,9 @@ class Bookie:
             settings.id, instance_id, store, self._commits, metadata, keyspace, self._metrics, now_us
         )
         self.space = Space(store, gauge, self._save, self._metrics, now_us, settings.purge_deleted_s, self.pacer)
-        self.deleted = DeletedData(settings, self.collector, store, metadata, keyspace, self._disk, self._save)
+        self.deleted = DeletedData(
+            settings, self.collector, store, metadata, keyspace, self._disk, self._measure, self._save, now_us
+        )
         self._registration: Registration | None = None
         self._address = ""
         self._internal_address = ""
@@ -355,9 +357,7 @@ class Bookie:
 
     def room_bytes(self) -> int:
         """Returns how many bytes drains and rebalances may still copy to this bookie, as of its last write."""
-        if self._disk.state is _READ_ONLY:
-            return 0
-        return max(0, self._disk.usage.free_bytes - self._disk.move_reserve_bytes)
+        return self._disk.room_bytes
 
     def _disk_full_in_s(self) -> int:
         """Returns the forecast seconds until the disk is full, or 0 if it is full or not expected to fill up."""

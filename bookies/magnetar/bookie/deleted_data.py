@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Mapping
 
 import structlog
 
 from magnetar.bookie.deleted.erasures import Eraser
-from magnetar.bookie.deleted.expiry import Limits, budget_bytes
+from magnetar.bookie.deleted.expiry import Kept, Limits, budget_bytes, due_ledgers, is_protected
 from magnetar.bookie.deleted.kept_ledgers import Save
 from magnetar.bookie.deleted.origins import Origins
+from magnetar.bookie.deleted.restores import restore_sources
 from magnetar.bookie.garbage_collector import Collector, Pass
 from magnetar.bookie.metadata_copy.store import CopyStore
+from magnetar.bookie.space import GARBAGE_SHARE_MIN
 from magnetar.bookie.storage.disk import DiskState
 from magnetar.bookie.storage.entry_store import EntryStore
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -21,7 +23,7 @@ from magnetar.metadata.model.codec import DamagedRecord, decode_bookie
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import FEATURE_LEVELS, UNDO
 from magnetar.metadata.model.records import KEEPS_DELETED_BELOW, BookieState
-from magnetar.metadata.model.undo import NO_UNDO_US, OFF
+from magnetar.metadata.model.undo import NO_UNDO_US, OFF, Fate
 from magnetar.metadata.store import MetadataError, MetadataStore
 from magnetar.node.settings import BookieSettings
 
@@ -44,7 +46,9 @@ class DeletedData:
         metadata: MetadataStore,
         keyspace: Keyspace,
         disk: DiskState,
+        measure_disk: Callable[[], None],
         save: Save,
+        now_us: Callable[[], int],
     ) -> None:
         self.keep_deleted_s = settings.keep_deleted_s
         self.eraser: Eraser | None = None
@@ -57,7 +61,11 @@ class DeletedData:
         self._keyspace = keyspace
         self._records = ClusterRecords(metadata, keyspace)
         self._disk = disk
+        self._measure_disk = measure_disk
         self._save = save
+        self._now_us = now_us
+        self._sources: Mapping[str, int] = {}
+        """The sources of the restores that the last pass has found."""
 
     def use_history(self, copy: CopyStore, purge: Callable[[], Awaitable[None]]) -> None:
         """Only the history of the metadata shows the topic of a deleted ledger, which undo and erasure need."""
@@ -78,7 +86,8 @@ class DeletedData:
 
     @property
     def needs_pass(self) -> bool:
-        return self.eraser is not None and self.eraser.needs_pass
+        must_give_way = bool(self._kept.limits.sources) and not self._disk.room_bytes
+        return must_give_way or (self.eraser is not None and self.eraser.needs_pass)
 
     async def collect(self) -> Pass:
         try:
@@ -91,7 +100,7 @@ class DeletedData:
                 "garbage collection cannot read the cluster's settings", bookie=self._settings.id, reason=str(reason)
             )
             return Pass(aborted=str(reason))
-        done = await self._collector.collect(at_least=revision)
+        done = await self._collector.collect(revision, self._limits)
         if self.eraser is not None and not done.aborted:
             self.eraser.after_pass(erased, is_held=bool(self._collector.unknown.copies))
         return done
@@ -101,18 +110,36 @@ class DeletedData:
         if self._kept.save is None and await read_level(self._metadata, self._keyspace) >= FEATURE_LEVELS[UNDO]:
             self._kept.save = self._save_unless_full
         self._undo = OFF if self.eraser is None else await self._records.undo()
-        disk, usage = self._disk, self._disk.usage
-        is_read_only, budget, spare_bytes = disk.state is BookieState.READ_ONLY, 0, 0
-        if self._undo.period_s and not is_read_only:
-            garbage_bytes = self._entries.usage().garbage_bytes
-            held_bytes, spare_bytes = self._kept.undo_bytes + garbage_bytes, self.kept_bytes + garbage_bytes
-            budget = budget_bytes(
-                self._undo.disk_share, usage.total_bytes, disk.left_bytes, held_bytes, await self._sharers()
-            )
+
+    async def _limits(self, kept: Mapping[int, Kept]) -> Limits:
+        """Returns the limits for the ledgers that a pass has found. Raises MetadataError or DamagedRecord."""
+        sharers = await self._sharers() if self._undo.period_s else 1
+        limits, now_us = self._disk_limits(kept.values(), sharers), self._now_us()
+        loses_undo = any(kept[ledger_id].fate is Fate.UNDO for ledger_id in due_ledgers(kept, limits, now_us))
+        if not (loses_undo and limits.undo_us and self._disk.room_bytes):
+            self._sources = {}
+            return limits
+        # A restore that was cancelled during this pass counts once more, because its copy still looks like live data.
+        earlier = self._sources
+        self._sources = await restore_sources(self._metadata, self._keyspace, now_us - limits.undo_us)
+        return limits._replace(sources={**earlier, **self._sources})
+
+    def _disk_limits(self, kept: Collection[Kept], sharers: int) -> Limits:
+        self._measure_disk()  # Garbage that was freed since the last measurement would count as live data.
+        disk, usage, now_us = self._disk, self._disk.usage, self._now_us()
+        limits, spare_bytes = Limits(int(self.keep_deleted_s * 1_000_000), self._undo.period_s * 1_000_000), 0
+        if limits.undo_us and disk.state is not BookieState.READ_ONLY:
+            stored, unprotected = self._entries.usage(), [one for one in kept if not is_protected(one, limits, now_us)]
+            spare_bytes = stored.garbage_bytes + sum(one.size_bytes for one in unprotected)
+            garbage_bytes = spare_bytes - _undo_bytes(unprotected)
+            lasting_bytes = min(garbage_bytes, int(GARBAGE_SHARE_MIN * stored.stored_bytes) + stored.stuck_bytes)
+            left_bytes = disk.left_bytes + (garbage_bytes - lasting_bytes) * sharers
+            held_bytes = _undo_bytes(kept) + lasting_bytes
+            budget = budget_bytes(self._undo.disk_share, usage.total_bytes, left_bytes, held_bytes, sharers)
+            limits = limits._replace(budget_bytes=budget)
         # What undo has added to the disk must not end the configured protection.
         is_filling = usage.used_share - spare_bytes / max(1, usage.total_bytes) >= KEEPS_DELETED_BELOW
-        self._collector.keep_deleted_us = 0 if is_filling else int(self.keep_deleted_s * 1_000_000)
-        self._kept.limits = Limits(self._collector.keep_deleted_us, self._undo.period_s * 1_000_000, budget)
+        return limits._replace(protected_us=0) if is_filling else limits
 
     async def _sharers(self) -> int:
         """Returns the number of bookies on this bookie's file system."""
@@ -123,3 +150,7 @@ class DeletedData:
 
     async def _save_unless_full(self, name: str, value: bytes) -> bool:
         return not self._disk.full and await self._save(name, value)
+
+
+def _undo_bytes(kept: Collection[Kept]) -> int:
+    return sum(one.size_bytes for one in kept if one.fate is Fate.UNDO)

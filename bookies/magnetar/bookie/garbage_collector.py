@@ -46,7 +46,7 @@ The entries of a deleted ledger remain on the disk as garbage until `space_task.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import compress
@@ -54,6 +54,7 @@ from itertools import compress
 import structlog
 
 from magnetar.bookie.admission import Done, Forget, Remove
+from magnetar.bookie.deleted.expiry import Kept, Limits
 from magnetar.bookie.deleted.kept_ledgers import KeptLedgers
 from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.metrics import BookieMetrics
@@ -85,6 +86,8 @@ DELETIONS_AT_ONCE = 64
 LEDGERS_PER_INTERVAL = 20_000
 """A pass lists all ledgers, so the time between passes grows by one `gc_interval_s` for this many local ledgers."""
 INTERVALS_MAX = 10
+
+FindLimits = Callable[[Mapping[int, Kept]], Awaitable[Limits]]
 
 log = structlog.get_logger("magnetar.bookie")
 
@@ -122,7 +125,6 @@ class Collector:
         now_us: Callable[[], int],
     ) -> None:
         self.collecting: set[int] = set()
-        self.keep_deleted_us = 0
         self.check_watermark: Callable[[], Awaitable[None]] | None = None
         self.check_copy: Callable[[], Awaitable[None]] | None = None
         """Raises MetadataError if the bookie's copy of the metadata is behind, because a rebuild from that copy would
@@ -157,8 +159,11 @@ class Collector:
             return 1
         return max(1, min(self._local_count // LEDGERS_PER_INTERVAL, INTERVALS_MAX))
 
-    async def collect(self, at_least: int = 0) -> Pass:
-        """Runs one pass, which sees all changes up to revision `at_least`. Nothing is deleted if a listing fails."""
+    async def collect(self, at_least: int = 0, find_limits: FindLimits | None = None) -> Pass:
+        """Runs one pass, which sees all changes up to revision `at_least`. Nothing is deleted if a listing fails.
+
+        `find_limits` replaces the limits of the previous pass. It gets the ledgers that this pass may delete.
+        """
         try:
             holds = [await self.is_own_cluster()]
             local = await self._local_marks()
@@ -175,6 +180,11 @@ class Collector:
             moved_below = max(keep_below, await self._before_restore())
             displaced = {i for i, revision in unnamed if revision and i < moved_below}
             await self.kept.update(unnamed)
+            self._found_elsewhere &= displaced
+            self.displaced = displaced - self._found_elsewhere
+            deletable = {i: revision for i, revision in unnamed if i >= keep_below and i not in self.displaced}
+            if find_limits is not None:
+                self.kept.limits = await find_limits(self.kept.among(deletable))
         except (MetadataError, StoreDamaged, DamagedRecord, UnknownKey) as reason:
             self._metrics.aborted.inc()
             log.warning(
@@ -183,10 +193,6 @@ class Collector:
                 reason=str(reason),
             )
             return Pass(aborted=str(reason) or type(reason).__name__)
-        self._found_elsewhere &= displaced
-        self.displaced = displaced - self._found_elsewhere
-        deletable = {i: revision for i, revision in unnamed if i >= keep_below and i not in self.displaced}
-        self.kept.limits = self.kept.limits._replace(protected_us=self.keep_deleted_us)
         needless = [(i, deletable[i]) for i in (await self.kept.select(deletable))[:DELETIONS_PER_PASS_MAX]]
         if not keep_below:
             holds.append(absent(self._keyspace.restored()))

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
+from magnetar.bookie.deleted import expiry
 from magnetar.client import EARLIEST, LATEST, DeadLetter, OrderRefused
-from magnetar.metadata.model.codec import encode_restored
+from magnetar.metadata.model.codec import decode_topic, encode_restored, encode_topic
 from magnetar.metadata.model.records import Restored
 from magnetar.metadata.store import Delete, Put
+from testing.bookie_cluster import DISK_BYTES
 from testing.broker_world import PATIENCE_S, TOPIC
 from testing.tier_world import URL
 
@@ -68,6 +71,41 @@ async def test_kept_data_goes_first_and_health_shows_the_reach(cluster):
     await cluster.fill_disks(0.91)
     await cluster.collect()
     assert (await cluster.stored(), await reach_s(), await cluster.admin.topics.undo_time()) == (set(), 0, None)
+
+
+async def test_a_new_deletion_does_not_count_as_live_data_too(cluster, monkeypatch):
+    monkeypatch.setattr(expiry, "SMALL_BUDGET_BYTES", 0)
+    ledgers = await deleted_topic(cluster)
+    await cluster.fill_disks(0.7 - 10 / DISK_BYTES)
+    await cluster.collect()
+    assert await cluster.stored() == ledgers
+
+
+@pytest.mark.parametrize("end", ["cancelled", "abandoned", "erased", "full"])
+async def test_the_source_of_a_restore_outlasts_the_budget(cluster, end):
+    await cluster.admin.topics.create("copy")
+    key, mark = cluster.keyspace.topic("public/default/copy"), f"public/default/t@{cluster.now_us()}"
+    ledgers = await deleted_topic(cluster)
+    await deleted_topic(cluster, "other")
+    hidden = replace(decode_topic((await cluster.store.get(key)).value), restoring=mark)
+    await cluster.store.txn([], [Put(key, encode_topic(hidden))])
+    await cluster.fill_disks(0.92)
+    await cluster.collect()
+    deleted = cluster.bookies["bookie0"].deleted
+    assert (await cluster.stored(), deleted.kept_bytes, deleted.needs_pass) == (ledgers, 0, False)
+    if end == "cancelled":
+        await cluster.admin.topics.delete("copy")
+        await cluster.collect()
+    elif end == "abandoned":
+        cluster.late_us = 25 * HOUR_US
+        await cluster.collect()
+    elif end == "erased":
+        await cluster.admin.topics.erase("t", wait=False)
+    else:
+        await cluster.fill_disks(0.945)
+        assert deleted.needs_pass
+    await cluster.collect()
+    assert await cluster.stored() == set()
 
 
 async def test_a_configured_period_does_not_depend_on_the_budget(cluster):

@@ -37,7 +37,7 @@ async def test_maintenance_and_the_time_for_deleted_data_are_stored_beside_the_o
         assert [one.maintenance_until for one in await admin.bookies.list()][:2] == [started.until, None]
         bookie = cluster.bookies["bookie0"]
         await bookie.collect()
-        assert bookie.collector.keep_deleted_us == 600_000_000
+        assert bookie.collector.kept.limits.protected_us == 600_000_000
         assert (await admin.bookies.maintenance("bookie0", 0)).until is None
         assert not any(one.maintenance_until for one in await admin.bookies.list())
         assert (await admin.cluster.repair()).keep_deleted == 600

@@ -6,6 +6,8 @@
 3. A deleted ledger that a topic can be restored from stays for the cluster's undo period, within a budget. The oldest
    deletions go first, so that a restore is either complete or reaches back too far. A replica that has moved to another
    bookie is not deleted data, so it is not kept for undo.
+4. A ledger that a running restore reads stays beyond that period and budget, until the bookie is about to become
+   read-only. The copy would otherwise push its own source off the disk.
 
 Pure: this module does no I/O.
 """
@@ -14,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import NamedTuple
 
 from magnetar.metadata.model.undo import Fate
@@ -61,9 +64,12 @@ class Kept:
 
 
 class Limits(NamedTuple):
+    """`sources` has the topics that are being restored, with the time from which their deletions are needed."""
+
     protected_us: int = 0
     undo_us: int = 0
     budget_bytes: int = 0
+    sources: Mapping[str, int] = MappingProxyType({})
 
 
 def budget_bytes(disk_share: float, total_bytes: int, left_bytes: int, held_bytes: int, sharers: int) -> int:
@@ -92,6 +98,8 @@ def due_ledgers(kept: Mapping[int, Kept], limits: Limits, now_us: int) -> list[i
     )
     excess_bytes = sum(kept[ledger_id].size_bytes for *_, ledger_id in undoable) - limits.budget_bytes
     for since_us, _, ledger_id in undoable:
+        if is_being_restored(kept[ledger_id], limits):
+            continue
         is_wanted = excess_bytes <= 0 and limits.budget_bytes > 0 and now_us - since_us < limits.undo_us
         if is_wanted or is_protected(kept[ledger_id], limits, now_us):
             break
@@ -102,3 +110,8 @@ def due_ledgers(kept: Mapping[int, Kept], limits: Limits, now_us: int) -> list[i
 
 def is_protected(ledger: Kept, limits: Limits, now_us: int) -> bool:
     return limits.protected_us > 0 and now_us - ledger.since_us < limits.protected_us
+
+
+def is_being_restored(ledger: Kept, limits: Limits) -> bool:
+    from_us = None if ledger.origin is None else limits.sources.get(ledger.origin.topic)
+    return from_us is not None and ledger.since_us >= from_us

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from magnetar.bookie.deleted.expiry import Kept, Limits, Origin, due_ledgers, is_protected
+from magnetar.bookie.deleted.expiry import Kept, Limits, Origin, due_ledgers, is_being_restored, is_protected
 from magnetar.bookie.storage.entry_store import EntryStore
 from magnetar.metadata.model.undo import Erasure, Fate
 from magnetar.wire.names import SCHEDULE_SUFFIX
@@ -38,8 +38,7 @@ class KeptLedgers:
         erasures: The requested erasures, by topic.
         given_up_us: The latest time of a ledger that was given up although a restore could have used it.
         erasing_passes: The number of passes that have erased ledgers. It starts at 1 if a purge was left undone.
-        undo_bytes: The size of the ledgers that a restore can use.
-        spare_bytes: The size of those of them that the configured period does not protect.
+        spare_bytes: The size of the ledgers that are kept for undo, unless they are protected or being restored.
     """
 
     def __init__(self, entries: EntryStore, now_us: Callable[[], int]) -> None:
@@ -49,7 +48,7 @@ class KeptLedgers:
         self.limits = Limits()
         self.given_up_us = max((time_us for _, time_us in _times(entries.meta.get(_GIVEN_UP, b""))), default=0)
         self.erasing_passes = int(bool(entries.meta.get(_PURGE_DUE)))
-        self.spare_bytes = self.undo_bytes = 0
+        self.spare_bytes = 0
         self._entries = entries
         self._now_us = now_us
         self._kept: dict[int, Kept] = {}
@@ -95,13 +94,16 @@ class KeptLedgers:
         erasures = (self.erasures.get(name) for name in (origin.topic, origin.topic.removesuffix(SCHEDULE_SUFFIX)))
         return any(erasure is not None and origin.created_us <= erasure.until_us for erasure in erasures)
 
+    def among(self, ledger_ids: Collection[int]) -> dict[int, Kept]:
+        return {ledger_id: self._kept[ledger_id] for ledger_id in ledger_ids}
+
     async def select(self, deletable: Collection[int]) -> list[int]:
         """Returns those of the ledgers that are due."""
-        kept, now_us = {ledger_id: self._kept[ledger_id] for ledger_id in deletable}, self._now_us()
+        kept, now_us = self.among(deletable), self._now_us()
         due = due_ledgers(kept, self.limits, now_us)
         staying = [kept[ledger_id] for ledger_id in kept.keys() - due if kept[ledger_id].fate is Fate.UNDO]
-        self.undo_bytes = sum(one.size_bytes for one in staying)
-        self.spare_bytes = sum(one.size_bytes for one in staying if not is_protected(one, self.limits, now_us))
+        unprotected = (one for one in staying if not is_protected(one, self.limits, now_us))
+        self.spare_bytes = sum(one.size_bytes for one in unprotected if not is_being_restored(one, self.limits))
         if any(kept[ledger_id].needs_purge for ledger_id in due):
             self.erasing_passes += 1
             await self._save(_PURGE_DUE, b"1")

@@ -132,6 +132,11 @@ class DiskState:
         margin = max(MOVE_MARGIN_SHARE * self.usage.total_bytes, MOVE_MARGIN_UNITS * self._unit_bytes)
         return self._reserve_bytes + int(margin)
 
+    @property
+    def room_bytes(self) -> int:
+        """The number of bytes that drains and rebalances may still use."""
+        return 0 if self.state is BookieState.READ_ONLY else max(0, self.usage.free_bytes - self.move_reserve_bytes)
+
     def update(self, usage: DiskUsage, log_usage: DiskUsage | None = None) -> None:
         """Applies a measurement of the data disk, and one of the write-ahead log's disk if the log has its own."""
         share, unit = usage.used_share, self._unit_bytes
