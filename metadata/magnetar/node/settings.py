@@ -295,6 +295,7 @@ class BookieSettings(Joining):
     )
     listen: PlainAddress = "127.0.0.1:7660"
     rack: str = ""
+    node: str = Field(default="", description="The bookie's machine. If empty, the host of its advertised address.")
     memory_bytes: Size = Field(default=128 * MIB, ge=16 * MIB)
     read_only_at: float = Field(
         default=0.95, gt=0, le=1, description="The fraction of the disk in use at which the bookie becomes read-only."
@@ -343,6 +344,9 @@ class BrokerSettings(Joining):
         str, AfterValidator(_address_or_default), Field(description=("The TLS address for clients. Disabled if empty."))
     ] = ""
     tls_advertised_address: AdvertisedAddress = ""
+    relay: bool = Field(
+        default=True, description="Whether the broker relays clients to brokers that they cannot reach."
+    )
     kafka_listen: Annotated[
         str, AfterValidator(_address_or_default), Field(description="The address for Kafka clients. Disabled if empty.")
     ] = ""

@@ -1,7 +1,7 @@
 """How the members of a ledger share hosts.
 
-A bookie's host is the one in its advertised address. Racks come first: a host counts once for each rack that its
-bookies are in, and no copy goes to a rack with more members for the sake of a host.
+A bookie's host is its node, or the one in its advertised address. Racks come first: a host counts once for each rack
+that its bookies are in, and no copy goes to a rack with more members for the sake of a host.
 
 Pure: this module does no I/O.
 """

@@ -1019,6 +1019,7 @@ class BookieRegistration:
     disk_kept_bytes: int = 0
     undo_from_us: int = 0
     history_from_us: int = 0
+    node: str = ""
 
     @property
     def available_bytes(self) -> int:
@@ -1027,8 +1028,8 @@ class BookieRegistration:
 
     @property
     def host(self) -> str:
-        """The host in the advertised address. Bookies without an address run in one process, and share the host ""."""
-        host = self.address.rpartition(":")[0].lower()
+        """The node, or else the host in the advertised address. Bookies that run in one process share the host ""."""
+        host = (self.node or self.address.rpartition(":")[0]).lower()
         return "127.0.0.1" if host in ("localhost", "[::1]") else host
 
     def has_unknown_gaps(self, ledger_id: int) -> bool:
