@@ -172,6 +172,9 @@ class ServedCall:
     def done(self) -> bool:
         return self._gone or (self.task is not None and self.task.done())
 
+    def trailing_metadata(self) -> tuple[()]:
+        return ()
+
     def cancelled(self) -> bool:
         return self._gone
 

@@ -16,11 +16,12 @@ class DelayingProxy:
 
     Attributes:
         is_down: While true, new connections are closed at once.
+        target_port: Where new connections lead. Open connections stay where they are, as after a change in DNS.
     """
 
     def __init__(self, target_port: int, round_trip_s: float) -> None:
         self.is_down = False
-        self._target_port = target_port
+        self.target_port = target_port
         self._delay_s = round_trip_s / 2
         self._connections: set[asyncio.Task[None]] = set()
 
@@ -50,7 +51,7 @@ class DelayingProxy:
         if self.is_down:
             return
         with suppress(OSError):
-            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._target_port)
+            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.target_port)
             tasks = []
             for source, sink in ((reader, far_writer), (far_reader, writer)):
                 chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)

@@ -51,9 +51,11 @@ class BookieService:
         cluster: str,
         handlers: BookieHandlers,
         status: Callable[[int], pb.StatusResponse],
+        cluster_id: str = "",
     ) -> None:
         self._bookie_id = bookie_id
         self._cluster = cluster
+        self._cluster_id = cluster_id
         self._handlers = handlers
         self._status = status
         self._adds = AddExchange(handlers)
@@ -87,6 +89,7 @@ class BookieService:
             protocol=PROTOCOL_MAX,
             node_id=self._bookie_id,
             cluster=self._cluster,
+            cluster_id=self._cluster_id,
             max_message_bytes=MESSAGE_BYTES_MAX,
             max_frame_bytes=FRAME_BYTES_MAX,
         )

@@ -38,6 +38,7 @@ from magnetar.node.authorization import (
     requirement,
     undeclared,
 )
+from magnetar.rpc.addressing import identity_metadata, target_of
 from magnetar.rpc.channel import error_metadata
 from magnetar.v1 import common_pb2
 
@@ -65,6 +66,9 @@ _UNCHANGED = frozenset(
     }
 )
 """The statuses of requests that were rejected before they changed anything."""
+
+_OF_THE_ROUTE = frozenset({common_pb2.ERROR_REASON_WRONG_SERVER, common_pb2.ERROR_REASON_RELAY_FAILED})
+"""The reasons that never go into a frame, because the caller's transport acts on them, and it does not parse frames."""
 
 log = structlog.get_logger("magnetar.rpc")
 
@@ -367,11 +371,21 @@ This is either `serve` or a simulated network, which uses only the first two arg
 """
 
 
+class Targets(Protocol):
+    """Handles the calls that name the server for which they are meant."""
+
+    def identity(self, port: PortKind) -> common_pb2.BrokerIdentity: ...
+
+    def check(self, target: common_pb2.CallTarget) -> None:
+        """Raises RpcError(WRONG_SERVER) if the call is meant for another server."""
+
+
 def generic_handler(
     service: Service,
     authorizer: Authorizer | None = None,
     port: PortKind = PortKind.PLAIN,
     address_for: AddressFor = as_registered,
+    targets: Targets | None = None,
 ) -> grpc.GenericRpcHandler:
     """Wraps the service's handlers for gRPC and translates their errors.
 
@@ -385,7 +399,7 @@ def generic_handler(
         rule = service.rules.get(method.name)
         if handler is None or rule is None or not is_offered(rule, port):
             continue
-        entrance = Entrance(method, rule, authorizer, port, address_for)
+        entrance = Entrance(method, rule, authorizer, port, address_for, targets)
         if method.client_streaming:
             handlers[method.name] = grpc.stream_stream_rpc_method_handler(_streaming(entrance, handler))
         elif method.server_streaming:
@@ -404,9 +418,20 @@ class Entrance:
     authorizer: Authorizer | None
     port: PortKind
     address_for: AddressFor
+    targets: Targets | None = None
 
     async def enter(self, context: GrpcContext) -> ServerStream:
-        """Identifies and authorizes the caller before any of the request is read. Raises RpcError."""
+        """Checks the call's target and authorizes the caller before any of the request is read. Raises RpcError."""
+        if self.targets is None or (target := target_of(context.invocation_metadata())) is None:
+            return await self._authorized(context)
+        # The target comes first. Another cluster would reject the token, and a client does not retry that error.
+        self.targets.check(target)
+        stream = await self._authorized(context)
+        if self.rule is not Rule.ANYONE or stream.allows(Rule.DESCRIBE, Resource()):
+            context.set_trailing_metadata(identity_metadata(self.targets.identity(self.port)))
+        return stream
+
+    async def _authorized(self, context: GrpcContext) -> ServerStream:
         caller = Caller(ANONYMOUS, context.peer(), self.port, self.method.name)
         if self.authorizer is None:
             return ServerStream(context, caller, None, self.address_for)
@@ -549,7 +574,8 @@ async def _end_stream(
 ) -> None:
     if response is None or context.done():
         return
-    if isinstance(response, common_pb2.Error) and "error" in method.output_type.fields_by_name:
+    has_field = "error" in method.output_type.fields_by_name
+    if has_field and isinstance(response, common_pb2.Error) and response.reason not in _OF_THE_ROUTE:
         frame: Any = GetMessageClass(method.output_type)()
         frame.error.CopyFrom(response)
         try:
@@ -571,4 +597,5 @@ async def _abort(context: GrpcContext, response: common_pb2.Error | RpcStatusErr
     text = response.message.encode()
     if len(text) > ABORT_BYTES_MAX:
         response.message = f"{text[:ABORT_BYTES_MAX].decode(errors='ignore')} ..."
-    await context.abort(status, response.message, trailing_metadata=error_metadata(response))
+    metadata = (*(context.trailing_metadata() or ()), *error_metadata(response))
+    await context.abort(status, response.message, trailing_metadata=metadata)

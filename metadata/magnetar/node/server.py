@@ -24,6 +24,7 @@ from magnetar.node.rpc import (
     RpcStatusError,
     ServerStream,
     Service,
+    Targets,
     as_registered,
     generic_handler,
     parse,
@@ -123,6 +124,7 @@ async def serve(
     credentials: grpc.ServerCredentials | None = None,
     address_for: AddressFor = as_registered,
     per_host_max: int = 0,
+    targets: Targets | None = None,
 ) -> RunningServer:
     """Listens on `host:port`, where port 0 selects any free port. `options` override SERVER_OPTIONS.
 
@@ -143,7 +145,7 @@ async def serve(
     names = [service.descriptor.full_name for service in services]
     health = Health(names)
     services = [*services, health.service(), _reflection(names)]
-    handlers = [generic_handler(service, authorizer, port_kind, address_for) for service in services]
+    handlers = [generic_handler(service, authorizer, port_kind, address_for, targets) for service in services]
     server.add_generic_rpc_handlers(tuple(handlers))
     check_free(listen)
     try:

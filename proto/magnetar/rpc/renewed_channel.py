@@ -1,4 +1,4 @@
-"""An encrypted channel that keeps working when its certificate is renewed."""
+"""Channels that replace their connection: when it leads to the wrong server, or when a certificate is renewed."""
 
 from __future__ import annotations
 
@@ -12,23 +12,17 @@ from magnetar.rpc.channel import CHANNEL_OPTIONS, Channel, ChannelTls, Options, 
 from magnetar.runtime.tasks import TaskSet
 
 
-class RenewedChannel:
-    """Acts as a gRPC channel, but picks up renewed certificates, which a gRPC channel cannot do.
+class ReplaceableChannel:
+    """Acts as a gRPC channel, and can move its further calls to a new channel, which resolves the address again.
 
-    After a renewal, the next call opens a new channel. The old channel is closed only when its last call finishes,
-    because streams between servers stay open for as long as both servers run.
-
-    Args:
-        tls: Returns the current credentials, or None for an unencrypted connection. It must return the same object
-            until the credentials change.
+    The old channel is closed only when its last call finishes, because streams between servers stay open for as long
+    as both servers run.
     """
 
-    def __init__(self, address: str, tls: Callable[[], ChannelTls | None], options: Options = CHANNEL_OPTIONS) -> None:
+    def __init__(self, address: str, connect: Callable[[str], Channel]) -> None:
         self._address = address
-        self._tls = tls
-        self._options = options
-        self._used = tls()
-        self._channel: Channel = open_channel(address, options, self._used)
+        self._connect = connect
+        self._channel = connect(address)
         self._calls: Counter[Channel] = Counter()
         """The number of calls in progress on each channel."""
         self._closing = TaskSet()
@@ -49,12 +43,11 @@ class RenewedChannel:
         """Closes all channels, cancelling the calls that are still running after `grace` seconds."""
         await asyncio.gather(*self._closing, *(channel.close(grace) for channel in {self._channel, *self._calls}))
 
+    def replace(self) -> None:
+        old, self._channel = self._channel, self._connect(self._address)
+        self._close_unused(old)
+
     def _begin(self, kind: str, method: str, *arguments: Any, **options: Any) -> Any:
-        tls = self._tls()
-        if tls is not self._used:
-            old, self._used = self._channel, tls
-            self._channel = open_channel(self._address, self._options, tls)
-            self._close_unused(old)
         channel = self._channel
         call = getattr(channel, kind)(method)(*arguments, **options)
         self._calls[channel] += 1
@@ -70,3 +63,23 @@ class RenewedChannel:
             del self._calls[channel]
             if channel is not self._channel:
                 self._closing.spawn(channel.close(), name=f"close the old connection to {self._address}")
+
+
+class RenewedChannel(ReplaceableChannel):
+    """Picks up renewed certificates at the next call, which a gRPC channel cannot do.
+
+    Args:
+        tls: Returns the current credentials, or None for an unencrypted connection. It must return the same object
+            until the credentials change.
+    """
+
+    def __init__(self, address: str, tls: Callable[[], ChannelTls | None], options: Options = CHANNEL_OPTIONS) -> None:
+        self._tls = tls
+        self._used = tls()
+        super().__init__(address, lambda address: open_channel(address, options, self._used))
+
+    def _begin(self, kind: str, method: str, *arguments: Any, **options: Any) -> Any:
+        if (tls := self._tls()) is not self._used:
+            self._used = tls
+            self.replace()
+        return super()._begin(kind, method, *arguments, **options)

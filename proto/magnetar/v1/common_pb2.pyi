@@ -41,6 +41,8 @@ class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_REASON_LEASE_LIMIT: _ClassVar[ErrorReason]
     ERROR_REASON_REPEATED: _ClassVar[ErrorReason]
     ERROR_REASON_IDEMPOTENCY_UNSUPPORTED: _ClassVar[ErrorReason]
+    ERROR_REASON_WRONG_SERVER: _ClassVar[ErrorReason]
+    ERROR_REASON_RELAY_FAILED: _ClassVar[ErrorReason]
 ERROR_REASON_UNSPECIFIED: ErrorReason
 ERROR_REASON_MALFORMED: ErrorReason
 ERROR_REASON_INVALID_ARGUMENT: ErrorReason
@@ -73,6 +75,8 @@ ERROR_REASON_CONNECTION_LIMIT: ErrorReason
 ERROR_REASON_LEASE_LIMIT: ErrorReason
 ERROR_REASON_REPEATED: ErrorReason
 ERROR_REASON_IDEMPOTENCY_UNSUPPORTED: ErrorReason
+ERROR_REASON_WRONG_SERVER: ErrorReason
+ERROR_REASON_RELAY_FAILED: ErrorReason
 
 class Hello(_message.Message):
     __slots__ = ("protocol_min", "protocol_max", "features", "name", "credential")
@@ -89,7 +93,7 @@ class Hello(_message.Message):
     def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., name: _Optional[str] = ..., credential: _Optional[bytes] = ...) -> None: ...
 
 class HelloReply(_message.Message):
-    __slots__ = ("protocol", "features", "node_id", "cluster", "max_message_bytes", "max_frame_bytes", "address", "max_producer_changes")
+    __slots__ = ("protocol", "features", "node_id", "cluster", "max_message_bytes", "max_frame_bytes", "address", "max_producer_changes", "cluster_id")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -98,6 +102,7 @@ class HelloReply(_message.Message):
     MAX_FRAME_BYTES_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     MAX_PRODUCER_CHANGES_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     features: _containers.RepeatedScalarFieldContainer[str]
     node_id: str
@@ -106,7 +111,28 @@ class HelloReply(_message.Message):
     max_frame_bytes: int
     address: str
     max_producer_changes: int
-    def __init__(self, protocol: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., node_id: _Optional[str] = ..., cluster: _Optional[str] = ..., max_message_bytes: _Optional[int] = ..., max_frame_bytes: _Optional[int] = ..., address: _Optional[str] = ..., max_producer_changes: _Optional[int] = ...) -> None: ...
+    cluster_id: str
+    def __init__(self, protocol: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., node_id: _Optional[str] = ..., cluster: _Optional[str] = ..., max_message_bytes: _Optional[int] = ..., max_frame_bytes: _Optional[int] = ..., address: _Optional[str] = ..., max_producer_changes: _Optional[int] = ..., cluster_id: _Optional[str] = ...) -> None: ...
+
+class CallTarget(_message.Message):
+    __slots__ = ("address", "cluster_ids", "is_configured", "may_relay")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_IDS_FIELD_NUMBER: _ClassVar[int]
+    IS_CONFIGURED_FIELD_NUMBER: _ClassVar[int]
+    MAY_RELAY_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    cluster_ids: _containers.RepeatedScalarFieldContainer[str]
+    is_configured: bool
+    may_relay: bool
+    def __init__(self, address: _Optional[str] = ..., cluster_ids: _Optional[_Iterable[str]] = ..., is_configured: bool = ..., may_relay: bool = ...) -> None: ...
+
+class BrokerIdentity(_message.Message):
+    __slots__ = ("cluster_id", "address")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    address: str
+    def __init__(self, cluster_id: _Optional[str] = ..., address: _Optional[str] = ...) -> None: ...
 
 class Error(_message.Message):
     __slots__ = ("reason", "message", "owner", "retry_after_ms", "primary", "repeats")

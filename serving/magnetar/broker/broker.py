@@ -81,6 +81,7 @@ from magnetar.managed_log.tier_access import TierSettings
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.cluster.ids import IdBlocks
+from magnetar.metadata.cluster.instance import read_instance
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import (
@@ -216,7 +217,7 @@ class Broker:
             peer_transport=peer_transport,
         )
         try:
-            await broker._start(http_address, schedule_target)
+            await broker._start(await read_instance(store, keyspace), http_address, schedule_target)
         except BaseException:
             await broker.stop()
             raise
@@ -249,7 +250,7 @@ class Broker:
         self.budget = ByteBudget(settings.pending_bytes)
         self.view = ClusterView(store, keyspace)
         self.ports = Listeners(settings, self.view, serve, encrypted)
-        self.peers = peers or Peers(self.ports.links.connect, self.ports.links.route)
+        self.peers = peers or Peers(self.ports.links.connect, self.ports.links.route, self.ports.targets.peer)
         self.tasks = Supervisor(log, rng.random, is_operational, self.metrics.tasks.count_failure)
         self._owners = ShardOwners(self, ClusterRecords(store, keyspace), bookies, now_us, rng)
         self.ids = IdBlocks(store, keyspace, rng=rng)
@@ -586,7 +587,9 @@ class Broker:
 
     # --- start and stop ---
 
-    async def _start(self, http_address: str, schedule_target: Callable[[BrokerLinks], ScheduleTarget] | None) -> None:
+    async def _start(
+        self, cluster_id: str, http_address: str, schedule_target: Callable[[BrokerLinks], ScheduleTarget] | None
+    ) -> None:
         await self.features.read()
         await self.clock.start()
         await self.access.start(self.tasks)
@@ -606,7 +609,7 @@ class Broker:
         self.changes.subscribe()
         services = self._services()
         self._local_calls.use(services)
-        await self.ports.open(services, self.authorizer)
+        await self.ports.open(services, self.authorizer, cluster_id)
         if schedule_target is not None:
             self.schedules.target = schedule_target(self.ports.links)
         registration = BrokerRegistration(

@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError, Message
 
 from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.node.rpc import RpcError, as_registered, unavailable
+from magnetar.rpc.addressing import target_metadata
 from magnetar.rpc.channel import Channel, error_of, open_channel
 from magnetar.runtime.tasks import is_cancelled
 from magnetar.v1 import admin_pb2, common_pb2, geo_admin_pb2
@@ -31,9 +32,10 @@ CLOSE_S = 1.0
 """Grace period for in-flight calls on a connection that is evicted."""
 
 REFUSED_S = 0.25
-"""A channel that has been refused for this long is replaced at its next use.
+"""A channel that has been refused, or has led to another server, for this long is replaced at its next use.
 
-gRPC would fail calls until its next attempt to reconnect, up to a second after the broker is back.
+gRPC would fail calls until its next attempt to reconnect, up to a second after the broker is back. It does not
+resolve a name again while its connection works.
 """
 
 ResponseT = TypeVar("ResponseT", bound=Message)
@@ -53,13 +55,24 @@ class NoResponse(RpcError):
         return "connection refused" in self.cause.lower()
 
 
+class WrongServer(RpcError):
+    """Another server answers at a broker's address, which says nothing about the broker itself."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(common_pb2.ERROR_REASON_UNAVAILABLE, message, retry_after_ms=RETRY_AFTER_MS)
+
+
 class Peers:
     """Connections to other brokers, opened at first use. Callers pass addresses of registered brokers only."""
 
     def __init__(
-        self, connect: Callable[[str], Channel] = open_channel, route: Callable[[str], str] = as_registered
+        self,
+        connect: Callable[[str], Channel] = open_channel,
+        route: Callable[[str], str] = as_registered,
+        target: Callable[[str], common_pb2.CallTarget] | None = None,
     ) -> None:
-        """`route` maps a broker's registered address to the address to connect to."""
+        """`route` maps a broker's registered address to the address to connect to, and `target` to who must answer."""
+        self._target = target
         self._connect = connect
         self._route = route
         self._channels: OrderedDict[str, Channel] = OrderedDict()
@@ -74,13 +87,14 @@ class Peers:
         not know the method.
         """
         channel = await self._channel(address)
+        options = {} if self._target is None else {"metadata": target_metadata(self._target(address))}
         try:
-            data: bytes = await channel.unary_unary(method)(request.SerializeToString(), timeout=timeout_s)
+            data: bytes = await channel.unary_unary(method)(request.SerializeToString(), timeout=timeout_s, **options)
             self._refused_at.pop(channel, None)
             return response.FromString(data)
         except grpc.aio.AioRpcError as error:
             refused = _refused(address, error)
-            if isinstance(refused, NoResponse) and refused.is_refused:
+            if isinstance(refused, WrongServer) or (isinstance(refused, NoResponse) and refused.is_refused):
                 self._refused_at.setdefault(channel, asyncio.get_running_loop().time())
             raise refused from None
         except DecodeError:
@@ -125,6 +139,8 @@ class Peers:
 
 def _refused(address: str, error: grpc.aio.AioRpcError) -> RpcError:
     sent = error_of(error)
+    if sent is not None and sent.reason == common_pb2.ERROR_REASON_WRONG_SERVER:
+        return WrongServer(f"{sent.message} (broker=`{address}`)")
     if sent is not None:
         return RpcError(sent.reason, sent.message, owner=sent.owner, retry_after_ms=sent.retry_after_ms)
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:

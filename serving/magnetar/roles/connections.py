@@ -9,6 +9,7 @@ from functools import partial
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.ledger.transport.bookie_rpc import BookieRpc
 from magnetar.ledger.transport.grpc_bookie import GrpcBookie
+from magnetar.metadata.cluster.instance import read_instance
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BookieRegistration
 from magnetar.metadata.store import MetadataStore
@@ -26,7 +27,7 @@ async def bookie_directory(
     Args:
         tls: Returns this process's newest certificate. If None, connections are unencrypted.
     """
-    connections = Connections(cluster, tls)
+    connections = Connections(cluster, tls, await read_instance(store, keyspace))
     parts.push("connections", connections.close)
     directory = BookieDirectory(store, keyspace, connections.connect, disconnect=connections.disconnect)
     parts.push("bookie directory", directory.stop)
@@ -37,16 +38,16 @@ async def bookie_directory(
 class Connections:
     """Opens connections to bookies, and closes them in the background."""
 
-    def __init__(self, cluster: str, tls: Callable[[], ChannelTls] | None = None) -> None:
-        self._cluster = cluster
+    def __init__(self, cluster: str, tls: Callable[[], ChannelTls] | None = None, cluster_id: str = "") -> None:
+        self._open = partial(GrpcBookie, cluster=cluster, cluster_id=cluster_id)
         self._tls = tls
         self._endings = TaskSet()
 
     def connect(self, registration: BookieRegistration) -> BookieRpc:
         bookie_id, encrypted = registration.bookie_id, registration.internal_address
         if self._tls is None or not encrypted:
-            return GrpcBookie(bookie_id, registration.address, cluster=self._cluster)
-        return GrpcBookie(bookie_id, encrypted, cluster=self._cluster, connect=partial(RenewedChannel, tls=self._tls))
+            return self._open(bookie_id, registration.address)
+        return self._open(bookie_id, encrypted, connect=partial(RenewedChannel, tls=self._tls))
 
     def disconnect(self, connection: BookieRpc) -> None:
         assert isinstance(connection, GrpcBookie)

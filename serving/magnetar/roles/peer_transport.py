@@ -10,6 +10,7 @@ from typing import NamedTuple
 from magnetar.client._transport.broker_error import UNAUTHENTICATED, BrokerError
 from magnetar.client._transport.contexts import NamedFile, read_context
 from magnetar.client._transport.credentials import Credentials, credentials
+from magnetar.client._transport.identities import Identities
 from magnetar.client._transport.rpc import NO_ANSWER, GrpcRpc
 from magnetar.client.client import parse_servers
 from magnetar.client.errors import InvalidArgument
@@ -61,6 +62,8 @@ class GrpcPeerTransport:
         return self._settings.servers
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
+        if tuple(self._rpc.identities.configured) != self.servers:
+            self._rpc.identities = Identities(self.servers)
         try:
             return await self._rpc.call(address, method, request, timeout_s)
         except BrokerError as refused:

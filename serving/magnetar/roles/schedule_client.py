@@ -26,6 +26,7 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.shielding import shield
 from magnetar.shard.scheduling.scheduler import ScheduledMessage
 from magnetar.shard.scheduling.scheduler_task import PublisherReplaced
+from magnetar.v1.common_pb2 import CallTarget
 
 TIMEOUT_S = 10.0
 CLOSE_S = 1.0
@@ -150,7 +151,9 @@ class OwnBrokerRpc(GrpcRpc):
         super().__init__()
         self._links = links
 
-    async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
+    async def call(
+        self, address: str, method: str, request: bytes, timeout_s: float, target: CallTarget | None = None
+    ) -> bytes:
         """Makes a call, treating "no broker at this address" as a retryable error.
 
         The addresses belong to registered brokers, so if nothing responds at an address, its broker is restarting,
@@ -158,11 +161,14 @@ class OwnBrokerRpc(GrpcRpc):
         after an hour.
         """
         try:
-            return await super().call(address, method, request, timeout_s)
+            return await super().call(address, method, request, timeout_s, target)
         except BrokerError as refused:
             if refused.no_broker:
                 raise unavailable(refused.message) from None
             raise
+
+    def disconnect(self, address: str) -> None:
+        super().disconnect(self._links.route(address))
 
     def _channel(self, address: str) -> Channel:
         return super()._channel(self._links.route(address))

@@ -61,6 +61,19 @@ class DetectionMetrics:
         self.unfit = Gauge("magnetar_broker_unfit", unfit, registry=registry)
 
 
+class RelayMetrics:
+    """Metrics of the traffic that this broker relays between clients and other brokers."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        def counter(name: str, text: str) -> Counter:
+            return Counter(f"magnetar_broker_{name}", text, ("protocol",), registry=registry)
+
+        streams = "Open streams of clients that are relayed to other brokers"
+        self.streams = Gauge("magnetar_broker_relayed_streams", streams, ("protocol",), registry=registry)
+        self.bytes = counter("relayed_bytes", "Bytes relayed in both directions")
+        self.failures = counter("relay_failures", "Requests to relay that were refused or lost the other broker")
+
+
 class ReshardMetrics:
     """Metrics for splits and merges of this broker's shards, and for the sealed shards that they leave behind."""
 
@@ -347,6 +360,7 @@ class BrokerMetrics:
 
     def _add_groups(self, registry: CollectorRegistry) -> None:
         self.detection = DetectionMetrics(registry)
+        self.relay = RelayMetrics(registry)
         self.cuts = ReshardMetrics(registry)
         self.idempotency = IdempotencyMetrics(registry)
         self.limits = LimitMetrics(registry)

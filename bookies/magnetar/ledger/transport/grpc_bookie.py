@@ -52,6 +52,7 @@ from magnetar.ledger.transport.copy_rpc import GrpcCopy
 from magnetar.ledger.transport.eager_future import EagerFuture
 from magnetar.ledger.transport.probe import SLOW_WRITES_S
 from magnetar.rpc.channel import Channel, open_channel
+from magnetar.rpc.renewed_channel import ReplaceableChannel
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.runtime.delays import Delays, RecentDelays
 from magnetar.v1 import bookie_pb2 as pb
@@ -203,16 +204,17 @@ class GrpcBookie(BatchingBookieRpc):
         address: str,
         *,
         cluster: str = "",
+        cluster_id: str = "",
         timeout_s: float = CALL_TIMEOUT_S,
         held_bytes_max: int = HELD_BYTES_MAX,
         connect: Callable[[str], Channel] = open_channel,
     ) -> None:
-        """Creates the client. `cluster` is the cluster that the bookie must belong to; an empty string accepts any."""
+        """Creates the client. The bookie's cluster must have this name and this instance id, unless they are empty."""
         self._loop = asyncio.get_running_loop()
         self._bookie_id = bookie_id
-        self._channel = connect(address)
+        self._channel = ReplaceableChannel(address, connect)
         self.metadata_copy = GrpcCopy(self._channel)
-        check = partial(_check_handshake, bookie_id, cluster)
+        check = partial(_check_handshake, bookie_id, cluster, cluster_id)
         self._adds = _Pipe(_ADDS, self._channel, check, timeout_s, held_bytes_max)
         self._reads = _Pipe(_READS, self._channel, check, timeout_s, held_bytes_max)
         self._lacs = _Pipe(_LACS, self._channel, check, timeout_s, held_bytes_max)
@@ -262,7 +264,7 @@ class _Pipe(Generic[ItemT, ResultT]):
     def __init__(
         self,
         kind: _Kind[ItemT, ResultT],
-        channel: Channel,
+        channel: ReplaceableChannel,
         check_handshake: Callable[[common_pb2.HelloReply], None],
         timeout_s: float,
         held_bytes_max: int,
@@ -356,7 +358,11 @@ class _Pipe(Generic[ItemT, ResultT]):
             self._pause_s = min(self._pause_s * 2, PAUSE_MAX_S)
 
     async def _open(self) -> Any:
-        """Opens a stream and completes the Hello handshake. Raises StreamLost."""
+        """Opens a stream and completes the Hello handshake. Raises StreamLost.
+
+        If a server rejects the handshake, it may be the wrong one. The channel is then replaced, because gRPC does not
+        resolve a name again while its connection works.
+        """
         stream = self._channel.stream_stream(f"/magnetar.v1.BookieService/{self._kind.method}")()
         hello = common_pb2.Hello(protocol_min=PROTOCOL_MIN, protocol_max=PROTOCOL_MAX, name=PROGRAM)
         try:
@@ -371,7 +377,13 @@ class _Pipe(Generic[ItemT, ResultT]):
             stream.cancel()
             raise StreamLost(LATE) from None
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError) as error:
+            if isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                self._channel.replace()
             raise StreamLost(_reason(error)) from None
+        except StreamLost:
+            stream.cancel()
+            self._channel.replace()
+            raise
         except BaseException:
             stream.cancel()
             raise
@@ -461,7 +473,7 @@ class _Pipe(Generic[ItemT, ResultT]):
         return frame
 
 
-def _check_handshake(bookie_id: str, cluster: str, hello: common_pb2.HelloReply) -> None:
+def _check_handshake(bookie_id: str, cluster: str, cluster_id: str, hello: common_pb2.HelloReply) -> None:
     """Verifies the bookie's identity.
 
     The address may now belong to another bookie, possibly of another cluster, which must not store these entries.
@@ -470,6 +482,11 @@ def _check_handshake(bookie_id: str, cluster: str, hello: common_pb2.HelloReply)
         raise StreamLost(
             f"a different bookie is listening at this address: id=`{hello.node_id}` cluster=`{hello.cluster}` "
             f"expected_id=`{bookie_id}` expected_cluster=`{cluster}`"
+        )
+    if cluster_id and hello.cluster_id not in ("", cluster_id):
+        raise StreamLost(
+            "a bookie of another cluster with the same name is listening at this address: "
+            f"instance=`{hello.cluster_id}` expected_instance=`{cluster_id}`"
         )
 
 

@@ -85,6 +85,9 @@ class BrokerError(Exception):
         silence: Whether the broker failed to respond in time.
         no_broker: Whether the server at this address is not a broker.
         hung_up: Whether the server closed the connection before responding, or could not prove its identity.
+        is_response: Whether the broker for which the request was meant has sent this error.
+        wrong_server: Whether another broker than the intended one has rejected the request.
+        identity: The broker that received the request, if it has named itself.
         one_batch: Whether the error rejects only one identified batch.
         primary: The addresses of the primary cluster, if the broker belongs to a standby.
         repeats: The messages of the rejected batch whose idempotency keys belong to durable messages.
@@ -109,6 +112,8 @@ class BrokerError(Exception):
         self.silence = silence
         self.no_broker = no_broker
         self.hung_up = hung_up
+        self.is_response = self.wrong_server = False
+        self.identity: common_pb2.BrokerIdentity | None = None
         self.one_batch = False
         self.primary = ""
         self.repeats: Sequence[common_pb2.RepeatedMessage] = ()
@@ -117,6 +122,7 @@ class BrokerError(Exception):
     def of(cls, error: common_pb2.Error) -> BrokerError:
         refused = cls(error.reason, error.message, owner=error.owner, retry_after_s=error.retry_after_ms / 1000.0)
         refused.primary, refused.repeats = error.primary, error.repeats[:]
+        refused.is_response = True
         return refused
 
     def copy(self) -> BrokerError:
@@ -163,6 +169,13 @@ class ClientEnded(BrokerError):
 def unavailable(message: str) -> BrokerError:
     """Returns the error for a broker that did not respond or a connection that broke."""
     return BrokerError(UNAVAILABLE, message)
+
+
+def wrong_server(message: str, address: str) -> BrokerError:
+    """Returns the error for an address at which another broker than the intended one answers."""
+    refused = unavailable(f"{message} (broker=`{address}`)")
+    refused.wrong_server = True
+    return refused
 
 
 class TasksCancelled(ClientEnded):

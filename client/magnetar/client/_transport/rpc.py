@@ -7,7 +7,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
-from typing import Any, Protocol, TypeAlias
+from functools import partial
+from typing import Any, Protocol
 
 import grpc
 import grpc.aio
@@ -21,14 +22,18 @@ from magnetar.client._transport.broker_error import (
     BrokerError,
     ClientEnded,
     unavailable,
+    wrong_server,
 )
 from magnetar.client._transport.credentials import Credentials, TokenSource
+from magnetar.client._transport.identities import Identities
 from magnetar.client._transport.tls import diagnose_tls
 from magnetar.rpc.address import BROKER_PORT
+from magnetar.rpc.addressing import CallMetadata, identity_of, target_metadata
 from magnetar.rpc.channel import CHANNEL_OPTIONS, Channel, ChannelTls, error_of, open_channel, other_protocol
 from magnetar.rpc.version import VERSION
-from magnetar.runtime.tasks import is_cancelled
+from magnetar.runtime.tasks import TaskSet, is_cancelled
 from magnetar.v1 import common_pb2
+from magnetar.v1.common_pb2 import BrokerIdentity, CallTarget
 from magnetar.wire.grpc_experiments import older_engine, without_notices
 
 CLOSE_S_MAX = 1.0
@@ -46,6 +51,9 @@ CHANNELS_MAX = 256
 REPLACED_CHANNELS_MAX = 256
 """How many replaced channels are remembered for closing. Older ones disconnect when they are idle."""
 
+DISCONNECT_S = 1.0
+"""How long the calls on a channel to the wrong server may continue. An address gets one new channel in this time."""
+
 HUNG_UP = ("socket closed", "handshake failed", "reset by peer", "verification check failed")
 """Phrases in gRPC errors for a connection that closed before use, which happens if only one side uses TLS."""
 
@@ -57,8 +65,6 @@ ADMIN_SERVICE = "/magnetar.v1.AdminService/"
 ACCESS_SERVICE = "/magnetar.v1.AccessService/"
 SCHEMA_SERVICE = "/magnetar.v1.SchemaService/"
 TRANSACTION_SERVICE = "/magnetar.v1.TransactionService/"
-
-CallMetadata: TypeAlias = tuple[tuple[str, str], ...]
 
 
 class RpcStream(Protocol):
@@ -90,7 +96,8 @@ class BrokerRpc(Protocol):
 class GrpcRpc:
     """One channel for each broker, opened at the first call to it. Raises ClientClosed where gRPC does not work.
 
-    All connections are encrypted, or none.
+    All connections are encrypted, or none. Each call names the broker for which it is meant: its `target` or, by
+    default, the broker that `identities` expects at the address. If that broker is not there, the channel is replaced.
     """
 
     _has_started_grpc = False
@@ -101,17 +108,23 @@ class GrpcRpc:
         self._channels: dict[str, Channel] = {}
         self._replaced: deque[Channel] = deque(maxlen=REPLACED_CHANNELS_MAX)
         self._is_closed = False
+        self._disconnecting: set[str] = set()
+        self._tasks = TaskSet()
+        self.identities = Identities()
 
     @property
     def tls(self) -> ChannelTls | None:
         return self._credentials.tls
 
-    async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
+    async def call(
+        self, address: str, method: str, request: bytes, timeout_s: float, target: CallTarget | None = None
+    ) -> bytes:
         time = asyncio.get_running_loop().time
         deadline = time() + timeout_s
         try:
-            response: bytes = await self._ask(address, method, request, timeout_s)
+            response: bytes = await self._ask(address, method, request, timeout_s, target)
         except BrokerError as refused:
+            self._failed(address, target, refused)
             left_s = min(PROBE_S, deadline - time())
             own = self._credentials
             if refused.hung_up and (problem := await diagnose_tls(address, own.tls, own.certificate, left_s)):
@@ -130,28 +143,28 @@ class GrpcRpc:
     async def _is_broker(self, address: str) -> bool:
         """Returns whether the server implements a method that every broker implements."""
         try:
-            await self._ask(address, BROKER_SERVICE + "Resolve", b"", PROBE_S)
+            await self._ask(address, BROKER_SERVICE + "Resolve", b"", PROBE_S, None)
         except BrokerError as refused:
             return refused.reason != UNSUPPORTED
         return True
 
-    async def _ask(self, address: str, method: str, request: bytes, timeout_s: float) -> Any:
+    async def _ask(self, address: str, method: str, request: bytes, timeout_s: float, target: CallTarget | None) -> Any:
         """Sends a request. If the broker rejects the token, retries once with a newer token, if there is one."""
-        source = self._credentials.token
+        source, named = self._credentials.token, self._naming(address, method, target)
         if source is None:
-            return await self._send(address, method, request, timeout_s, ())
+            return await self._send(address, method, request, timeout_s, named)
         time = asyncio.get_running_loop().time
         deadline = time() + timeout_s
         token = await _within(timeout_s, source.current())
         try:
-            return await self._send(address, method, request, deadline - time(), bearing(token))
+            return await self._send(address, method, request, deadline - time(), named + bearing(token))
         except BrokerError as refused:
             if refused.reason != UNAUTHENTICATED:
                 raise
             newer = await _within(deadline - time(), source.instead_of(token))
             if newer == token:
                 raise
-        return await self._send(address, method, request, deadline - time(), bearing(newer))
+        return await self._send(address, method, request, deadline - time(), named + bearing(newer))
 
     async def _send(self, address: str, method: str, request: bytes, timeout_s: float, metadata: CallMetadata) -> Any:
         # Do not store gRPC objects in local variables, which a traceback would keep alive (see `_outcome`).
@@ -159,29 +172,68 @@ class GrpcRpc:
             # gRPC would add the timeout to the replaced clock, and compare the sum with the real clock.
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
-                    return await _outcome(
+                    return await self._response(
                         self._channel(address).unary_unary(method)(request, metadata=metadata), address
                     )
             raise _no_response(f"broker=`{address}`")
-        return await _outcome(
+        return await self._response(
             self._channel(address).unary_unary(method)(request, timeout=timeout_s, metadata=metadata), address
         )
 
-    def stream(self, address: str, method: str) -> RpcStream:
+    async def _response(self, call: Any, address: str) -> Any:
+        """Returns the response of a unary call, and records who has answered."""
+        try:
+            response = await _outcome(call, address)
+        except BrokerError as refused:
+            if refused.identity is not None:
+                self.identities.answered(address, refused.identity)
+            raise
+        else:
+            identity = identity_of(await _outcome(call.trailing_metadata(), address))
+            self.identities.answered(address, identity or BrokerIdentity())
+            return response
+        finally:
+            del call
+
+    def stream(self, address: str, method: str, target: CallTarget | None = None) -> GrpcStream:
         self._channel(address)
+        named = self._naming(address, method, target)
         return GrpcStream(
             address,
-            lambda metadata: self._channel(address).stream_stream(method)(metadata=metadata),
+            lambda token: self._channel(address).stream_stream(method)(metadata=named + token),
             self._credentials.token,
+            partial(self._failed, address, target),
         )
 
-    def responses(self, address: str, method: str, request: bytes) -> RpcStream:
+    def responses(self, address: str, method: str, request: bytes, target: CallTarget | None = None) -> GrpcStream:
         self._channel(address)
+        named = self._naming(address, method, target)
         return GrpcStream(
             address,
-            lambda metadata: self._channel(address).unary_stream(method)(request, metadata=metadata),
+            lambda token: self._channel(address).unary_stream(method)(request, metadata=named + token),
             self._credentials.token,
+            partial(self._failed, address, target),
         )
+
+    def _naming(self, address: str, method: str, target: CallTarget | None) -> CallMetadata:
+        return target_metadata(target or self.identities.target(address, method))
+
+    def _failed(self, address: str, target: CallTarget | None, refused: BrokerError) -> None:
+        if refused.wrong_server and (target is None or target.address == address):
+            self.disconnect(address)
+
+    def disconnect(self, address: str) -> None:
+        """Makes the next call resolve the address and connect again, which gRPC does not while a connection works."""
+        if address in self._channels and address not in self._disconnecting:
+            self._disconnecting.add(address)
+            self._replaced.append(self._channels.pop(address))
+            self._tasks.spawn(self._close_later(address, self._replaced[-1]), f"disconnect {address}")
+
+    async def _close_later(self, address: str, channel: Channel) -> None:
+        with suppress(asyncio.CancelledError):  # The traceback would keep the channel alive.
+            await asyncio.sleep(DISCONNECT_S)
+            self._disconnecting.remove(address)
+            await channel.close()
 
     def end_backoff(self, address: str) -> None:
         """Makes the next call connect at once. gRPC would fail calls until its own next attempt to reconnect."""
@@ -197,6 +249,9 @@ class GrpcRpc:
             closing.callback(forks.disconnected, self)
             for channel in channels:
                 closing.push_async_callback(channel.close)
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _channel(self, address: str) -> Channel:
         if self._is_closed:
@@ -246,8 +301,15 @@ class GrpcStream:
     connection. If there is no newer token, the next unary call fails with the authentication error.
     """
 
-    def __init__(self, address: str, begin: Callable[[CallMetadata], Any], source: TokenSource | None) -> None:
+    def __init__(
+        self,
+        address: str,
+        begin: Callable[[CallMetadata], Any],
+        source: TokenSource | None,
+        failed: Callable[[BrokerError], None],
+    ) -> None:
         self._address = address
+        self._failed = failed
         self._begin: Callable[[CallMetadata], Any] | None = begin
         """Starts the call. None once the call has started or the stream is closed."""
         self._source = source
@@ -259,7 +321,13 @@ class GrpcStream:
     async def write(self, frame: bytes) -> None:
         if self._call is None:
             await self._start()
-        await _outcome(self._call.write(frame), self._address)
+        try:
+            if self._call.done():  # A write would not report the status with which the server has ended the call.
+                await self.read()
+            await _outcome(self._call.write(frame), self._address)
+        except BrokerError as refused:
+            self._failed(refused)
+            raise
 
     async def read(self) -> bytes | None:
         if self._call is None:
@@ -267,6 +335,7 @@ class GrpcStream:
         try:
             frame = await _outcome(self._call.read(), self._address)
         except BrokerError as refused:
+            self._failed(refused)
             if refused.reason == UNAUTHENTICATED and await self._can_continue():
                 raise unavailable(refused.message) from None
             raise
@@ -339,7 +408,10 @@ def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
     """Returns the error that the broker sent or, if it sent none, an error based on the gRPC status."""
     sent = error_of(error)
     if sent is not None:
-        return BrokerError.of(sent)
+        is_wrong = sent.reason == common_pb2.ERROR_REASON_WRONG_SERVER
+        refused = wrong_server(sent.message, address) if is_wrong else BrokerError.of(sent)
+        refused.identity = identity_of(error.trailing_metadata())
+        return refused
     detail = f"{error.details() or 'no details'} (broker=`{address}` status=`{error.code().name}`)"
     match error.code():
         case grpc.StatusCode.UNIMPLEMENTED:

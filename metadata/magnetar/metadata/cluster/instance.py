@@ -79,6 +79,12 @@ async def cluster_instance(store: MetadataStore, keyspace: Keyspace, *, is_secur
     return decode_text(found.value)
 
 
+async def read_instance(store: MetadataStore, keyspace: Keyspace) -> str:
+    """Returns the cluster's instance id, or "" if the cluster does not exist yet. Raises MetadataUnavailable."""
+    found = await store.get(keyspace.instance())
+    return "" if found is None else decode_text(found.value)
+
+
 async def isolates_tenants_by_default(store: MetadataStore, keyspace: Keyspace) -> bool:
     """Returns whether the cluster was created by a version that isolates tenants. Raises MetadataUnavailable."""
     return await store.get(keyspace.tenant_isolation()) is not None

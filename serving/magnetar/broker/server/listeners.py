@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+from magnetar.broker.server.targets import BrokerTargets
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.node.authorization import Authorizer, PortKind
 from magnetar.node.rpc import AddressFor, Serve, Server, Service, as_registered
@@ -41,10 +42,12 @@ class Listeners:
         self._servers: list[Server] = []
         tls = certificate.channel_tls if certificate is not None and settings.internal_listen else None
         self.links = BrokerLinks(view, self, tls)
+        self.targets = BrokerTargets(self, view)
 
-    async def open(self, services: Sequence[Service], authorizer: Authorizer) -> None:
+    async def open(self, services: Sequence[Service], authorizer: Authorizer, cluster_id: str) -> None:
         """Opens the configured ports. Raises ListenError."""
         settings = self._settings
+        self.targets.cluster_id = cluster_id
         if settings.listen:
             address_for = partial(self._address_for, PortKind.PLAIN) if settings.internal_listen else as_registered
             plain = await self._listen(services, settings.listen, authorizer, PortKind.PLAIN, address_for)
@@ -108,6 +111,7 @@ class Listeners:
             credentials=credentials,
             address_for=address_for,
             per_host_max=self._settings.connections_per_host,
+            targets=self.targets,
         )
         self._servers.append(server)
         self.port = self.port or server.port

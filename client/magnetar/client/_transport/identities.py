@@ -1,0 +1,37 @@
+"""Decides which broker must answer at an address.
+
+The application's *configured* addresses define the cluster. Any cluster may answer there, so that a client continues
+when its server is recreated, restored or replaced by another region. All other addresses were learned from a cluster,
+and only the broker that this cluster means may answer there.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from magnetar.rpc.addressing import OWNER_METHODS
+from magnetar.v1.common_pb2 import BrokerIdentity, CallTarget
+
+_GEO_SERVICE = "/magnetar.v1.GeoService/"
+
+
+class Identities:
+    """Remembers who last answered at each configured address. Without such addresses, any broker may answer."""
+
+    def __init__(self, configured: Iterable[str] = ()) -> None:
+        self.configured: dict[str, BrokerIdentity | None] = dict.fromkeys(configured)
+        """The identity is None before the first response, and empty if the broker is too old to name itself."""
+
+    def answered(self, address: str, identity: BrokerIdentity) -> None:
+        if address in self.configured:
+            self.configured[address] = identity
+
+    def target(self, address: str, method: str) -> CallTarget:
+        """Returns who must answer a call of this method at this address."""
+        if self.configured and address not in self.configured:
+            clusters = {identity.cluster_id for identity in self.configured.values() if identity is not None}
+            return CallTarget(address=address, cluster_ids=() if "" in clusters else sorted(clusters))
+        needs_owner = method in OWNER_METHODS or method.startswith(_GEO_SERVICE)
+        return CallTarget(address=address if needs_owner else "", is_configured=True)

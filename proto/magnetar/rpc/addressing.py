@@ -1,0 +1,59 @@
+"""The call metadata with which a caller names the broker that it means, and with which a broker names itself.
+
+An address is not an identity: a tunnel, a load balancer or an old DNS record can lead it to another server. The check
+travels with the call, so that it costs no round trip, and the wrong server rejects the call before acting on it.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TypeAlias, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from magnetar.v1.common_pb2 import BrokerIdentity, CallTarget
+
+CallMetadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
+MessageT = TypeVar("MessageT", bound=Message)
+
+TARGET_KEY = "magnetar-target-bin"
+IDENTITY_KEY = "magnetar-identity-bin"
+
+OWNER_METHODS = frozenset(
+    {
+        "/magnetar.v1.BrokerService/Produce",
+        "/magnetar.v1.BrokerService/Consume",
+        "/magnetar.v1.TransactionService/InitTransaction",
+        "/magnetar.v1.TransactionService/EndTransaction",
+    }
+)
+"""The methods of clients that only the owner of a shard can serve."""
+
+
+def target_metadata(target: CallTarget) -> CallMetadata:
+    return ((TARGET_KEY, target.SerializeToString()),)
+
+
+def target_of(metadata: Iterable[tuple[str, str | bytes]] | None) -> CallTarget | None:
+    """Returns the target in a call's metadata, or None if the caller names none."""
+    return _find(metadata, TARGET_KEY, CallTarget)
+
+
+def identity_metadata(identity: BrokerIdentity) -> CallMetadata:
+    return ((IDENTITY_KEY, identity.SerializeToString()),)
+
+
+def identity_of(metadata: Iterable[tuple[str, str | bytes]] | None) -> BrokerIdentity | None:
+    """Returns the identity in a response's trailing metadata, or None if the server names none."""
+    return _find(metadata, IDENTITY_KEY, BrokerIdentity)
+
+
+def _find(metadata: Iterable[tuple[str, str | bytes]] | None, wanted: str, kind: type[MessageT]) -> MessageT | None:
+    for key, value in metadata or ():
+        if key == wanted and isinstance(value, bytes):
+            with suppress(DecodeError):
+                return kind.FromString(value)
+    return None

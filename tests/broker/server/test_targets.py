@@ -1,0 +1,113 @@
+"""Callers notice that another server answers at an address, and find the right one when the address leads there again.
+
+A proxy stands for a DNS name: a change of its target affects only new connections.
+"""
+
+import asyncio
+from contextlib import AsyncExitStack
+
+import pytest
+
+from magnetar.client import ClusterUnavailable, connect
+from magnetar.node.rpc import RpcError
+from magnetar.placement.peers import ADMIN_SERVICE
+from magnetar.v1 import admin_pb2
+from testing.broker_world import PATIENCE_S, Cluster, eventually
+from testing.delaying_proxy import DelayingProxy
+
+
+@pytest.fixture
+async def name():
+    async with AsyncExitStack() as stack:
+
+        async def start(port=0):
+            proxy = await stack.enter_async_context(DelayingProxy(port, 0))
+            proxy.address = f"127.0.0.1:{proxy.port}"
+            return proxy
+
+        yield start
+
+
+@pytest.fixture
+async def other_cluster(tmp_path):
+    (tmp_path / "other").mkdir()
+    async with Cluster(tmp_path / "other") as cluster:
+        for number in range(3):
+            await cluster.start_bookie(f"bookie{number}")
+        yield cluster
+
+
+async def publish(address, **options):
+    async with connect(address, **options) as client, client.producer("t") as producer:
+        return (await producer.send(b"")).offset
+
+
+async def owner_behind(cluster, name):
+    """Returns the owner of the topic, the name that it advertises, and a second broker, which does not relay."""
+    advertised = await name()
+    owner = await cluster.start_broker(advertised_address=advertised.address)
+    advertised.target_port = owner.port
+    await publish(owner.address)
+    second = await cluster.start_broker("second")
+    await eventually(lambda: len(second.view.brokers()) == 2)
+    return owner, advertised, second
+
+
+async def test_a_broker_replaces_a_channel_at_which_another_broker_answers(cluster, name):
+    owner, advertised, second = await owner_behind(cluster, name)
+    advertised.target_port = second.port
+    await second.peers.close()
+
+    async def problem():
+        request, response = admin_pb2.ClusterLevelRequest(), admin_pb2.ClusterLevelResponse
+        try:
+            await second.peers.call(owner.address, ADMIN_SERVICE + "ClusterLevel", request, response)
+        except RpcError as refused:
+            return refused.message
+
+    assert "a different broker answers" in await problem()
+    advertised.target_port = owner.port
+    async with asyncio.timeout(PATIENCE_S):
+        while await problem():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+async def test_a_redirect_is_not_followed_into_a_cluster_with_the_same_names(cluster, other_cluster, name):
+    owner, advertised, second = await owner_behind(cluster, name)
+    twin = await other_cluster.start_broker(advertised_address=owner.address)
+    advertised.target_port = twin.port
+    assert await publish(twin.address) == 0
+    with pytest.raises(ClusterUnavailable, match=owner.address):
+        await publish(second.address, timeout=2)
+    assert await publish(twin.address) == 1
+
+
+@pytest.mark.parametrize("is_configured", [False, True])
+async def test_a_producer_finds_its_broker_when_the_name_is_corrected(cluster, name, is_configured):
+    owner, advertised, second = await owner_behind(cluster, name)
+    advertised.target_port = second.port
+    rejected, check = [], second.ports.targets.check
+
+    def noting(target):
+        try:
+            return check(target)
+        except RpcError:
+            rejected.append(target)
+            raise
+
+    second.ports.targets.check = noting
+    sending = asyncio.create_task(publish(owner.address if is_configured else second.address))
+    await eventually(lambda: len(rejected) > 2)
+    advertised.target_port = owner.port
+    assert await sending == 1
+
+
+async def test_a_client_continues_when_another_cluster_takes_over_its_configured_address(cluster, other_cluster, name):
+    first = await cluster.start_broker()
+    _, _, entry = await owner_behind(other_cluster, name)
+    configured = await name(first.port)
+    async with connect(configured.address) as client, client.producer("t") as producer:
+        assert (await producer.send(b"")).offset == 0
+        configured.target_port = entry.port
+        await cluster.kill(first)
+        assert (await producer.send(b"")).offset == 1
