@@ -328,6 +328,7 @@ class Bookie:
             bookie_id=self.settings.id,
             address=self._address,
             rack=self.settings.rack,
+            node=self.settings.node,
             state=self.state,
             disk_free_bytes=self._disk.usage.free_bytes,
             disk_total_bytes=self._disk.usage.total_bytes,
