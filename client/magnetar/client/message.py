@@ -689,6 +689,8 @@ class MessageBatch(Generic[ValueT_co]):
             hold=self.hold,
             sent=self._sent,
         )
+        if (body := vars(self).get("body")) is not None:
+            some.body = body.select(some._chosen_in_data)
         some._inherit(self)
         return some
 

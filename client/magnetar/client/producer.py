@@ -19,7 +19,7 @@ from functools import partial
 from itertools import groupby, repeat
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Generic, Literal, Self, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeAlias, cast
 
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync
 from magnetar.client._core.names import checked_name, full_topic
@@ -49,15 +49,14 @@ from magnetar.client._producer.validation import (
     Key,
     check_sizes,
     checked_idempotency_key,
-    checked_properties,
     key_column,
     key_to_bytes,
     payload_bytes,
     payload_column,
     property_column,
+    sized_properties,
     too_large,
 )
-from magnetar.client._schema.serializer import SchemaWriter
 from magnetar.client._transport.connection import ProduceStream
 from magnetar.client._transport.features import COMPACTION, FeatureCheck
 from magnetar.client._transport.reconnect import LinkContext
@@ -75,6 +74,9 @@ from magnetar.wire.batch import FOR_SUBSCRIPTION
 from magnetar.wire.compression import Codec
 from magnetar.wire.idempotency import IDEMPOTENCY_KEY, fingerprint
 from magnetar.wire.slots import slot_of_rare, slots_of
+
+if TYPE_CHECKING:
+    from magnetar.client._schema.serializer import SchemaWriter
 
 PENDING_BYTES_DEFAULT = 64 << 20
 SEQUENCE_MAX = (1 << 62) - 1
@@ -717,7 +719,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             routes: Whether to use the route cache, which only the event loop's thread may do.
         """
         data = payload if type(payload) is bytes and self._schema is None else self._payload_of(payload)
-        pairs = None if properties is None else checked_properties(properties)
+        pairs, extra = (None, 0) if properties is None else sized_properties(properties)
         time_us = None if event_time is None else to_microseconds(event_time)
         if key is None:
             key_bytes, slot = None, -1
@@ -728,13 +730,14 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         if idempotency_key is not None:
             own = {IDEMPOTENCY_KEY: checked_idempotency_key(idempotency_key, sequence).decode()}
             pairs = own if pairs is None else pairs | own
-        extra = properties_size(pairs) if pairs else 0
+            extra = properties_size(pairs)
         size = len(data) + extra + (len(key_bytes) if key_bytes else 0)
         if size > MESSAGE_BYTES_MAX:
             raise too_large(size)
         if sequence is not None:
             _check_sequence(sequence)
-        return (data, key_bytes, slot, pairs, time_us, sequence), cost_of(len(data), key_bytes, extra, time_us)
+        cost = size + MESSAGE_OVERHEAD if time_us is None else cost_of(len(data), key_bytes, extra, time_us)
+        return (data, key_bytes, slot, pairs, time_us, sequence), cost
 
     def _with_context(self, message: OutgoingMessage, cost: int) -> tuple[OutgoingMessage, int]:
         """Returns a validated message and its cost. With tracing, a subclass adds the trace context."""

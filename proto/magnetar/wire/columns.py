@@ -36,8 +36,9 @@ _PREFIX_SIZE = 4
 _TYPECODES = {1: "B", 2: "H", 4: "I"}
 _EVENT_TIME_SIZE = 8
 
-_U16 = struct.Struct("<H")
-_U32 = struct.Struct("<I")
+_pack_u16 = struct.Struct("<H").pack
+_pack_u32 = struct.Struct("<I").pack
+_unpack_u32 = struct.Struct("<I").unpack_from
 
 assert all(array(code).itemsize == width for width, code in _TYPECODES.items())
 
@@ -247,10 +248,13 @@ def event_times_of(block: Block, mask: bytes | None = None) -> list[int | None] 
 def encode_properties(pairs: Mapping[str, str]) -> bytes:
     """Encodes the properties of one message. Raises ValueError if they do not fit the format."""
     try:
-        parts = [_U16.pack(len(pairs))]
+        parts = [_pack_u16(len(pairs))]
         for key, value in pairs.items():
-            key_bytes, value_bytes = property_bytes(key), property_bytes(value)
-            parts += _U16.pack(len(key_bytes)), key_bytes, _U32.pack(len(value_bytes)), value_bytes
+            try:
+                key_bytes, value_bytes = key.encode(), value.encode()
+            except UnicodeEncodeError:
+                key_bytes, value_bytes = property_bytes(key), property_bytes(value)
+            parts += _pack_u16(len(key_bytes)), key_bytes, _pack_u32(len(value_bytes)), value_bytes
     except struct.error:
         raise ValueError(
             f"the message has too many properties, or a property name is too long (count=`{len(pairs)}`)"
@@ -260,25 +264,29 @@ def encode_properties(pairs: Mapping[str, str]) -> bytes:
 
 def decode_properties(data: bytes) -> dict[str, str]:
     """Decodes the output of `encode_properties`, which must contain at least one pair. Raises MalformedBatch."""
+    pairs: dict[str, str] = {}
+    # If all bytes are ASCII, including those of the lengths, names and values are slices of one text.
+    text, end, size, found = data.decode() if data.isascii() else "", 2, len(data), 0
     try:
-        (count,) = _U16.unpack_from(data)
-        position = _U16.size
-        pairs: dict[str, str] = {}
-        for _ in range(count):
-            (key_size,) = _U16.unpack_from(data, position)
-            value_at = position + _U16.size + key_size
-            (value_size,) = _U32.unpack_from(data, value_at)
-            end = value_at + _U32.size + value_size
-            if end > len(data):
-                raise MalformedBatch(f"a property is truncated (bytes=`{len(data)}` end=`{end}`)")
-            name = data[position + _U16.size : value_at].decode("utf-8", "surrogateescape")
-            pairs[name] = data[value_at + _U32.size : end].decode("utf-8", "surrogateescape")
-            position = end
-    except struct.error as error:
-        raise MalformedBatch(f"the properties are damaged (bytes=`{len(data)}`)") from error
-    if not pairs or len(pairs) != count or position != len(data):
+        count = data[0] + data[1] * 256
+        while end < size and found < count:
+            name_at = end + 2
+            name_end = name_at + data[end] + data[end + 1] * 256
+            value_at = name_end + 4
+            end = value_at + _unpack_u32(data, name_end)[0]
+            if text:
+                pairs[text[name_at:name_end]] = text[value_at:end]
+            else:
+                name = data[name_at:name_end].decode("utf-8", "surrogateescape")
+                pairs[name] = data[value_at:end].decode("utf-8", "surrogateescape")
+            found += 1
+    except (struct.error, IndexError) as error:
+        raise MalformedBatch(f"the properties are damaged (bytes=`{size}`)") from error
+    if end > size:
+        raise MalformedBatch(f"a property is truncated (bytes=`{size}` end=`{end}`)")
+    if not pairs or len(pairs) != count or end != size:
         raise MalformedBatch(
-            f"the property data does not hold the declared number of properties (count=`{count}` bytes=`{len(data)}`)"
+            f"the property data does not hold the declared number of properties (count=`{count}` bytes=`{size}`)"
         )
     return pairs
 
@@ -308,6 +316,10 @@ def _split_values(source: bytes, start: int, lengths: array[int], mask: bytes | 
         reader = BytesIO(source)
         reader.seek(start)
         return list(map(reader.read, lengths))
+    first, end = max(mask.find(1), 0), mask.rfind(1) + 1
+    start, lengths, mask = start + sum(lengths[:first]), lengths[first:end], mask[first:end]
+    if 0 not in mask:
+        return _split_values(source, start, lengths, None)
     starts = list(accumulate(lengths, initial=start))
     chosen = map(slice, compress(starts, mask), compress(starts[1:], mask))
     return list(map(source.__getitem__, chosen))

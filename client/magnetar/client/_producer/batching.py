@@ -185,14 +185,16 @@ class Batch(Completion):
         self.payloads.append(payload)
         self.size += cost
         if key is not None:
-            self.pad_keys(index)
+            if len(self.keys) < index:
+                self.pad_keys(index)
             self.keys.append(key)
             self.slots.append(slot)
         if payload is TOMBSTONE:
             self.tombstones = self.tombstones or []
             self.tombstones.append(index)
         if properties:
-            self.properties.extend([None] * (index - len(self.properties)))
+            if len(self.properties) < index:
+                self.properties.extend([None] * (index - len(self.properties)))
             self.properties.append(properties)
         if event_time_us is not None:
             self.event_times.extend([None] * (index - len(self.event_times)))

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias, cast
 from uuid import UUID
 
+from magnetar.client._producer.batching import PROPERTIES_OVERHEAD, PROPERTY_OVERHEAD
 from magnetar.client.errors import InvalidArgument, MessageTooLarge
 from magnetar.wire.columns import property_bytes
 from magnetar.wire.idempotency import KEY_BYTES_MAX
@@ -66,19 +67,29 @@ def checked_idempotency_key(idempotency_key: object, sequence: int | None = None
 
 def checked_properties(properties: Mapping[str, str]) -> dict[str, str]:
     """Returns a validated copy, so that the caller's later changes have no effect. Raises InvalidArgument."""
+    return sized_properties(properties)[0]
+
+
+def sized_properties(properties: Mapping[str, str]) -> tuple[dict[str, str], int]:
+    """Returns the result of `checked_properties` with its `properties_size`, or with 0 if it is empty."""
+    size = PROPERTIES_OVERHEAD
     try:
         pairs = dict(properties)
         for name, value in pairs.items():
-            if len(property_bytes(name)) > PROPERTIES_MAX:
+            if type(name) is str and type(value) is str and name.isascii() and value.isascii():
+                name_size, value_size = len(name), len(value)
+            else:
+                name_size, value_size = len(property_bytes(name)), len(property_bytes(value))
+            if name_size > PROPERTIES_MAX:
                 raise InvalidArgument(f"the name of a property must have at most {PROPERTIES_MAX} bytes")
-            property_bytes(value)
+            size += PROPERTY_OVERHEAD + name_size + value_size
     except (AttributeError, TypeError, ValueError) as error:
         if isinstance(error, InvalidArgument):
             raise
         raise InvalidArgument("properties must map str to str, both encodable as UTF-8") from None
     if len(pairs) > PROPERTIES_MAX:
         raise InvalidArgument(f"a message can have at most {PROPERTIES_MAX} properties (properties=`{len(pairs)}`)")
-    return pairs
+    return pairs, size if pairs else 0
 
 
 def property_column(
