@@ -90,6 +90,44 @@ def test_results_that_0_1_0_pickled_can_be_read() -> None:
             assert pickle.loads(pickled) is getattr(magnetar.client, name)
 
 
+def in_a_new_process(program: str) -> list[str]:
+    return subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60).split()
+
+
+@pytest.mark.process
+def test_a_short_program_does_not_import_the_admin_api() -> None:
+    modules = in_a_new_process("""
+import sys
+from magnetar.client.sync import EARLIEST, connect
+with connect("localhost:1") as client:
+    client.producer("t"), client.queue_consumer("t", subscription="s")
+print(*sys.modules)
+""")
+    assert {name for name in modules if re.search(r"\._?admin(\b|_pb2)", name)} == {
+        "magnetar.client._admin",
+        "magnetar.client._admin.periodic",
+    }
+    assert sum(name.startswith("magnetar") for name in modules) < 190
+
+
+@pytest.mark.process
+def test_lazily_imported_modules_keep_their_old_paths() -> None:
+    assert in_a_new_process("""
+import pickle, magnetar.client
+from magnetar.client.causes import Cause
+assert Cause is magnetar.client._admin.causes.Cause and magnetar.client.causes is magnetar.client._admin.causes
+print(pickle.loads(b"cmagnetar.client.peeked\\nPeekedMessage\\n.").__module__)
+print(magnetar.client.policies.PolicyDescription.__module__, magnetar.client.admin.Admin.__name__)
+print("GeoStatus" in dir(magnetar.client), hasattr(magnetar.client, "Missing"))
+""") == ["magnetar.client.peeked", "magnetar.client.policies", "Admin", "True", "False"]
+
+
+def test_every_exported_result_can_gain_fields() -> None:
+    for name in magnetar.client.__all__:
+        restore = getattr(getattr(magnetar.client, name), "__setstate__", None)
+        assert getattr(restore, "__module__", "") != "dataclasses", f"the module of {name} must call keep_compatible"
+
+
 def test_the_tree_of_errors_is_drawn_and_complete() -> None:
     drawing = magnetar.client.errors.__doc__ or ""
     drawn: list[tuple[int, str]] = []

@@ -9,57 +9,19 @@ async with connect("localhost:7650") as client:
             consumer.ack(message)
 """
 
-import sys as _sys  # noqa: I001
+from typing import TYPE_CHECKING
 
-from magnetar.client import _compat
-from magnetar.client._admin.access import (
-    AccessDecision,
-    AccessGrant,
-    AccessIdentity,
-    AccessStatus,
-    AccessToken,
-    NewToken,
-)
-from magnetar.client.admin import Admin
-from magnetar.client._admin.results import (
-    BookieDescription,
-    BookieMaintenance,
-    BookieOrder,
-    BookiePace,
-    BrokerDescription,
-    BrokerDrain,
-    ClusterHealth,
-    ClusterLevel,
-    ConsumerDescription,
-    CursorDescription,
-    CutDescription,
-    CutPart,
-    FragmentDescription,
-    HealthFinding,
-    LedgerDescription,
-    LedgerLoss,
-    LostBookie,
-    PastCut,
-    RedriveTarget,
-    Redriven,
-    RepairStatus,
-    SegmentDescription,
-    ShardArchive,
-    ShardDescription,
-    SubscriptionDeletion,
-    SubscriptionDescription,
-    SubscriptionSummary,
-    TopicDeletion,
-    TopicDescription,
-)
+from magnetar.client import _compat, _lazy
+from magnetar.client._admin.periodic import Periodic
+from magnetar.client._core.dead_letters import DeadLetter
+from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._producer.batching import Batching
-from magnetar.client._admin.causes import Cause
-from magnetar.client._admin.group_offsets import OffsetChange
+from magnetar.client._producer.receipts import Acknowledgement, MessageIds, Receipt
 from magnetar.client.client import Client, connect
 from magnetar.client.consumer import QueueConsumer, Reader, StreamConsumer
-from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client.errors import (
     AlreadyExists,
+    ArchiveDamaged,
     ClientClosed,
     ClusterUnavailable,
     ConsumerBusy,
@@ -75,83 +37,125 @@ from magnetar.client.errors import (
     NotPrimary,
     OperationRefused,
     OrderRefused,
-    ArchiveDamaged,
-    ProducerFenced,
     PartlyStored,
+    ProducerFenced,
     QueueFull,
     QuotaExceeded,
     RetriableError,
     SchemaMismatch,
     SubscriptionNotFound,
     TopicNotFound,
+    TransactionAborted,
+    TransactionConflict,
+    TransactionUnknown,
 )
-from magnetar.client._admin.incidents import DownServer, HealthIncident
-from magnetar.client._admin.ports import CheckedPort, PortCheck
-from magnetar.client._admin.ledger_verification import LedgerVerification
-from magnetar.client._admin.locate import MessageLocation, MessagePlace
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
-from magnetar.client._admin.peek import PeekedMessage
-from magnetar.client._admin.transactions import TransactionDescription, TransactionShard
-from magnetar.client.transaction import Transaction
-from magnetar.client.errors import TransactionAborted, TransactionConflict, TransactionUnknown
-from magnetar.client._admin.limits import LimitsDescription
-from magnetar.client._admin.archives import ArchiveReport
-from magnetar.client._admin.undo.topics import RestoredTopic, TopicErasure
-from magnetar.client._admin.undo.window import UndoWindow
-from magnetar.client._admin.compaction import CompactionProgress
-from magnetar.client._admin.definitions.document import ClusterDefinitions
-from magnetar.client._admin.definitions.steps import DefinitionChange, DefinitionPlan
-from magnetar.client.table import TableView
-from magnetar.client._admin.geo_results import (
-    GeoBacklog,
-    GeoChange,
-    GeoDirection,
-    GeoNamespace,
-    GeoPeer,
-    GeoReseed,
-    GeoDifference,
-    GeoVerification,
-    GeoVerifyProgress,
-    GeoStatus,
-    GeoTopic,
-)
-from magnetar.client._admin.tier import OffloadProgress, TierStatus
-from magnetar.client._admin.policies import PolicyDescription
-from magnetar.client._fetcher.nacks import Backoff
-from magnetar.client._admin.periodic import Periodic
 from magnetar.client.positions import EARLIEST, LATEST, After, Edge, Position, ShardPosition, Start
 from magnetar.client.producer import Producer
-from magnetar.client._admin.rebalance_results import (
-    AutoBalancing,
-    BookieShare,
-    BookieTraffic,
-    BrokerBalance,
-    BrokerTraffic,
-    RebalanceMove,
-    RebalanceOperation,
-    RebalancePlan,
-    RebalanceVerification,
-)
 from magnetar.client.schema import Schema
-from magnetar.client._schema.registry import RegisteredSchema, SchemaSubject, SubjectDescription
-from magnetar.client._producer.receipts import Acknowledgement, MessageIds, Receipt
-from magnetar.client._admin.overview import (
-    BrokerDetails,
-    ClusterUsage,
-    ShardTraffic,
-    SubscriptionMatch,
-    SubscriptionMatches,
-    TopicUsage,
-)
-from magnetar.client._admin.traffic import (
-    ClusterOverview,
-    ClusterTraffic,
-    RunningRebalance,
-    SubscriptionBehind,
-    TopicTraffic,
-)
+from magnetar.client.table import TableView
+from magnetar.client.transaction import Transaction
 from magnetar.rpc.version import VERSION as __version__
+
+if TYPE_CHECKING:
+    from magnetar.client._admin.access import (
+        AccessDecision,
+        AccessGrant,
+        AccessIdentity,
+        AccessStatus,
+        AccessToken,
+        NewToken,
+    )
+    from magnetar.client._admin.archives import ArchiveReport
+    from magnetar.client._admin.causes import Cause
+    from magnetar.client._admin.compaction import CompactionProgress
+    from magnetar.client._admin.definitions.document import ClusterDefinitions
+    from magnetar.client._admin.definitions.steps import DefinitionChange, DefinitionPlan
+    from magnetar.client._admin.geo_results import (
+        GeoBacklog,
+        GeoChange,
+        GeoDifference,
+        GeoDirection,
+        GeoNamespace,
+        GeoPeer,
+        GeoReseed,
+        GeoStatus,
+        GeoTopic,
+        GeoVerification,
+        GeoVerifyProgress,
+    )
+    from magnetar.client._admin.group_offsets import OffsetChange
+    from magnetar.client._admin.incidents import DownServer, HealthIncident
+    from magnetar.client._admin.ledger_verification import LedgerVerification
+    from magnetar.client._admin.limits import LimitsDescription
+    from magnetar.client._admin.locate import MessageLocation, MessagePlace
+    from magnetar.client._admin.overview import (
+        BrokerDetails,
+        ClusterUsage,
+        ShardTraffic,
+        SubscriptionMatch,
+        SubscriptionMatches,
+        TopicUsage,
+    )
+    from magnetar.client._admin.peek import PeekedMessage
+    from magnetar.client._admin.policies import PolicyDescription
+    from magnetar.client._admin.ports import CheckedPort, PortCheck
+    from magnetar.client._admin.rebalance_results import (
+        AutoBalancing,
+        BookieShare,
+        BookieTraffic,
+        BrokerBalance,
+        BrokerTraffic,
+        RebalanceMove,
+        RebalanceOperation,
+        RebalancePlan,
+        RebalanceVerification,
+    )
+    from magnetar.client._admin.results import (
+        BookieDescription,
+        BookieMaintenance,
+        BookieOrder,
+        BookiePace,
+        BrokerDescription,
+        BrokerDrain,
+        ClusterHealth,
+        ClusterLevel,
+        ConsumerDescription,
+        CursorDescription,
+        CutDescription,
+        CutPart,
+        FragmentDescription,
+        HealthFinding,
+        LedgerDescription,
+        LedgerLoss,
+        LostBookie,
+        PastCut,
+        Redriven,
+        RedriveTarget,
+        RepairStatus,
+        SegmentDescription,
+        ShardArchive,
+        ShardDescription,
+        SubscriptionDeletion,
+        SubscriptionDescription,
+        SubscriptionSummary,
+        TopicDeletion,
+        TopicDescription,
+    )
+    from magnetar.client._admin.tier import OffloadProgress, TierStatus
+    from magnetar.client._admin.traffic import (
+        ClusterOverview,
+        ClusterTraffic,
+        RunningRebalance,
+        SubscriptionBehind,
+        TopicTraffic,
+    )
+    from magnetar.client._admin.transactions import TransactionDescription, TransactionShard
+    from magnetar.client._admin.undo.topics import RestoredTopic, TopicErasure
+    from magnetar.client._admin.undo.window import UndoWindow
+    from magnetar.client._schema.registry import RegisteredSchema, SchemaSubject, SubjectDescription
+    from magnetar.client.admin import Admin
 
 __all__ = [
     "EARLIEST",
@@ -305,5 +309,35 @@ __all__ = [
     "connect",
 ]
 
-_compat.register_old_paths(_sys.modules[__name__])
-_compat.accept_old_pickles(_sys.modules[__name__])
+_LAZY_MODULES = (
+    "_admin.access",
+    "_admin.archives",
+    "_admin.causes",
+    "_admin.compaction",
+    "_admin.definitions.document",
+    "_admin.definitions.steps",
+    "_admin.geo_results",
+    "_admin.group_offsets",
+    "_admin.incidents",
+    "_admin.ledger_verification",
+    "_admin.limits",
+    "_admin.locate",
+    "_admin.overview",
+    "_admin.peek",
+    "_admin.policies",
+    "_admin.ports",
+    "_admin.rebalance_results",
+    "_admin.results",
+    "_admin.tier",
+    "_admin.traffic",
+    "_admin.transactions",
+    "_admin.undo.topics",
+    "_admin.undo.window",
+    "_schema.registry",
+    "admin",
+)
+"""The modules of the admin API, which would take a third of the time to import this package."""
+
+_compat.install(globals())
+if not TYPE_CHECKING:  # A type checker would accept any name from a module that has `__getattr__`.
+    __getattr__, __dir__ = _lazy.exports(globals(), _LAZY_MODULES, submodules=("admin", *_compat.MOVED))

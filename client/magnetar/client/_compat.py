@@ -4,21 +4,27 @@ Some modules have moved since they were released. Existing programs still import
 pickles contain the old paths. Two measures keep those imports and pickles working:
 
 1. Each old path is registered as another name of the module that replaced it.
-2. Exported classes and the functions that unpickle messages keep their old `__module__`. A pickle records that path,
+2. Their classes and the functions that unpickle messages keep their old `__module__`. A pickle records that path,
    and a process that has not been upgraded yet can import only the old one.
 
 A result class can gain fields at its end. When an older pickle is loaded, those fields get their defaults.
+
+A module that the package imports lazily must end by calling `keep_compatible`, because a pickle may import it first.
 """
 
 from __future__ import annotations
 
 import sys
-from dataclasses import MISSING, fields, is_dataclass
+from dataclasses import MISSING, fields
+from functools import partial
 from importlib import import_module
+from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
-_MOVED = {
+_PACKAGE = "magnetar.client"
+
+MOVED = {
     "access": "_admin.access",
     "admin_results": "_admin.results",
     "batching": "_producer.batching",
@@ -41,25 +47,47 @@ _MOVED = {
 _PICKLE_FUNCTIONS = ("unpickled", "unpickled_one")
 
 
-def register_old_paths(package: ModuleType) -> None:
-    """Adds the old module paths to `magnetar.client`, after it has imported the names that it exports."""
-    for old, new in _MOVED.items():
-        module = import_module(f"{package.__name__}.{new}")
-        old_path = f"{package.__name__}.{old}"
-        sys.modules[old_path] = module
-        setattr(package, old, module)
-        for name in _PICKLE_FUNCTIONS if old == "copies" else package.__all__:
-            value = getattr(module, name, None)
-            if getattr(value, "__module__", None) == module.__name__:
-                value.__module__ = old_path
+def install(package: dict[str, Any]) -> None:
+    """Applies the measures to what `magnetar.client` has imported, and makes the other old paths importable."""
+    for name in sorted({value.__module__ for value in package.values() if isinstance(value, type)}):
+        keep_compatible(name)
+    sys.meta_path.append(_OldPaths())
 
 
-def accept_old_pickles(package: ModuleType) -> None:
-    """Lets the exported dataclasses load pickles that were written before their last fields were added."""
-    for name in package.__all__:
-        value = getattr(package, name)
-        if is_dataclass(value) and getattr(vars(value).get("__setstate__"), "__module__", "") == "dataclasses":
-            value.__setstate__ = _set_state  # type: ignore[union-attr]
+def keep_compatible(module_name: str) -> None:
+    """Registers the old path of a module, and lets the classes that it defines read old pickles."""
+    module = sys.modules[module_name]
+    old = next((old for old, new in MOVED.items() if f"{_PACKAGE}.{new}" == module_name), None)
+    if old is not None:
+        sys.modules[f"{_PACKAGE}.{old}"] = module
+    classes = [name for name, value in vars(module).items() if isinstance(value, type)]
+    for name in _PICKLE_FUNCTIONS if old == "copies" else classes:
+        value: Any = vars(module).get(name)
+        if getattr(value, "__module__", None) != module_name:
+            continue
+        if getattr(getattr(value, "__setstate__", None), "__module__", "") == "dataclasses":
+            value.__setstate__ = _set_state
+        if old is not None:
+            value.__module__ = f"{_PACKAGE}.{old}"
+
+
+class _OldPaths:
+    """Finds and loads an old path whose module has not been imported yet. Python asks it after all other finders."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        package, _, old = name.rpartition(".")
+        return ModuleSpec(name, cast("Any", self)) if package == _PACKAGE and old in MOVED else None
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Imports the new module before Python registers a placeholder, which that import could otherwise see."""
+        spec.loader_state = import_module(f"{_PACKAGE}.{MOVED[spec.name.rpartition('.')[2]]}")
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        replacement = module.__spec__.loader_state
+        # Another thread that imports the old path at this moment may already have got the placeholder.
+        vars(module)["__getattr__"] = partial(getattr, replacement)
+        sys.modules[module.__name__] = replacement
 
 
 def _set_state(instance: Any, state: list[object]) -> None:

@@ -8,12 +8,12 @@ import signal
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, nullcontext
 from datetime import timedelta, tzinfo
+from functools import cached_property
 from types import TracebackType
-from typing import Any, Self, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 from magnetar.client import consumer as consumers
 from magnetar.client._admin.periodic import Periodic
-from magnetar.client._admin.results import SubscriptionDescription
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.worker_group import WorkerGroup
 from magnetar.client._consumer.worker_task import Around
@@ -25,7 +25,6 @@ from magnetar.client._fetcher.assignment_task import OnShards, is_awaited
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._fetcher.table_fetcher import TableFetcher
 from magnetar.client._producer.batching import Batching
-from magnetar.client._schema.serializer import SchemaWriter
 from magnetar.client._transactions.coordinator import Coordinator
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.connection import ConsumeStream, ProduceStream, Streams
@@ -34,7 +33,6 @@ from magnetar.client._transport.credentials import TokenLike, credentials
 from magnetar.client._transport.lookup import Layouts
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client._transport.rpc import BrokerRpc, GrpcRpc
-from magnetar.client.admin import Admin
 from magnetar.client.consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 from magnetar.client.message import Message
@@ -45,6 +43,12 @@ from magnetar.client.table import TABLE_BYTES_DEFAULT, TableView
 from magnetar.client.transaction import TIMEOUT_S_MAX, Transaction
 from magnetar.rpc.address import BROKER_PORT, split_address
 from magnetar.wire.filters import Where
+
+if TYPE_CHECKING:  # The admin API and schemas are imported on first use, so that short programs start quickly.
+    from magnetar.client._admin.results import SubscriptionDescription
+    from magnetar.client._schema.registry import Schemas
+    from magnetar.client._schema.serializer import SchemaWriter
+    from magnetar.client.admin import Admin
 
 SERVERS_MAX = 64
 
@@ -66,7 +70,13 @@ class Client(OnlyAsync):
         self._rpc = rpc
         self._lifetime = Lifetime("client")
         self._parts: _Parts | None = None
-        self.admin = Admin(lambda: self._entered().brokers, self._lifetime, self)
+
+    @cached_property
+    def admin(self) -> Admin:
+        """The admin API."""
+        from magnetar.client.admin import Admin
+
+        return Admin(lambda: self._entered().brokers, self._lifetime, self)
 
     async def __aenter__(self) -> Self:
         """Opens the client. No connection is made until the first request.
@@ -168,7 +178,7 @@ class Client(OnlyAsync):
             max_pending_bytes=max_pending_bytes,
             access=access,
             create=create,
-            schema=None if schema is None else SchemaWriter(schema, self.admin.schemas),
+            schema=None if schema is None else self._schema_writer(schema),
             key_hash=key_hash,
         )
         lifetime.closer = producer.close
@@ -289,7 +299,7 @@ class Client(OnlyAsync):
         )
         lifetime.calls_user = on_shards is not None
         if schema is not None:
-            consumer._decode_with(schema, self.admin.schemas)
+            consumer._decode_with(schema, self._schemas())
         lifetime.closer = consumer.close
         return consumer
 
@@ -359,7 +369,7 @@ class Client(OnlyAsync):
             create=create,
         )
         if schema is not None:
-            consumer._decode_with(schema, self.admin.schemas)
+            consumer._decode_with(schema, self._schemas())
         lifetime.closer = consumer.close
         return consumer
 
@@ -415,7 +425,7 @@ class Client(OnlyAsync):
             prefetch=prefetch,
         )
         if schema is not None:
-            reader._decode_with(schema, self.admin.schemas)
+            reader._decode_with(schema, self._schemas())
         lifetime.closer = reader.close
         return reader
 
@@ -474,7 +484,7 @@ class Client(OnlyAsync):
                 kind=TableFetcher,
             )
             if schema is not None:
-                reader._decode_with(schema, self.admin.schemas)
+                reader._decode_with(schema, self._schemas())
             return reader
 
         async def find_transaction() -> str:
@@ -531,6 +541,16 @@ class Client(OnlyAsync):
         loop = asyncio.get_running_loop()
         with calling_on(stop_on, lambda: loop.call_soon_threadsafe(group.signalled)):
             await group.run(lambda consumer: nullcontext(consumer._core), health_host, health_port)
+
+    def _schemas(self) -> Schemas:
+        from magnetar.client._schema.registry import Schemas
+
+        return Schemas(lambda: self._entered().brokers, self._lifetime)
+
+    def _schema_writer(self, schema: SchemaOf[Any]) -> SchemaWriter:
+        from magnetar.client._schema.serializer import SchemaWriter
+
+        return SchemaWriter(schema, self._schemas())
 
     async def _describe_subscription(self, topic: str, subscription: str) -> SubscriptionDescription:
         return await self.admin.subscriptions.describe(topic, subscription)

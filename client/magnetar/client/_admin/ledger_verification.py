@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from magnetar.client._compat import keep_compatible
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument
 from magnetar.v1 import rebalance_pb2
@@ -49,3 +50,6 @@ class LedgerVerifier(AdminCalls):
             next_entry = part.next_entry
             if not next_entry:
                 return found
+
+
+keep_compatible(__name__)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypedDict, Unpack
 
+from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import checked_namespace
 from magnetar.client._core.text_forms import quantity_of
 from magnetar.client._transport.admin_calls import AdminCalls
@@ -127,3 +128,6 @@ def _description(message: limits_pb2.EffectiveLimits) -> LimitsDescription:
         sources={name: message.sources[name] for name in _NAMES},
         **{name: getattr(message.limits, name) for name in _NAMES},
     )
+
+
+keep_compatible(__name__)

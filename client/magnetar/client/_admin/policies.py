@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, TypedDict
 
+from magnetar.client._compat import keep_compatible
 from magnetar.client._core.text_forms import quantity_of, seconds_of
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument, OrderRefused
@@ -313,3 +314,6 @@ def _description(response: admin_pb2.ConfigurePolicyResponse) -> PolicyDescripti
         **{name: value(name, setting) for name, setting in POLICIES.items()},
         sources={name: response.sources.get(name, "default") for name in POLICIES},
     )
+
+
+keep_compatible(__name__)

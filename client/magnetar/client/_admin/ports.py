@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 
+from magnetar.client._compat import keep_compatible
 from magnetar.rpc.address import split_address
 from magnetar.rpc.channel import ChannelTls
 from magnetar.rpc.ports import why_unreachable
@@ -109,3 +110,6 @@ def _is_loopback(address: str) -> bool:
         return ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
+
+
+keep_compatible(__name__)

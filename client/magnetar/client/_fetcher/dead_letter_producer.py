@@ -50,7 +50,7 @@ from magnetar.client.message import MessageBatch
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import EARLIEST, start_position
 from magnetar.runtime.tasks import TaskSet
-from magnetar.v1 import admin_pb2, metadata_pb2
+from magnetar.v1 import metadata_pb2
 from magnetar.wire.compression import Codec
 from magnetar.wire.idempotency import with_idempotency_key
 from magnetar.wire.names import REDRIVE
@@ -148,6 +148,8 @@ class DeadLetters:
             raise ClusterUnavailable(
                 f"the metadata store does not respond: check that it is running (topic=`{self.topic}`)"
             )
+        from magnetar.v1 import admin_pb2  # It is slow to import, and most programs do not need it.
+
         request = admin_pb2.CreateSubscriptionRequest(
             topic=self.topic,
             subscription=REDRIVE,

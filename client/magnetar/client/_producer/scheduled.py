@@ -35,7 +35,6 @@ from magnetar.client.errors import (
 from magnetar.client.message import to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import parsed_id, start_position
-from magnetar.v1 import admin_pb2
 from magnetar.wire.names import DUE_PROPERTY, NAME_LENGTH_MAX, SCHEDULE_SUBSCRIPTION, SCHEDULE_SUFFIX, schedule_of
 
 AHEAD_MAX = timedelta(days=366)
@@ -183,6 +182,8 @@ class ScheduledSends:
         """Skips a message of the schedule, and returns whether it was still waiting. See `Producer.cancel`."""
         if not isinstance(id, MessageId | str):
             raise InvalidArgument(f"cancel() takes the id that send() returned (type=`{type(id).__name__}`)")
+        from magnetar.v1 import admin_pb2  # It is slow to import, and most programs do not need it.
+
         request = admin_pb2.SkipMessagesRequest(
             topic=schedule_of(self._topic),
             subscription=SCHEDULE_SUBSCRIPTION,

@@ -10,7 +10,6 @@ from functools import partial
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.rpc import ADMIN_SERVICE
 from magnetar.client.errors import OrderRefused
-from magnetar.v1 import admin_pb2
 
 DELIVERY = "delivery"
 """The feature that lets brokers store delivery counts and delays."""
@@ -48,6 +47,8 @@ async def check_feature(brokers: Brokers, feature: str, otherwise: str) -> None:
         OrderRefused: The feature is not enabled.
         MagnetarError: The request failed.
     """
+    from magnetar.v1 import admin_pb2  # It is slow to import, and most programs do not need it.
+
     request = admin_pb2.ClusterLevelRequest().SerializeToString()
     response = await brokers.call(ADMIN_SERVICE + "ClusterLevel", request, several=True)
     if feature not in admin_pb2.ClusterLevelResponse.FromString(response).features:

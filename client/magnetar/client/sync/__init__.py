@@ -14,6 +14,9 @@ The coroutines of `magnetar.client` are blocking calls here, and receipts and ac
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from magnetar.client import _lazy
 from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._producer.batching import Batching
@@ -55,31 +58,33 @@ from magnetar.client.positions import (
     After,
 )
 from magnetar.client.schema import Schema
-from magnetar.client.sync._admin import (
-    AccessControl,
-    AccessTokens,
-    Admin,
-    BookieServers,
-    BrokerServers,
-    Cluster,
-    Definitions,
-    Geo,
-    Ledgers,
-    Limits,
-    Namespaces,
-    Rebalance,
-    Schemas,
-    Subscriptions,
-    Tier,
-    Topics,
-    Transactions,
-)
 from magnetar.client.sync._client import Client, connect
 from magnetar.client.sync._consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client.sync._periodic import Periodic
 from magnetar.client.sync._producer import Producer
 from magnetar.client.sync._table import TableView
 from magnetar.client.sync._transaction import Transaction
+
+if TYPE_CHECKING:
+    from magnetar.client.sync._admin import (
+        AccessControl,
+        AccessTokens,
+        Admin,
+        BookieServers,
+        BrokerServers,
+        Cluster,
+        Definitions,
+        Geo,
+        Ledgers,
+        Limits,
+        Namespaces,
+        Rebalance,
+        Schemas,
+        Subscriptions,
+        Tier,
+        Topics,
+        Transactions,
+    )
 
 __all__ = [
     "EARLIEST",
@@ -147,3 +152,6 @@ __all__ = [
     "Transactions",
     "connect",
 ]
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = _lazy.exports(globals(), ("_admin",))

@@ -13,8 +13,9 @@ from collections.abc import (
 from concurrent.futures import Future
 from contextlib import nullcontext
 from datetime import timedelta, tzinfo
+from functools import cached_property
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from magnetar.client import client as aio
 from magnetar.client import table as aio_table
@@ -44,9 +45,6 @@ from magnetar.client.positions import (
 )
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression, KeyHash
 from magnetar.client.schema import SchemaOf, SentT, ValueT
-from magnetar.client.sync._admin import (
-    Admin,
-)
 from magnetar.client.sync._consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client.sync._facade import OnlyBlocking, R
 from magnetar.client.sync._periodic import Periodic
@@ -55,6 +53,9 @@ from magnetar.client.sync._table import TableView
 from magnetar.client.sync._transaction import Transaction
 from magnetar.wire.filters import Where
 
+if TYPE_CHECKING:
+    from magnetar.client.sync._admin import Admin
+
 
 class Client(OnlyBlocking):
     """A connection to a cluster. Create it with `connect`, and use it with `with`. See `magnetar.client.Client`."""
@@ -62,7 +63,13 @@ class Client(OnlyBlocking):
     def __init__(self, inner: aio.Client) -> None:
         self._inner = inner
         self._open_portal: Portal | None = None
-        self.admin = Admin(self._portal, inner.admin)
+
+    @cached_property
+    def admin(self) -> Admin:
+        """The admin API."""
+        from magnetar.client.sync._admin import Admin
+
+        return Admin(self._portal, self._inner.admin)
 
     def __enter__(self) -> Self:
         """Opens the client. No connection is made until the first request."""

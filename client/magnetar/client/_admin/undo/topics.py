@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 
+from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument, MagnetarError
@@ -198,3 +199,6 @@ async def undo_time_if_known(topics: UndoCalls, topic: str | None) -> datetime |
         async with asyncio.timeout(UNDO_TIME_S):
             return await topics.undo_time(topic)
     return None
+
+
+keep_compatible(__name__)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from magnetar.client._compat import keep_compatible
 from magnetar.v1 import undo_pb2 as pb
 
 
@@ -26,3 +27,6 @@ class UndoWindow:
 
 def undo_window(found: pb.UndoWindow) -> UndoWindow:
     return UndoWindow(found.settings.period_s, found.settings.disk_share, found.reach_s, found.kept_bytes)
+
+
+keep_compatible(__name__)
