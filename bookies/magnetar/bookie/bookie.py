@@ -513,7 +513,8 @@ class Bookie:
 
     async def _serve(self, authorizer: Authorizer | None) -> None:
         settings = self.settings
-        services = [BookieService(self.id, settings.cluster, self.handlers, self._status).service()]
+        cluster_id = self.identity.cookie.instance_id
+        services = [BookieService(self.id, settings.cluster, self.handlers, self._status, cluster_id).service()]
         services += [] if self.metadata_copy is None else [self.metadata_copy.service()]
         if settings.listen:
             plain = await serve(
