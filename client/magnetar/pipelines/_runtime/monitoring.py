@@ -19,6 +19,7 @@ from prometheus_client import CollectorRegistry, MetricsHandler, ProcessCollecto
 from magnetar.pipelines._runtime.metrics import RunCollector
 from magnetar.pipelines._runtime.run_state import Role, RunStatistics
 from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.rpc.listening import bindable
 
 REQUEST_S = 10.0
 """A connection that sends or receives nothing for this long is closed."""
@@ -41,6 +42,7 @@ class MonitoringServer(ThreadingTCPServer):
 
     def __init__(self, pipeline: str, host: str, port: int) -> None:
         self.run: PipelineRun | None = None
+        host = bindable(host)
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._slots = threading.BoundedSemaphore(CONNECTIONS_MAX)
         registry = CollectorRegistry()

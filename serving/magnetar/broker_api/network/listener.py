@@ -22,6 +22,7 @@ from magnetar.node.authorization import PortKind
 from magnetar.node.rpc import ListenError
 from magnetar.node.settings import BrokerSettings
 from magnetar.rpc.address import split_address
+from magnetar.rpc.listening import bindable
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.runtime.tasks import TaskSet
 
@@ -101,7 +102,7 @@ class ClientPort:
         host, port = split_address(listen)
         try:
             family, kind, number, _name, address = socket.getaddrinfo(
-                host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+                bindable(host), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
             )[0]
             self._socket = socket.socket(family, kind, number)
             self._socket.setblocking(False)
@@ -218,4 +219,6 @@ def address_of(address: Any) -> str:
     if not isinstance(address, tuple):
         return ""
     host, port = address[:2]
+    if "." in host:  # A socket for both families reports an IPv4 address as ::ffff:192.0.2.1.
+        host = host.removeprefix("::ffff:")
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -6,6 +6,8 @@ import socket
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from magnetar.rpc.listening import listening_socket
+
 BACKLOG = 128
 
 OF_AN_ADDRESS_MAX = 500
@@ -29,7 +31,6 @@ class Port(socket.socket):
 
 def listen(host: str, port: int) -> Port:
     """Opens the listening socket. Raises OSError."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    listening = Port(fileno=socket.create_server((host, port), family=family, backlog=BACKLOG).detach())
+    listening = Port(fileno=listening_socket(host, port, BACKLOG).detach())
     listening._hosts = WeakKeyDictionary()
     return listening
