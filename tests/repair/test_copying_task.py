@@ -225,3 +225,18 @@ async def test_a_table_passes_the_checks_of_an_ordinary_add(world, large):
     assert await target.add_table(good._replace(entries=tuple(envelopes(large)[100:])))
     assert (await world.copies(large))["d"] == envelopes(large)
     assert (await target.read_lac(LacQuery(5, large.epoch, large.token))).last_entry == 499
+
+
+async def test_a_copy_reads_from_another_rack_only_what_its_own_rack_lacks(world, monkeypatch):
+    await world.start("")
+    for name, rack in zip("abcd", "xyzx", strict=True):
+        await world.add_bookie(name, rack=rack, replicate=False)
+    rpc, asked = world.directory.rpc, set()
+    monkeypatch.setattr(world.directory, "rpc", lambda name: asked.add(name) or rpc(name))
+    for ledger_id, lacking in (1, ()), (2, ()), (3, ()), (4, {7}):
+        await world.put_ledger(record := closed_ledger(ledger_id, 20, (0, tuple("abc"))), {"a": lacking})
+        task = CopyTask(ledger_id, "a", "d", CopyReason.DRAINING)
+        limits = ChunkWriter(Priority()), lambda: 1e9, lambda *_: asyncio.sleep(0), lambda: True
+        asked.clear()
+        await CopyingTask(record, task, world.local("d"), world.directory, *limits).run()
+        assert asked == ({"a", "b"} if lacking else {"a"})

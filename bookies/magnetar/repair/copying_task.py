@@ -229,10 +229,15 @@ class CopyingTask:
             raise CopyStalled(f"copies of an entry differ: {facts}")
 
     def _order(self, sources: Sequence[str]) -> list[str]:
-        """Returns the sources in the order in which to try them, with the bookies that have a session first."""
-        living = {bookie.bookie_id for bookie in self._bookies.registered()}
-        rotation = self._record.ledger_id % max(1, len(sources))
-        return sorted((*sources[rotation:], *sources[:rotation]), key=lambda bookie: bookie not in living)
+        """Returns the sources in the order in which to try them.
+
+        Bookies with a session come first. Of these, those in the target's rack come first, because clouds charge for
+        the traffic between zones.
+        """
+        racks = {bookie.bookie_id: bookie.rack for bookie in self._bookies.registered()}
+        own, rotation = racks.get(self._task.target), self._record.ledger_id % max(1, len(sources))
+        rotated = *sources[rotation:], *sources[:rotation]
+        return sorted(rotated, key=lambda bookie: (bookie not in racks, not own or racks.get(bookie) != own))
 
     def _chunk_bytes(self) -> int:
         return max(CHUNK_BYTES_MIN, round(min(self._rate() * CHUNK_S, CHUNK_BYTES_MAX)))
