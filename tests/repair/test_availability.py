@@ -17,7 +17,7 @@ from magnetar.metadata.model.records import VACANT, BrokerRegistration, CopyReas
 from magnetar.metadata.store import Delete, Put
 from magnetar.repair import audit
 from magnetar.repair.audit import NO_ROOM, NO_ROUTE, AuditSnapshot
-from magnetar.repair.reachability import REACHED_S, Reachability
+from magnetar.repair.reachability import FIRST_CONTACT_S, REACHED_S, Reachability
 from magnetar.repair.space import NO_SPACE
 from magnetar.repair.urgency import may_wait
 from testing.repair_world import MIB, closed_ledger
@@ -160,3 +160,23 @@ async def test_a_bookie_knows_which_brokers_reach_it(world):
     await world.until(lambda: not reachability.has_brokers, "the brokers are gone")
     assert reachability.unconfirmed() == ("far",), "the loss of all brokers does not make the bookie reachable"
     await reachability.close()
+
+
+async def test_a_rollout_waits_for_the_first_contact_of_each_broker_but_not_forever(world):
+    async def register(name):
+        value = encode_broker(BrokerRegistration(name, f"{name}:1", features=FEATURES))
+        await world.store.txn([], [Put(world.keyspace.broker(name), value)])
+
+    first, reached, unreached = (Reachability(world.store, world.keyspace) for _ in range(3))
+    await first.start()
+    assert not first.rollout_problems(), "a cluster may start without brokers"
+    await register("broker0")
+    for one in reached, unreached:
+        await one.start()
+        assert "broker0 cannot reach" in one.rollout_problems()[0]
+    reached.confirm("broker0")
+    unreached._now = lambda: asyncio.get_running_loop().time() + FIRST_CONTACT_S
+    await world.until(lambda: first.has_brokers, "the broker is known")
+    for one in first, reached, unreached:
+        assert not one.rollout_problems()
+        await one.close()

@@ -21,6 +21,7 @@ from magnetar.node.tokens import JwtRules
 from magnetar.node.tokens_task import JwtTokens
 from magnetar.pulsar.network.metrics import PulsarMetrics
 from magnetar.repair.metrics import RepairMetrics
+from magnetar.roles.connections import RackTraffic
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.transactions.metrics import TransactionMetrics
 from testing.certificate_files import write_certificate
@@ -44,6 +45,7 @@ def registry_of_all_roles() -> CollectorRegistry:
     AuditLog(registry)
     KafkaMetrics(registry, lambda: 0)
     PulsarMetrics(registry)
+    RackTraffic("", registry)
     JwtTokens(JwtRules("", "", 1), "", registry, lambda: 0)
     with TemporaryDirectory() as folder:
         ServerCertificate(write_certificate(Path(folder), new_authority("test", days=1), "localhost"), registry)

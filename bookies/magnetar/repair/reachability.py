@@ -22,6 +22,8 @@ from magnetar.metadata.watch_prefix import Follower
 
 REACHED_S = 15.0
 """Several probes fit into this time, so a lost one changes nothing."""
+FIRST_CONTACT_S = 60.0
+"""How long a rolling restart waits for the brokers' first probes. DNS caches usually keep an old address for 30 s."""
 
 
 class Reachability:
@@ -34,6 +36,7 @@ class Reachability:
         self._known_since: dict[str, float] = {}
         """The registered brokers that send probes."""
         self._older: set[str] = set()
+        self._waits_until = self._now() + FIRST_CONTACT_S
         self._confirmed_at: dict[str, float] = {}
         self._last_unconfirmed: tuple[str, ...] = ()
         """The unconfirmed brokers just before the last change of the registered ones."""
@@ -73,6 +76,14 @@ class Reachability:
     def unreached_by(self) -> tuple[str, ...]:
         since = self._now() - REACHED_S
         return tuple(name for name in self.unconfirmed() if self._known_since.get(name, since) <= since)
+
+    def rollout_problems(self) -> list[str]:
+        """Returns why no other bookie should be stopped yet: a broker has not reached this one since it started."""
+        if self._now() < self._waits_until:
+            if brokers := [name for name in list(self._known_since) if name not in self._confirmed_at]:
+                return [f"{not_reached('the bookie', brokers)} yet: wait until DNS has its address"]
+            self._waits_until = self._now()  # A broker that starts later must not make a ready bookie unready.
+        return []
 
     def _listed(self, items: Sequence[KeyValue]) -> None:
         for name in {*self._known_since, *self._older} - {self._keyspace.parse_broker(item.key) for item in items}:

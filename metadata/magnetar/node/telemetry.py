@@ -33,6 +33,7 @@ from prometheus_client.registry import Collector
 from magnetar.node.logs import STDERR
 from magnetar.node.rpc import ListenError, frames
 from magnetar.node.scrapes import Scrapes
+from magnetar.rpc.listening import bindable
 
 # Omit the creation times of counters. They would double the size of a scrape, and only repeat the start time of the
 # process.
@@ -43,6 +44,8 @@ STUCK_AFTER_S = 15.0
 """/livez fails if the event loop has not run for this long."""
 ROLLOUT = "rollout"
 """During a rolling restart, /readyz?for=rollout asks whether the next process may be restarted."""
+CLIENTS = "clients"
+"""A load balancer asks /readyz?for=clients whether it should send new clients to this process."""
 REQUEST_TIMEOUT_S = 10.0
 """The time limit for a whole request, from the connection to the end of the response."""
 CONNECTIONS_MAX = 32
@@ -119,13 +122,13 @@ class HttpServer:
         scrapes: Scrapes | None = None,
         api: HttpApi | None = None,
         rollout_problems: Callable[[], list[str]] | None = None,
+        client_problems: Callable[[], list[str]] | None = None,
     ) -> None:
-        self._rollout_problems = rollout_problems or problems
+        self._problems = {"": problems, ROLLOUT: rollout_problems or problems, CLIENTS: client_problems or problems}
         self.tls = tls
         self.api = api
         self._scrapes = scrapes or Scrapes()
         self._registry = registry
-        self._problems = problems
         self._beat = time.monotonic()
         self._server: ThreadingHTTPServer | None = None
         self._stop_api: Callable[[], Awaitable[None]] | None = None
@@ -135,7 +138,7 @@ class HttpServer:
         """Listens on `host:port` and returns the bound port. Call this on the event loop. Raises ListenError."""
         host, _, port = listen.rpartition(":")
         try:
-            server = _Server((host.strip("[]"), int(port)), self)
+            server = _Server((bindable(host), int(port)), self)
         except OSError as error:
             raise ListenError(f"cannot listen on {listen} for HTTP: {error.strerror}; choose another address") from None
         if self.api is None:
@@ -167,8 +170,8 @@ class HttpServer:
         if path == "/livez":
             silent_s = time.monotonic() - self._beat
             return _verdict([f"the event loop has been stuck for {silent_s:.0f} s"] if silent_s > STUCK_AFTER_S else [])
-        if path == "/readyz" and purpose in ("", ROLLOUT):
-            return _verdict(self._rollout_problems() if purpose else self._problems())
+        if path == "/readyz" and purpose in self._problems:
+            return _verdict(self._problems[purpose]())
         return 404, "text/plain", b"only /metrics, /livez and /readyz are here\n"
 
     def _metrics(self) -> bytes:

@@ -24,8 +24,9 @@ from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BookieSettings
 from magnetar.node.telemetry import new_registry
 from magnetar.repair.reachability import Reachability
+from magnetar.repair.replicator import Replicator
 from magnetar.repair.workers import RepairWorkers
-from magnetar.roles.connections import bookie_directory
+from magnetar.roles.connections import RackTraffic, bookie_directory
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import Ready, RoleError, join, replacement_of, run_role, start_http
 from magnetar.roles.segment_lifetimes import segment_lifetimes
@@ -65,7 +66,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
     if failure_file is not None:
         check_no_failure(failure_file)
     started: list[Bookie] = []
-    repairing: list[RepairWorkers] = []
+    repairing: list[Replicator | Reachability] = []
 
     waiting = Waiting(f"bookie {settings.id} is starting")
 
@@ -76,7 +77,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
         if not repairing:
             return [waiting.reason]
         gaps = ["the bookie lost entries and has not yet determined which ones"] if started[0].unknown_below else []
-        return [*started[0].rollout_problems(), *gaps, *repairing[0].replicator.rollout_problems()]
+        return [*started[0].rollout_problems(), *gaps, *(one for part in repairing for one in part.rollout_problems())]
 
     certificate = await own_certificate("bookie", settings, registry, parts)
     modes: list[FollowedMode] = []
@@ -112,15 +113,16 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
     )
     parts.push("bookie", bookie.stop)
     started.append(bookie)
+    traffic = RackTraffic(settings.rack, registry)
     directory = await bookie_directory(
-        settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None
+        settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None, traffic
     )
     reachability = await follow_reachability(bookie, store, keyspace)
     parts.push("reachability", reachability.close)
     workers = repair_workers(bookie, directory, store, keyspace, registry, reachability)
     workers.tasks.adopt(*parts.supervisors)
     workers.start()
-    repairing.append(workers)
+    repairing.extend((workers.replicator, reachability))
     parts.push("repair", workers.stop)
     return Ready("bookie", settings.id, bookie.address, http, settings.cluster, is_enforced=modes[0].is_enforced)
 

@@ -9,6 +9,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.broker import Broker
+from magnetar.broker_api.network.isolation import CHECK_S, Isolation
 from magnetar.http_api.schemas import SchemaRest
 from magnetar.ledger.barrier import BarrierStore
 from magnetar.ledger.transport.bookie_rpc import Bookies
@@ -23,7 +24,7 @@ from magnetar.node.audit import AuditFileError
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings
 from magnetar.node.telemetry import new_registry
-from magnetar.roles.connections import bookie_directory
+from magnetar.roles.connections import RackTraffic, bookie_directory
 from magnetar.roles.identity_provider import identity_provider
 from magnetar.roles.last_seen import keep_last_seen
 from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
@@ -51,6 +52,7 @@ def run_broker(settings: BrokerSettings, on_ready: Callable[[Ready], None]) -> N
 async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch) -> Ready:
     registry = new_registry()
     started: list[Broker] = []
+    isolation: list[Isolation] = []
 
     def problems() -> list[str]:
         return started[0].problems() if started else [f"broker {settings.id} is starting"]
@@ -66,13 +68,16 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
         lambda: bool(started) and started[0].access.is_enforced,
         SchemaRest(lambda: started[0] if started else None),
         isolates_tenants=lambda: bool(started and started[0].settings.isolate_tenants),
+        # In an outage of the metadata store, open topics keep working, and no other broker would serve clients better.
+        client_problems=lambda: [] if isolation and isolation[0].is_outage else problems(),
     )
     tls = None if certificate is None else certificate.channel_tls
     store, keyspace = await join(settings, parts, tls)
     await restores.start(store, keyspace, replacement_of(store, settings, tls))
     settings = await with_cluster_defaults(settings, store, keyspace)
+    traffic = RackTraffic(settings.rack, registry)
     directory = await bookie_directory(
-        settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None
+        settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None, traffic
     )
     store = await with_barrier(settings, store, keyspace, directory, parts)
     kafka = kafka_server(settings, store, keyspace, registry, certificate)
@@ -99,6 +104,8 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
     parts.stop_s = broker.stop_s
     await keep_last_seen(broker, LastSeenRecords(store, keyspace), parts)
     started.append(broker)
+    isolation.append(Isolation(broker.api))
+    broker.tasks.every(CHECK_S, isolation[0].ask_peers, "check whether new clients should use other brokers")
     return Ready(
         "broker",
         settings.id,

@@ -191,6 +191,7 @@ def start_http(
     api: HttpApi | None = None,
     rollout_problems: Callable[[], list[str]] | None = None,
     isolates_tenants: Callable[[], bool] = lambda: False,
+    client_problems: Callable[[], list[str]] | None = None,
 ) -> str:
     """Serves /metrics, /livez and /readyz, and returns the address to advertise. Raises ListenError.
 
@@ -200,10 +201,11 @@ def start_http(
         rollout_problems: Returns why the next process of a rolling restart must not be restarted yet. Defaults to
             `problems`.
         isolates_tenants: Returns whether scrapes without a token must not see the names of topics.
+        client_problems: Returns why new clients should use another process. Defaults to `problems`.
     """
     token_file = Path(settings.metrics_token_file) if settings.metrics_token_file else None
     scrapes = Scrapes(token_file, is_enforced, isolates_tenants)
-    http = HttpServer(registry, problems, tls, scrapes, api, rollout_problems)
+    http = HttpServer(registry, problems, tls, scrapes, api, rollout_problems, client_problems)
     port = http.start(settings.http_address)
     parts.push("http", http.stop)
     return http_for_others(settings, port)

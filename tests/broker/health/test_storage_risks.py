@@ -12,6 +12,7 @@ from magnetar.broker.health.incidents import incidents_of
 from magnetar.catalog.placement import CLUSTER, ReplicationsInUse
 from magnetar.ledger.ensemble import choose_ensemble
 from magnetar.ledger.replication import Replication
+from magnetar.metadata.model.codec import decode_bookie, encode_bookie
 from magnetar.metadata.model.records import BookieState, Replicas
 from testing.snapshots import bookie, ledger
 
@@ -88,3 +89,11 @@ def test_a_full_log_disk_is_named_instead_of_the_largest_topics():
     assert "wal_dir" in problem.text
     assert incident.action == "Free space on the disk of wal_dir on d."
     assert "largest topics" not in " ".join(incident.details)
+
+
+def test_bookies_on_one_node_are_one_host_whatever_their_addresses():
+    pods = [replace(bookie(name), address=f"{name}.svc:7660", node=name[0]) for name in ("a1", "a2", "b1", "c1")]
+    pods = [decode_bookie(encode_bookie(pod)) for pod in pods]
+    [shared] = notices(pods, ledger(1, ("a1", "a2", "b1")))
+    assert shared.startswith("1 closed ledger on fewer hosts than possible")
+    assert notices(pods[:3]) == [f"one host alone can confirm messages of {CLUSTER}"]

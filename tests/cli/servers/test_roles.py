@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import resource
 import shutil
 import signal
@@ -21,6 +22,7 @@ from typing import Any
 
 import pytest
 
+from magnetar.client.sync import connect
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.store import MetadataUnavailable, Put
 from magnetar.node.settings import BrokerSettings
@@ -304,6 +306,22 @@ def fetch(address: str, path: str) -> tuple[int, bytes]:
         return error.code, error.read()
 
 
+def test_a_broker_counts_bytes_between_racks_and_takes_clients_in_a_metadata_outage(roles: Roles, tmp_path: Path):
+    store, line = roles.start("metadata", f"data_dir={tmp_path}/metadata")
+    url = f"metadata=etcd://{line['address']}"
+    for rack in "ab":
+        roles.start("bookie", f"id={rack}", f"rack={rack}", f"data_dir={tmp_path / rack}", url)
+    _, served = roles.start("broker", "id=b", "rack=a", "ensemble_size=2", "write_quorum=2", "lease_s=2", url)
+    with connect(served["address"]) as client, client.producer("orders") as producer:
+        producer.send(os.urandom(1_000_000))
+    metrics = fetch(served["http"], "metrics")[1].decode()
+    [(rack, size_bytes)] = re.findall(r'magnetar_cross_rack_bytes_total\{peer_rack="(\w)"\} (.+)', metrics)
+    assert (rack, round(float(size_bytes), -5)) == ("b", 1_000_000)
+    store.kill()
+    until(lambda: fetch(served["http"], "readyz")[0] == 503)
+    assert fetch(served["http"], "readyz?for=clients")[0] == 200
+
+
 def test_a_second_signal_ends_a_role_that_still_stops(roles: Roles, tmp_path: Path) -> None:
     store, line = roles.start("metadata", f"data_dir={tmp_path}")
     broker, served = roles.start("broker", "id=b", f"metadata=etcd://{line['address']}")
@@ -439,6 +457,7 @@ def test_the_address_for_http_is_one_that_others_can_use() -> None:
 def test_a_failed_server_keeps_its_exit_code_although_a_library_would_crash_during_finalization():
     program = """
 import os
+import re
 from magnetar.cli.main import main
 class Crashing:
     def __del__(self, abort=os.abort):

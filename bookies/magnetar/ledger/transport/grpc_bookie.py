@@ -208,16 +208,20 @@ class GrpcBookie(BatchingBookieRpc):
         timeout_s: float = CALL_TIMEOUT_S,
         held_bytes_max: int = HELD_BYTES_MAX,
         connect: Callable[[str], Channel] = open_channel,
+        count_bytes: Callable[[int], None] | None = None,
     ) -> None:
-        """Creates the client. The bookie's cluster must have this name and this instance id, unless they are empty."""
+        """Creates the client. The bookie's cluster must have this name and this instance id, unless they are empty.
+
+        `count_bytes` is called with the size of each frame of calls or results.
+        """
         self._loop = asyncio.get_running_loop()
         self._bookie_id = bookie_id
         self._channel = ReplaceableChannel(address, connect)
         self.metadata_copy = GrpcCopy(self._channel)
         check = partial(_check_handshake, bookie_id, cluster, cluster_id)
-        self._adds = _Pipe(_ADDS, self._channel, check, timeout_s, held_bytes_max)
-        self._reads = _Pipe(_READS, self._channel, check, timeout_s, held_bytes_max)
-        self._lacs = _Pipe(_LACS, self._channel, check, timeout_s, held_bytes_max)
+        self._adds = _Pipe(_ADDS, self._channel, check, timeout_s, held_bytes_max, count_bytes)
+        self._reads = _Pipe(_READS, self._channel, check, timeout_s, held_bytes_max, count_bytes)
+        self._lacs = _Pipe(_LACS, self._channel, check, timeout_s, held_bytes_max, count_bytes)
 
     @property
     def bookie_id(self) -> str:
@@ -268,9 +272,11 @@ class _Pipe(Generic[ItemT, ResultT]):
         check_handshake: Callable[[common_pb2.HelloReply], None],
         timeout_s: float,
         held_bytes_max: int,
+        count_bytes: Callable[[int], None] | None = None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._kind = kind
+        self._count_bytes = count_bytes
         self.delays = {threshold_s: RecentDelays(threshold_s) for threshold_s in SLOW_WRITES_S}
         self._check_handshake = check_handshake
         self._channel = channel
@@ -408,6 +414,8 @@ class _Pipe(Generic[ItemT, ResultT]):
             if not self._queue or not self._may_send_small_frame():
                 await self._work.wait()
             elif (frame := self._next_frame()) is not None:
+                if self._count_bytes is not None:
+                    self._count_bytes(len(frame))
                 await stream.write(frame)
 
     def _may_send_small_frame(self) -> bool:
@@ -462,6 +470,8 @@ class _Pipe(Generic[ItemT, ResultT]):
         """Parses a frame. Raises StreamLost at the end of the stream, and for an error frame or a malformed frame."""
         if data is grpc.aio.EOF:
             raise StreamLost("the bookie ended the stream")
+        if self._count_bytes is not None:
+            self._count_bytes(len(data))
         frame = self._kind.response()
         try:
             frame.ParseFromString(data)

@@ -27,6 +27,11 @@ class Isolation:
         self._confirmations = 0
         self._first = 0
 
+    @property
+    def is_outage(self) -> bool:
+        """Whether this broker has lost the metadata store, and knows of no broker that still reaches it."""
+        return self._confirmations < CONFIRMATIONS and self._broker.lookup.is_cut_off()
+
     def check_current(self) -> None:
         """Implements `Authorizer.check_current` for their connections. Raises RpcError(UNAVAILABLE)."""
         self._broker.authorizer.check_current()
