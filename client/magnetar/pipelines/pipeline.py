@@ -18,6 +18,7 @@ from magnetar.client._core.names import checked_name, full_topic
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.durations import microseconds
 from magnetar.pipelines._model.event_time import SECOND_US, WindowSize
+from magnetar.pipelines._model.sql.call_sites import CallSite, call_sites
 from magnetar.pipelines._model.sql.window_options import check_streams, session_of, window_size
 from magnetar.pipelines._model.steps import (
     LATE,
@@ -76,6 +77,8 @@ class Pipeline:
         """The undeclared topics that queries read as tables, because their names have dots."""
         self._views: dict[str, str] = {}
         self._python_functions: dict[str, PythonFunction] = {}
+        self._call_sites: dict[str, Sequence[CallSite]] = {}
+        """Where the functions without `track_values` were registered."""
 
     def __repr__(self) -> str:
         return f"<Pipeline {self.name} with {len(self.steps)} steps>"
@@ -256,13 +259,21 @@ class Pipeline:
         self._views[name.lower()] = query
 
     @overload
-    def function(self, function: FunctionT, /, *, name: str | None = None, returns: str | None = None) -> FunctionT: ...
+    def function(
+        self, function: FunctionT, /, *, name: str | None = None, returns: str | None = None, track_values: bool = False
+    ) -> FunctionT: ...
     @overload
     def function(
-        self, /, *, name: str | None = None, returns: str | None = None
+        self, /, *, name: str | None = None, returns: str | None = None, track_values: bool = False
     ) -> Callable[[FunctionT], FunctionT]: ...
     def function(
-        self, function: Function | None = None, /, *, name: str | None = None, returns: str | None = None
+        self,
+        function: Function | None = None,
+        /,
+        *,
+        name: str | None = None,
+        returns: str | None = None,
+        track_values: bool = False,
     ) -> Function:
         """Lets the pipeline's queries call a Python function. Use it as a decorator, with or without arguments.
 
@@ -287,6 +298,8 @@ class Pipeline:
             function: The function. It may be called several times for one row, and must then return the same value.
             name: The name of the function in SQL. Defaults to its name in Python.
             returns: The DuckDB type of its values. Defaults to the type for its return annotation.
+            track_values: Whether its queries are also rebuilt when a value that it uses changes without an edit, such
+                as one that the program reads from a file. By default, such a value applies only to new rows.
 
         Returns:
             The unchanged function, or a decorator if no function is passed.
@@ -297,10 +310,12 @@ class Pipeline:
         from magnetar.pipelines._model.sql.python_functions import python_function
 
         if function is None:
-            return lambda one: self.function(one, name=name, returns=returns)
+            return lambda one: self.function(one, name=name, returns=returns, track_values=track_values)
         found = python_function(function, name, returns)
         if self._python_functions.setdefault(found.name.lower(), found) is not found:
             raise InvalidArgument(f"two functions have the same name: pass name= to one of them (name=`{found.name}`)")
+        if not track_values:
+            self._call_sites[found.name.lower()] = call_sites(inspect.currentframe())
         return function
 
     def sql(

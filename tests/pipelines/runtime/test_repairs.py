@@ -226,12 +226,12 @@ async def test_a_rebuild_is_completed_once_wherever_the_process_is_killed(shop, 
         assert table.rows() == [(0,), (1,), (2,)], last
 
 
-def with_points(shop, table, rate):
+def with_points(shop, table, rate, track_values=True):
     def points(price: int) -> int:
         return price * rate
 
     found = shop.pipeline()
-    found.function(points)
+    found.function(points, track_values=track_values)
     found.sql(TOTALS.replace("(price)", "(points(price))"), to=table.sink(), name="step")
     return found
 
@@ -319,6 +319,13 @@ async def test_an_edited_constant_rebuilds_the_query_that_reads_it(shop):
     for rate, rebuilds in ((1, 0), (10, 1), (10, 0)):
         await shop.run(with_points(shop, table, rate))
         assert (table.rows(), shop.said("is rebuilt")) == ([("a", 4 * rate), ("b", 7 * rate)], rebuilds)
+
+
+async def test_a_loaded_value_rewrites_earlier_results_only_on_request(shop):
+    table = shop.table()
+    for loaded, rebuild, applied, notices in ((1, [], 1, 0), (10, [], 1, 1), (10, [], 1, 0), (20, ["step"], 20, 0)):
+        await shop.run(with_points(shop, table, loaded, track_values=False), rebuild=rebuild)
+        assert (table.rows(), shop.said("pass --rebuild step")) == ([("a", 4 * applied), ("b", 7 * applied)], notices)
 
 
 async def test_try_cast_brings_back_the_dead_letters_of_a_stream(shop):

@@ -26,6 +26,8 @@ class StepRecord(NamedTuple):
         key: The key columns of the results, if the program names them.
         functions: A digest of the code of each Python function that the query calls, by its lowercase name.
         uses: Likewise, a digest of the constants and helpers that each function names. Earlier releases recorded none.
+        sources: Likewise, a digest of the statements that define those, unless the function has `track_values`.
+            Releases up to 0.4.0 recorded none.
     """
 
     kind: Literal["function", "windows", "rows", "running", "changing"]
@@ -36,6 +38,7 @@ class StepRecord(NamedTuple):
     deletes_unmatched: bool
     functions: Mapping[str, str]
     uses: Mapping[str, str] = {}
+    sources: Mapping[str, str] = {}
 
     @property
     def streams(self) -> list[str]:

@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._runtime.edits.function_digests import source_digest, uses_digest
+from magnetar.pipelines._runtime.edits.value_sources import LITERAL, sources_digest
 from magnetar.pipelines._state.step_records import StepRecord
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.sinks import key_columns
@@ -20,6 +21,7 @@ OTHER_USES = "uses a constant or helper that"
 """Follows the name of a function in a `changed_part`."""
 
 _uses: WeakKeyDictionary[Pipeline, dict[str, str]] = WeakKeyDictionary()
+_sources: WeakKeyDictionary[Pipeline, dict[str, str]] = WeakKeyDictionary()
 
 
 def record_of(pipeline: Pipeline, step: EachStep | SqlStep) -> StepRecord:
@@ -30,7 +32,10 @@ def record_of(pipeline: Pipeline, step: EachStep | SqlStep) -> StepRecord:
     inputs = json.loads(json.dumps([asdict(one) for one in step.inputs]))
     functions = {name: code for name, code in code_digests(pipeline).items() if calls(step.query, name)}
     uses = {name: uses_digests(pipeline)[name] for name in functions}
-    record = StepRecord("rows", step.query, inputs, step.target, [*key], step.unmatched == "delete", functions, uses)
+    sources = {name: one for name, one in _sources_digests(pipeline).items() if name in functions}
+    record = StepRecord(
+        "rows", step.query, inputs, step.target, [*key], step.unmatched == "delete", functions, uses, sources
+    )
     if step.is_running:
         return record._replace(kind="changing" if step.is_changing else "running")
     return record._replace(kind="windows") if step.every_us else record
@@ -46,6 +51,14 @@ def uses_digests(pipeline: Pipeline) -> dict[str, str]:
     known = _uses.setdefault(pipeline, {})
     for name in pipeline._python_functions.keys() - known.keys():
         known[name] = uses_digest(pipeline._python_functions[name].function)
+    return known
+
+
+def _sources_digests(pipeline: Pipeline) -> dict[str, str]:
+    known = _sources.setdefault(pipeline, {})
+    for name, sites in pipeline._call_sites.items():
+        if name not in known:
+            known[name] = sources_digest(sites)
     return known
 
 
@@ -69,8 +82,21 @@ def changed_part(before: StepRecord, now: StepRecord) -> str | None:
         return "argument unmatched="
     known = (name for name, code in before.functions.items() if code and now.functions.get(name))
     edited = [f"function {name}" for name in known if before.functions[name] != now.functions[name]]
-    edited += [f"function {name} {OTHER_USES}" for name, one in before.uses.items() if now.uses.get(name, one) != one]
+    edited += [
+        f"function {name} {OTHER_USES}" for name in with_other_values(before, now) if _is_edit(before, now, name)
+    ]
     return next(iter(edited), None)
+
+
+def with_other_values(before: StepRecord, now: StepRecord) -> list[str]:
+    """Returns the functions whose constants or helpers differ, through an edit or because the program loads them."""
+    return [name for name, one in before.uses.items() if now.uses.get(name, one) != one]
+
+
+def _is_edit(before: StepRecord, now: StepRecord, function: str) -> bool:
+    if (sources := now.sources.get(function)) is None:
+        return True
+    return before.sources[function] != sources if function in before.sources else sources.startswith(LITERAL)
 
 
 def has_other_casts(before: StepRecord, step: SqlStep) -> bool:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from magnetar.client import Client, InvalidArgument
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._model.steps import EachStep, SqlStep
-from magnetar.pipelines._runtime.edits.changes import changed_part, record_of
+from magnetar.pipelines._runtime.edits.changes import changed_part, record_of, with_other_values
 from magnetar.pipelines._runtime.edits.plan import Action
 from magnetar.pipelines._runtime.edits.retention import report_retention
 from magnetar.pipelines._runtime.edits.survey import Survey, Surveyor
@@ -227,12 +227,15 @@ class Edit:
     def _replaced(self) -> list[StepRecord]:
         """Returns the records of the edited and removed steps that may have left keyed results, but no list of them."""
         current = {step.name: record_of(self._pipeline, step) for step in self._pipeline.queries}
-        return [
-            record
-            for name, record in step_records(self._state).items()
-            if record.is_copy and last_number(self._state, record.target)
-            if name not in current or changed_part(record, current[name])
-        ]
+        found = []
+        for name, record in step_records(self._state).items():
+            if not (record.is_copy and last_number(self._state, record.target)):
+                continue
+            if name not in current or changed_part(record, current[name]):
+                found.append(record)
+            elif reloaded := with_other_values(record, current[name]):  # One record stands for all former values.
+                found.append(record._replace(uses={**record.uses, **dict.fromkeys(reloaded, "")}))
+        return found
 
     def _installed(self, rebuild: Rebuild | None, empty_sinks: Collection[str]) -> Work:
         """Replaces the state of the rebuilt steps, and then records the program."""

@@ -47,7 +47,7 @@ def source_digest(code: Any) -> str:
 def uses_digest(function: Any) -> str:
     """Returns a digest of the current values of the constants and helpers that a function names."""
     code = getattr(inspect.unwrap(function.func if isinstance(function, partial) else function), "__code__", None)
-    return _Walk(_package_of(code.co_filename) if code else None).digest(function, ())
+    return _Walk(package_of(code.co_filename) if code else None).digest(function, ())
 
 
 class _Walk:
@@ -83,7 +83,7 @@ class _Walk:
 def _parts(value: Any, names: tuple[str, ...], package: str | None) -> Iterator[tuple[Any, tuple[str, ...]]]:
     """Yields the values that make up a value, each with the attributes that may be read from it."""
     parts: Iterable[Any] = ()
-    if isinstance(value, FunctionType) and _is_own(value.__code__.co_filename, package):
+    if isinstance(value, FunctionType) and is_own(value.__code__.co_filename, package):
         yield from _named_by(value)
     elif isinstance(value, dict):
         parts = (part for item in value.items() for part in item)
@@ -96,8 +96,8 @@ def _parts(value: Any, names: tuple[str, ...], package: str | None) -> Iterator[
     elif isinstance(value, MethodType):
         parts = value.__func__, value.__self__
     elif isinstance(value, ModuleType):
-        is_own = _is_own(vars(value).get("__file__"), package)
-        parts = [vars(value)[name] for name in names if is_own and name in vars(value)]
+        if is_own(vars(value).get("__file__"), package):
+            parts = [vars(value)[name] for name in names if name in vars(value)]
     elif isinstance(value, type):
         members = [one for base in value.__mro__ if _is_own_class(base, package) for one in vars(base).items()]
         parts = [one for name, one in members if not name.startswith("_") or isinstance(one, FunctionType)]
@@ -140,19 +140,19 @@ def _is_proxy(value: Any) -> bool:
 
 def _is_own_class(kind: type, package: str | None) -> bool:
     try:
-        return _is_own(inspect.getfile(kind), package)
+        return is_own(inspect.getfile(kind), package)
     except (OSError, TypeError):
         return False
 
 
-def _is_own(file: str | None, package: str | None) -> bool:
+def is_own(file: str | None, package: str | None) -> bool:
     """Returns whether a file belongs to the program, which may be this installed package, instead of a library."""
-    if file and (installed := _package_of(file)):
+    if file and (installed := package_of(file)):
         return installed == package
     return bool(file and not file.startswith(("<", _LIBRARY)))
 
 
-def _package_of(file: str) -> str | None:
+def package_of(file: str) -> str | None:
     """Returns the name of the installed top-level package or module that has a file, or None."""
     found = re.search(r"[/\\](?:site|dist)-packages[/\\]([^/\\]+)", file)
     return found[1] if found else None

@@ -22,7 +22,13 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from magnetar.pipelines._model.steps import EachStep, SqlStep
-from magnetar.pipelines._runtime.edits.changes import OTHER_USES, changed_part, has_other_casts, record_of
+from magnetar.pipelines._runtime.edits.changes import (
+    OTHER_USES,
+    changed_part,
+    has_other_casts,
+    record_of,
+    with_other_values,
+)
 from magnetar.pipelines._runtime.edits.refills import refill_obstacle
 from magnetar.pipelines._runtime.removed_steps import already_emptied, steps_with_state
 from magnetar.pipelines._state.counters import DEAD_LETTERS, counted
@@ -206,7 +212,7 @@ class _Planner:
 
     def has_former_results(self, step: SqlStep) -> bool:
         before = self._records.get(step.name)
-        is_edited = before is None or changed_part(before, record_of(self._pipeline, step)) is not None
+        is_edited = before is None or changed_part(before, record_of(self._pipeline, step)) or self._reloaded(step)
         has_keys = self._state.rows(FORMER_KEYS + step.target) or former_queries(self._state, step.target)
         return bool(last_number(self._state, step.target) and (is_edited or has_keys))
 
@@ -260,7 +266,7 @@ class _Planner:
         if is_keyed and (change is None or _is_doubtful(change)):
             change = REQUESTED if step.name in self._facts.requested else LOST if step.target in self._lost else change
         if (change := "--drop deletes its state" if is_dropped else change) is None:
-            return StepPlan(Action.CONTINUE)
+            return self._plan_unedited(step)
         has_former = is_keyed and self.has_former_results(step) and RESET_FROM not in self._state.rows(PIPELINE)
         if step.name not in self._definitions and not self._read(step.topics) and not has_former:
             return StepPlan(Action.START)
@@ -277,6 +283,19 @@ class _Planner:
             return self._without_rebuild(step, change)  # A later step would count the results twice.
         is_needed = (is_keyed or step.name in self._definitions) and not _is_doubtful(change)
         return self._plan_rebuild(step, change, is_needed=is_needed)
+
+    def _reloaded(self, step: SqlStep) -> list[str]:
+        before = self._records.get(step.name)
+        return [] if before is None else with_other_values(before, record_of(self._pipeline, step))
+
+    def _plan_unedited(self, step: SqlStep) -> StepPlan:
+        if not (functions := self._reloaded(step)):
+            return StepPlan(Action.CONTINUE)
+        return StepPlan(
+            Action.CONTINUE,
+            f"its function {functions[0]} uses other values than at the last start, which apply only to new rows; to "
+            f"compute the earlier results with them, pass --rebuild {step.name}",
+        )
 
     def _plan_refill(self, step: EachStep | SqlStep) -> StepPlan | None:
         """Plans the rebuild of a step that is not keyed. Returns None if it is neither requested nor needed."""

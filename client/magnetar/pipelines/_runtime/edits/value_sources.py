@@ -1,0 +1,174 @@
+"""Summarizes the statements that give a query's function its values, to tell an edit from data that was loaded.
+
+`RATE = 0.9` changes its value only through an edit. `RATES = load("rates.json")` can have another value at each start,
+and must not rewrite earlier results then, even if another part of the file was edited.
+
+The search starts at the statements that register the function. It adds each statement that sets or changes a name which
+the statements so far read, and follows imports into the program's other modules.
+"""
+
+from __future__ import annotations
+
+import ast
+import linecache
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from hashlib import sha256
+from importlib.util import resolve_name
+from types import ModuleType
+from typing import Any
+
+from magnetar.pipelines._model.sql.call_sites import CallSite
+from magnetar.pipelines._runtime.edits.function_digests import is_own, package_of
+
+LITERAL = "literal "
+"""Begins the digest of statements that load nothing."""
+
+_FUNCTION = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+def sources_digest(sites: Sequence[CallSite]) -> str:
+    """Returns the digest for a function that these nested calls have registered, the innermost first."""
+    search = _Search(sites)
+    found = [one for statements in search.files.values() for one in statements if one in search.found]
+    digest = sha256(" ".join(sorted(map(_text, found))).encode()).hexdigest()[:16]
+    return digest if not found or any(map(_may_load, found)) else LITERAL + digest
+
+
+class _Search:
+    def __init__(self, sites: Sequence[CallSite]) -> None:
+        self._sites, self._package = sites, package_of(sites[0].file)
+        self.files: dict[str, dict[ast.AST, set[str]]] = {}
+        """The statements of each file, with the names that they set."""
+        self.found: set[ast.AST] = set()
+        pending = [
+            (site.file, site.variables, one)
+            for site in sites
+            for one in self._statements(site.file)
+            if _has_line(one, site.line)
+        ]
+        while pending:
+            file, variables, statement = pending.pop()
+            if statement not in self.found:
+                self.found.add(statement)
+                for path in _read_paths(statement):
+                    pending += self._setters(file, variables, path, set())
+
+    def _statements(self, file: str) -> dict[ast.AST, set[str]]:
+        if file not in self.files:
+            linecache.checkcache(file)
+            try:
+                body = ast.parse("".join(linecache.getlines(file))).body if is_own(file, self._package) else []
+            except SyntaxError:  # The file has changed since it was imported.
+                body = []
+            lines = [site.line for site in self._sites if site.file == file]
+            self.files[file] = {one: set(_set_names(one)) for one in _unnested(body, lines)}
+        return self.files[file]
+
+    def _setters(
+        self, file: str, variables: Mapping[str, Any], path: tuple[str, ...], seen: set[object]
+    ) -> Iterator[tuple[str, Mapping[str, Any], ast.AST]]:
+        """Yields the statements that set a dotted name such as `settings.RATE`."""
+        if not path or (file, path) in seen:
+            return
+        seen.add((file, path))
+        imported = [(variables.get(path[0]), path[1:])]
+        for statement, names in self._statements(file).items():
+            if names.isdisjoint((path[0], "*")):
+                continue
+            for one in ast.walk(statement):
+                if isinstance(one, ast.ImportFrom) and (not one.level or variables.get("__package__")):
+                    name = resolve_name("." * one.level + (one.module or ""), variables.get("__package__"))
+                    original = next((alias.name for alias in one.names if alias.asname == path[0]), path[0])
+                    imported.append((sys.modules.get(name), (original, *path[1:])))
+            if not isinstance(statement, ast.Import | ast.ImportFrom):
+                yield file, variables, statement
+        for module, rest in imported:
+            if type(module) is ModuleType:
+                yield from self._setters(vars(module).get("__file__") or module.__name__, vars(module), rest, seen)
+
+
+def _unnested(body: Sequence[ast.AST], lines: Sequence[int]) -> Iterator[ast.AST]:
+    """Yields the statements, but takes apart the blocks that contain one of the lines, such as `def main():`."""
+    for one in body:
+        is_block = isinstance(one, _FUNCTION | ast.If | ast.With | ast.AsyncWith)
+        if is_block and any(_has_line(inner, line) for inner in vars(one)["body"] for line in lines):
+            yield from _unnested(list(ast.iter_child_nodes(one)), lines)
+        else:
+            yield one
+
+
+def _has_line(node: ast.AST, line: int) -> bool:
+    if not isinstance(node, ast.stmt):
+        return False
+    first: int = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
+    return first <= line <= (node.end_lineno or first)
+
+
+def _set_names(node: ast.AST) -> Iterator[str]:
+    """Yields the names that a statement binds, and those of the objects that it may change."""
+    if isinstance(node, _FUNCTION | ast.ClassDef):
+        yield node.name
+        yield from (name for one in ast.walk(node) if isinstance(one, ast.Global) for name in one.names)
+        return
+    if isinstance(node, ast.alias):
+        yield (node.asname or node.name).partition(".")[0]
+    elif isinstance(node, ast.arg):
+        yield node.arg
+    elif isinstance(getattr(node, "ctx", None), ast.Store | ast.Del):
+        yield from _path(node)[:1]
+    elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and _path(node.value.func) != ("print",):
+        called = node.value.func
+        changed = (called, *node.value.args) if isinstance(called, ast.Name) else (called,)
+        yield from (name for one in changed for name in _path(one)[:1])
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.comprehension):
+            yield from _set_names(child)
+
+
+def _read_paths(node: ast.AST) -> Iterator[tuple[str, ...]]:
+    if _is_registration(node):  # The name of the pipeline would lead to all of its steps.
+        return
+    if isinstance(node, ast.Name | ast.Attribute):
+        yield _path(node)
+    if isinstance(node, _FUNCTION) and any(isinstance(one, ast.Global) for one in node.body):
+        yield (node.name,)  # Its calls set the variables.
+    own = (
+        {one.arg for one in node.args.args[: len(node.args.args) - len(node.args.defaults)]}
+        if isinstance(node, _FUNCTION)
+        else ()
+    )
+    for child in ast.iter_child_nodes(node):
+        yield from (path for path in _read_paths(child) if path and path[0] not in own)
+
+
+def _path(node: ast.AST) -> tuple[str, ...]:
+    if isinstance(node, ast.Attribute):
+        return (*before, node.attr) if (before := _path(node.value)) else ()
+    if isinstance(node, ast.Subscript):
+        return _path(node.value)
+    return (node.id,) if isinstance(node, ast.Name) else ()
+
+
+def _is_registration(node: ast.AST) -> bool:
+    return isinstance(node, ast.Attribute) and node.attr == "function"
+
+
+def _may_load(node: ast.AST) -> bool:
+    """Returns whether a statement can give other values at the next start. Another module may fill an empty value."""
+    if isinstance(node, _FUNCTION):
+        return any(isinstance(one, ast.Global) for one in ast.walk(node)) or any(map(_may_load, node.args.defaults))
+    if isinstance(node, ast.Call) and _is_registration(node.func):
+        return any(map(_may_load, node.args))
+    if isinstance(node, ast.Dict | ast.List | ast.Constant) and ast.unparse(node) in ("{}", "[]", "None"):
+        return True
+    is_computed = isinstance(node, ast.Call | ast.Attribute | ast.Subscript | ast.arg)
+    return is_computed or any(map(_may_load, ast.iter_child_nodes(node)))
+
+
+def _text(node: Any) -> str:
+    """Like `ast.dump`, but without the empty fields that differ between versions of Python."""
+    if isinstance(node, ast.AST):
+        fields = (f"{name}={_text(value)}" for name, value in ast.iter_fields(node) if value not in (None, []))
+        return f"{type(node).__name__}({' '.join(fields)})"
+    return " ".join(map(_text, node)) if isinstance(node, list) else ascii(node)

@@ -1,0 +1,73 @@
+"""An edit of the source changes a query, and a value that the program loads does not."""
+
+import runpy
+import sys
+from itertools import count
+from textwrap import indent
+
+import pytest
+
+from magnetar.pipelines._runtime.edits.changes import changed_part, record_of, with_other_values
+
+HEAD = "import os\nfrom functools import partial\nfrom magnetar.pipelines import Pipeline\n"
+FUNCTION = "@pipeline.function\ndef f(x: int) -> int:\n    return x * {}\n"
+PROGRAMS = {
+    "constant": "RATE = VALUE\n" + FUNCTION.format("RATE"),
+    "derived": "BASE = VALUE\nRATE = BASE * 2\n" + FUNCTION.format("RATE"),
+    "item": "RATES = {}\nRATES['a'] = VALUE\n" + FUNCTION.format("RATES['a']"),
+    "method": "RATES = {}\nRATES.update(a=VALUE)\n" + FUNCTION.format("RATES['a']"),
+    "filled": "RATES = []\ndef fill(to):\n    to.append(VALUE)\nfill(RATES)\n" + FUNCTION.format("RATES[0]"),
+    "global": "def setup(rate):\n    global RATE\n    RATE = rate\nsetup(VALUE)\n" + FUNCTION.format("RATE"),
+    "helper": "def rate(default=VALUE):\n    return default\n" + FUNCTION.format("rate()"),
+    "module": "import tariff\n" + FUNCTION.format("tariff.RATE"),
+    "imported": "from tariff import RATE as rate\n" + FUNCTION.format("rate"),
+    "star": "from tariff import *\n" + FUNCTION.format("RATE"),
+    "imported function": "from tariff import f\npipeline.function(f)\n",
+    "factory": "def add(rate):\n" + indent(FUNCTION.format("rate"), " ") + "add(VALUE)\n",
+    "main": "def main():\n other = OTHER\n rate = VALUE\n" + indent(FUNCTION.format("rate"), " ") + "main()\n",
+    "partial": "def g(rate, x):\n    return x\npipeline.function(partial(g, VALUE), name='f', returns='BIGINT')\n",
+}
+TAIL = "UNUSED = OTHER\npipeline.sql('SELECT f(x) FROM a', to='b')\npipeline.sql('SELECT OTHER FROM a', to='c')\n"
+TARIFF = "import os\nUNUSED = OTHER\nRATE = VALUE\ndef f(x: int) -> int:\n    return x * RATE\n"
+LOADED = "int(os.environ['RATE'])"
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Returns the record of a program. Each start loads another value, and has edits that do not concern it."""
+    numbers = count()
+
+    def start(program, value):
+        (folder := tmp_path / (number := str(next(numbers)))).mkdir()
+        for name, text in (("main", f"{HEAD}pipeline = Pipeline('p')\n{program}{TAIL}"), ("tariff", TARIFF)):
+            (folder / f"{name}.py").write_text(text.replace("VALUE", value).replace("OTHER", number))
+        monkeypatch.setenv("RATE", number)
+        monkeypatch.syspath_prepend(folder)
+        try:
+            pipeline = runpy.run_path(str(folder / "main.py"))["pipeline"]
+            return record_of(pipeline, pipeline.queries[0])
+        finally:
+            sys.modules.pop("tariff", None)
+
+    return start
+
+
+@pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
+def test_an_edited_value_changes_the_query_and_a_loaded_one_does_not(start, program):
+    assert "uses a constant" in changed_part(start(program, "3"), start(program, "4"))
+    assert changed_part(start(program, "3"), start(program, "1 + 2")) is None or "default=" in program
+    before, now = start(program, LOADED), start(program, LOADED)
+    assert (changed_part(before, now), with_other_values(before, now)) == (None, ["f"])
+    assert changed_part(before._replace(sources={}), now) is None, "the record of 0.4.0 has no sources"
+
+
+def test_a_literal_that_is_edited_during_the_upgrade_changes_the_query(start):
+    before = start(PROGRAMS["derived"], "3")._replace(sources={})
+    assert changed_part(before, start(PROGRAMS["derived"], "3")) is None
+    assert "uses a constant" in changed_part(before, start(PROGRAMS["derived"], "4"))
+
+
+def test_tracked_values_change_the_query_wherever_they_come_from(start):
+    plain = PROGRAMS["constant"]
+    tracking = plain.replace(".function", ".function(track_values=True)")
+    assert "uses a constant" in changed_part(start(tracking, LOADED), start(tracking, LOADED))
