@@ -26,7 +26,7 @@ from alembic.operations import Operations
 from docs.manual import ROOT, blocks_of
 from pydantic import BaseModel, create_model
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, scoped_session, sessionmaker
 
 from magnetar.cli.verbs import run_command_line
 from magnetar.client import ClusterUnavailable, InvalidArgument, MessageTooLarge, Schema, SchemaMismatch
@@ -499,6 +499,63 @@ async def test_a_session_locks_its_changed_rows_before_it_inserts_the_message(po
     assert status(postgres_url).rows == 1
 
 
+ROUTES = {
+    "by flush": lambda session, clause: session._flushing,
+    "by statement": lambda session, clause: clause is None or clause.is_dml,
+}
+
+
+@pytest.mark.parametrize("is_write", ROUTES.values(), ids=ROUTES)
+def test_a_session_with_a_replica_commits_the_message_with_its_row(postgres_url, is_write):
+    writer, reader = with_an_account(postgres_url), engine_of(postgres_url).execution_options(postgresql_readonly=True)
+
+    class Routing(Session):
+        def get_bind(self, mapper=None, clause=None, _sa_skip_events=None):
+            return writer if is_write(self, clause) else reader
+
+    with Routing(autoflush=False) as session, session.begin():
+        session.get(Account, 1).state = "paid"
+        Outbox("t").send(session, b"paid")
+        assert is_locked(postgres_url)
+    with transaction(postgres_url) as connection:
+        assert connection.execute("SELECT a.xmin = m.xmin FROM accounts a, magnetar_outbox m").fetchall() == [(True,)]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_rows_are_locked_in_the_order_in_which_the_flush_writes_them(postgres_url, seed):
+    """In any other order, the locks could deadlock with the flush of a transaction that sends nothing."""
+
+    class Models(DeclarativeBase):
+        pass
+
+    rng, kinds, engine, locked, written = random.Random(seed), [], engine_of(postgres_url), [], []
+    for name in rng.sample("abcde", 5):
+        fields = {"id": mapped_column(sqlalchemy.Text, primary_key=True), "note": mapped_column(sqlalchemy.Text)}
+        for parent in rng.sample(kinds, rng.randint(0, min(2, len(kinds)))):
+            fields[f"{parent.__name__}_id"] = mapped_column(sqlalchemy.ForeignKey(parent.id))
+            fields[parent.__name__] = relationship(parent, backref=rng.choice([None, f"all_{name}"]))
+        kinds.append(type(name, (Models,), {"__tablename__": name, **fields}))
+    Models.metadata.create_all(engine)
+
+    @sqlalchemy.event.listens_for(engine, "after_cursor_execute")
+    def record(_connection, cursor, statement, parameters, _context, is_many):
+        if "FOR NO KEY UPDATE" in statement:
+            locked.extend(id for (id,) in cursor.fetchall())
+        elif statement.startswith(("UPDATE", "DELETE")):
+            written.extend([*one.values()][-1] for one in (parameters if is_many else [parameters]))
+
+    with Session(engine, autoflush=False) as session:
+        session.add_all(rows := [kind(id=letter + kind.__name__) for kind in kinds for letter in "bAaB"])
+        session.flush()
+        for row in rng.sample(rows, 12):
+            session.delete(row) if rng.random() < 0.3 else setattr(row, "note", "changed")
+        Outbox("t").send(session, b"x")
+        assert not written
+        session.flush()
+    Models.metadata.drop_all(engine)
+    assert (len(locked), locked) == (12, written)
+
+
 def test_sending_does_not_flush_objects_that_are_still_incomplete(url):
     with Session(with_an_account(url), autoflush=False) as session, session.begin():
         changed = session.get(Account, 1)
@@ -578,7 +635,7 @@ def test_alembic_keeps_an_existing_outbox_and_creates_a_missing_one(url, client,
     assert outbox_table(metadata) is metadata.tables["magnetar_outbox"]
     with engine_of(url).begin() as connection:
         Base.metadata.drop_all(connection)
-        context = MigrationContext.configure(connection)
+        context = MigrationContext.configure(connection, opts={"compare_server_default": True})
         assert compare_metadata(context, metadata) == []
         connection.exec_driver_sql("DROP TABLE magnetar_outbox")
         code = render_python_code(produce_migrations(context, metadata).upgrade_ops, migration_context=context)

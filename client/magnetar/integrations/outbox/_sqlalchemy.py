@@ -3,32 +3,24 @@
 from __future__ import annotations
 
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 from sqlalchemy.exc import UnboundExecutionError
-from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction, scoped_session
+from sqlalchemy.orm import Session, scoped_session
 
 from magnetar.client.errors import InvalidArgument
+from magnetar.integrations.outbox._row_locks import as_flush, lock_changed_rows
 from magnetar.integrations.outbox._rows import TABLE, NewRow
 
-UNFLUSHED_MAX = 1_000
-"""A session with more changed objects is flushed. A loop would otherwise examine all of them for each message."""
-
-_locked: WeakKeyDictionary[SessionTransaction, set[object]] = WeakKeyDictionary()
-"""The identities of the objects whose rows each transaction has locked."""
-
-_INSERT = sa.text(
-    f"INSERT INTO {TABLE} ({', '.join(NewRow._fields)}) VALUES ({', '.join(f':{one}' for one in NewRow._fields)})"
-)
+_INSERT = sa.insert(sa.table(TABLE, *map(sa.column, NewRow._fields)))
 
 
 def declared_table(metadata: sa.MetaData) -> sa.Table:
     """Declares the columns and the index of `table_sql`, so that Alembic finds no difference between the two."""
     if TABLE in metadata.tables:
         return metadata.tables[TABLE]
-    if not sa.event.contains(sa.Table, "column_reflect", _reflect_id):
-        sa.event.listen(sa.Table, "column_reflect", _reflect_id)
+    if not sa.event.contains(sa.Table, "column_reflect", _reflect_column):
+        sa.event.listen(sa.Table, "column_reflect", _reflect_column)
     time, is_failed = sa.DateTime(timezone=True).with_variant(sa.Text(), "sqlite"), sa.text("error IS NOT NULL")
     return sa.Table(
         TABLE,
@@ -51,8 +43,10 @@ def declared_table(metadata: sa.MetaData) -> sa.Table:
     )
 
 
-def _reflect_id(inspector: sa.Inspector, table: sa.Table, column: dict[str, Any]) -> None:
-    """Describes SQLite's generated id as an identity. Older versions of Alembic would otherwise try to alter it."""
+def _reflect_column(inspector: sa.Inspector, table: sa.Table, column: dict[str, Any]) -> None:
+    """Describes the generated columns of `table_sql` as they are declared. Alembic would otherwise alter them."""
+    if (table.name, column["name"]) == (TABLE, "created_at") and column.get("default"):
+        column.update(default="CURRENT_TIMESTAMP")
     if (inspector.dialect.name, table.name, column["name"]) == ("sqlite", TABLE, "id"):
         column.update(identity={}, nullable=False)
 
@@ -63,48 +57,18 @@ def insert(connection: Any, row: NewRow, lock: bool) -> None:
     if not isinstance(session, Session):
         connection.execute(_INSERT, row._asdict())
         return
-    bind = _bind_of(session)
     if lock:
-        _lock_changed_rows(session)
-    session.execute(_INSERT, row._asdict(), bind_arguments={"bind": bind} if bind is not None else None)
+        lock_changed_rows(session)
+    if not sa.__version__.startswith(("1.", "2.0.")):  # `execute` would do this outside a flush.
+        session._autoflush()
+    with as_flush(session):
+        bind = _bind_of(session)
+        session.execute(_INSERT, row._asdict(), bind_arguments={"bind": bind} if bind is not None else None)
 
 
 async def insert_async(connection: Any, row: NewRow, lock: bool) -> None:
     """Like `insert`, for an asynchronous session, scoped session or connection."""
     await (connection if hasattr(connection, "run_sync") else connection()).run_sync(insert, row, lock)
-
-
-def _lock_changed_rows(session: Session) -> None:
-    """Takes the row locks of the session's next flush. They order two transactions, so they must precede the message.
-
-    A flush would fail for an object that is still incomplete. SQLite needs no row locks, because the message's INSERT
-    locks the whole database.
-    """
-    deleted = session.deleted
-    if not (changed := [*session.dirty, *deleted]):
-        return
-    if len(changed) > UNFLUSHED_MAX and not session._flushing:  # An event listener can send during a flush.
-        session.flush()
-        return
-    # The rollback of a savepoint releases its locks.
-    transaction = session.get_nested_transaction() or session.get_transaction()
-    locked = set() if transaction is None else _locked.setdefault(transaction, set())
-    by_mapper: dict[Mapper[Any], list[InstanceState[Any]]] = {}
-    for one in changed:
-        state = sa.inspect(one)
-        if state.key not in locked and (one in deleted or session.is_modified(one, include_collections=False)):
-            by_mapper.setdefault(state.mapper.base_mapper, []).append(state)
-    for mapper in sorted(by_mapper, key=lambda one: one.class_.__name__):
-        _lock_rows(session, mapper, by_mapper[mapper])
-        locked.update(state.key for state in by_mapper[mapper])
-
-
-def _lock_rows(session: Session, mapper: Mapper[Any], states: list[InstanceState[Any]]) -> None:
-    connection = session.connection({"mapper": mapper, "instance": states[0].obj()})
-    if connection.dialect.name == "postgresql" and isinstance(mapper.local_table, sa.Table):
-        key = mapper.primary_key
-        rows = sa.select(*key).where(sa.tuple_(*key).in_([state.identity for state in states])).order_by(*key)
-        connection.execute(rows.with_for_update(key_share=True))  # This is the lock of an UPDATE.
 
 
 def _bind_of(session: Session) -> Any:
