@@ -60,6 +60,12 @@ def test_output_for_spreadsheets_has_no_formulas_and_keeps_numbers(magnetar, ser
     assert safe == """\ufeff"'@a","b","c","d","e","f"\n"'=1+1",-2.5,"' -x","a;'+b","é-1",\n"""
 
 
+def test_output_for_spreadsheets_keeps_negative_numbers_that_are_text(magnetar, server):
+    query = "SELECT unnest(['-40.00', '-1.234,5', '-3%', '-1+1', '-1;=2']) AS a"
+    lines = magnetar.run("sql", query, "--output", "spreadsheet", "-s", server).out.splitlines()
+    assert [line.strip('"') for line in lines[1:]] == ["-40.00", "-1.234,5", "-3%", "'-1+1", "'-1;'=2"]
+
+
 def test_a_division_of_decimals_gets_a_notice(magnetar, server):
     ran = magnetar.call("sql", "SELECT price / 2 FROM rows", "--column", "price=DECIMAL(9,2)", "-s", server)
     assert (ran.code, "write price * 0.5, which is exact" in ran.err) == (0, True)

@@ -15,7 +15,7 @@ from magnetar.pipelines._sql.query_results import rows_of, target_type
 
 PAGE_ROWS = 2048
 
-_NUMBER = re.compile(r"-?\d+(\.\d+)?([eE][-+]?\d+)?")
+_NUMBER = re.compile(r"-?[.,]?\d+([.,]\d+)*([eE][-+]?\d+)?%?")
 
 _FORMULA = re.compile(r"""(?:^|(?<=[;\t\r\n]))(?=[ "]*[-=+@\uff0b\uff0d\uff1d\uff20])|^(?=[\t\r\n])""")
 """The places where a formula may begin. A spreadsheet that expects another separator also ignores the quotes."""
@@ -81,8 +81,8 @@ def spreadsheet_line(values: Sequence[Any]) -> str:
 
 def _spreadsheet_field(value: Any) -> str:
     text = cell_text(value)
-    if not isinstance(value, str) and _NUMBER.fullmatch(text):
-        return text
+    if _NUMBER.fullmatch(text):  # A number is no formula, and a sum would skip it after an apostrophe.
+        return quoted(text) if isinstance(value, str) else text
     return quoted(_FORMULA.sub("'", text))
 
 
