@@ -419,6 +419,13 @@ async def test_each_of_several_files_has_its_own_title_and_header(tmp_path):
         await anext(read_files([str(tmp_path / "a.csv"), str(tmp_path / "c.csv")], Reading(), None, False))
 
 
+@pytest.mark.parametrize(("second", "warns"), [(b"City,id", False), (b"id,city", True), (b"2,Rome", True)])
+async def test_a_file_whose_messages_get_other_fields_is_reported(tmp_path, capsys, second, warns):
+    files = {"a.csv": b"id,City\n1,Oslo\n", "b.csv": second + b"\n3,Bern\n"}
+    await sent(tmp_path, files, Reading(Format.csv, sent_as=SentAs.json))
+    assert capsys.readouterr().err.count("b.csv has other columns") == warns
+
+
 async def test_the_lines_of_a_file_that_is_named_compressed_are_decompressed(tmp_path):
     files = {"a.gz": gzip.compress(b"a\n\xff\nc"), "b.zst": zstandard.compress(b"d\n"), "plain.gz": b"e"}
     assert await sent(tmp_path, files, Reading()) == [b"a", b"\xff", b"c", b"d", b"e"]

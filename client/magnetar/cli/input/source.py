@@ -20,6 +20,7 @@ STDIN = 0
 NON_BLOCKING: int = getattr(os, "O_NONBLOCK", 0)
 BINARY: int = getattr(os, "O_BINARY", 0)
 """The flag for opening a file so that Windows does not convert its line endings, or 0 on other systems."""
+COLUMNS_SHOWN_MAX = 6
 READ_BYTES = 1 << 20
 TABLE_ENDINGS = (".csv", ".tsv", ".csv.gz", ".csv.zst")
 COMPRESSED_ENDINGS = (".gz", ".zst")
@@ -41,13 +42,24 @@ async def read_files(files: Sequence[str], reading: Reading, count: int | None, 
             note(f"reading {file}")
         text = TextInput(replace(reading, is_named_compressed=file.lower().endswith(COMPRESSED_ENDINGS)))
         async with aclosing(read_messages(file, reading, count, progress, text)) as groups:
+            is_compared = False
             async for group in groups:
-                if (first := first or text.column_names) != text.column_names and reading.sent_as is SentAs.text:
-                    raise InputFailed(
-                        f"{file} has other columns than the earlier files: send named values with --as json"
-                    )
+                if not is_compared:
+                    first, is_compared = first or text.column_names, True
+                    _compare_columns(file, first, text.column_names, reading.sent_as)
                 count = None if count is None else count - len(group[0])
                 yield group
+
+
+def _compare_columns(file: str, first: Sequence[str], names: Sequence[str], sent_as: SentAs) -> None:
+    if sent_as is SentAs.text:
+        if [*map(str.lower, first)] != [*map(str.lower, names)]:
+            raise InputFailed(f"{file} has other columns than the earlier files: send named values with --as json")
+    elif different := sorted({*first} ^ {*names}):
+        note(
+            f"warning: {file} has other columns than the first file, so its messages have other fields: check its "
+            f"header (in only one of the files: {', '.join(map(repr, different[:COLUMNS_SHOWN_MAX]))})"
+        )
 
 
 def _check_readable(files: Sequence[str]) -> None:

@@ -65,8 +65,8 @@ class TextInput:
 
     @property
     def column_names(self) -> list[str]:
-        """The lowercase names in the header. The list is empty until it is known, and for other formats than CSV."""
-        return [] if self._rows.header is None else [name.lower() for name in self._rows.header.names]
+        """The names in the header. The list is empty until it is known, and for other formats than CSV."""
+        return [] if self._rows.header is None else list(self._rows.header.names)
 
     def feed(self, data: bytes) -> Iterator[Group]:
         """Yields groups of messages, which may be empty. Raises MalformedInput after the last readable message."""
