@@ -5,13 +5,15 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from magnetar.client import EARLIEST, LATEST, InvalidArgument, MessageId, Position
 
 HINT = "latest, earliest, a time in UTC such as 2026-12-20 13:00, or a message id such as 7:88123"
 _HINT_WITHOUT_IDS = "latest, earliest, or a time in UTC such as 2026-12-20 13:00"
+_UNITS_S = {"second": 1, "minute": 60, "hour": 3_600, "day": 86_400}
 
 
 def parse_position(text: str, *, message_ids: bool = True, note: Callable[[str], None] | None = None) -> Position:
@@ -38,14 +40,31 @@ def parse_time(text: str, *, note: Callable[[str], None] | None = None) -> datet
     text = text.strip()
     if text.isdecimal() and len(text) > len("20130131"):
         return None  # Python would parse some millisecond timestamps as a date in the year 1767.
+    # Python would read the minutes of `15.37` as a fraction of a second.
+    iso = re.sub(r"(?<=[ T])(\d\d)\.(\d\d)(?!\d)", r"\1:\2", re.sub(r"(?i) ?(UTC|GMT)$", "Z", text))
     try:
-        time = datetime.fromisoformat(text)
+        time = datetime.fromisoformat(iso)
     except ValueError:
         return None
     if time.tzinfo is None:
         time = time.replace(tzinfo=UTC)
         if note is not None:
             note(f"{text} has no time zone, so it is read as {time.isoformat()}")
+    return time
+
+
+def parse_past_time(text: str, now: datetime, note: Callable[[str], None]) -> datetime | None:
+    """Like `parse_time`, but also parses `10 minutes ago`, and a time on the day of `now`."""
+    text = text.strip()
+    if ago := re.fullmatch(r"(\d{1,5}) ?(?!ms)([a-z]+?)s? ago", text):
+        units_s = [seconds for unit, seconds in _UNITS_S.items() if unit.startswith(ago[2])]
+        time = now - timedelta(seconds=int(ago[1]) * units_s[0]) if units_s else None
+    elif hour := re.match(r"\d\d?(?=:)", text):
+        time = parse_time(f"{now.date()} {hour[0].zfill(2)}{text[hour.end() :]}")
+    else:
+        return parse_time(text, note=note)
+    if time is not None:
+        note(f"{text} is read as {time.isoformat()}")
     return time
 
 

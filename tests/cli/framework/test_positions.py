@@ -9,6 +9,7 @@ import pytest
 from magnetar.cli.data.produce import _due_time
 from magnetar.cli.framework.command import CommandFailed
 from magnetar.cli.framework.position import parse_position
+from magnetar.text.position import parse_past_time
 
 
 def test_a_time_without_a_zone_is_utc_and_the_command_says_so(capsys: pytest.CaptureFixture[str]) -> None:
@@ -31,3 +32,18 @@ def test_a_due_time_is_a_time_or_a_period_and_not_both() -> None:
         _due_time("2013-01-31T12:00:00Z", 5.0)
     with pytest.raises(CommandFailed, match="not a time: 'tomorrow'"):
         _due_time("tomorrow", None)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["2013-01-31 09:37:00 UTC", "2013-01-31 09.37", "9:37", "10:37+01:00", "60 minutes ago", "1h ago", "3600s ago"],
+)
+def test_a_past_time_can_be_typed_as_people_write_it(text):
+    assert parse_past_time(text, datetime(2013, 1, 31, 10, 37, tzinfo=UTC), print) == datetime(
+        2013, 1, 31, 9, 37, tzinfo=UTC
+    )
+
+
+@pytest.mark.parametrize("text", ["2 months ago", "5ms ago", "25:00", "ago"])
+def test_other_text_is_no_past_time(text):
+    assert parse_past_time(text, datetime.now(UTC), print) is None

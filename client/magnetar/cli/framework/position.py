@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from magnetar.cli.framework.command import EXIT_USAGE, CommandFailed
@@ -23,11 +23,11 @@ def parse_position(text: str, *, message_ids: bool) -> Position:
         raise CommandFailed(str(error), EXIT_USAGE) from None
 
 
-def parse_time(text: str) -> datetime:
+def parse_time(text: str, *, is_past: bool = False) -> datetime:
     """Parses a time, which is UTC unless it has an offset. Raises CommandFailed."""
     from magnetar.text import position
 
-    time = position.parse_time(text, note=note)
+    time = position.parse_past_time(text, datetime.now(UTC), note) if is_past else position.parse_time(text, note=note)
     if time is None:
         raise CommandFailed(f"not a time: {text!r}; use one such as 2013-01-31T12:00:00Z", EXIT_USAGE)
     return time

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -33,9 +34,9 @@ def time_us_in(text: str) -> int:
     """Parses the value of --at, and returns 0 if it is empty."""
     if not text:
         return 0
-    from magnetar.text.position import parse_time
+    from magnetar.text.position import parse_past_time
 
-    at = parse_time(text, note=lambda words: note(f"magnetar: {words}"))
+    at = parse_past_time(text, datetime.now(UTC), lambda words: note(f"magnetar: {words}"))
     if at is None or not 0 < at.timestamp() <= time.time():
         fail(f"--at needs a time in the past, such as 2026-03-01T12:30:00Z: {text!r}", EXIT_USAGE)
     return int(at.timestamp() * 1_000_000)

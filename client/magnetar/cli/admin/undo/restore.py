@@ -54,7 +54,7 @@ def restore(
 
     Run it again to continue after an interruption. A dry run exits with 10 if some data is gone.
     """
-    time = parse_time(at)
+    time = parse_time(at, is_past=True)
     with _progress() as show:
 
         async def body(client: Client) -> RestoredTopic:
