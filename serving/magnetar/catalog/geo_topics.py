@@ -126,7 +126,7 @@ def check_change(
 
 
 def _copied(record: TopicRecord) -> object:
-    return record.policy.keeping, record.policy.geo, record.kafka_settings
+    return record.policy.keeping, record.policy.geo, record.kafka_settings, record.replication_factor
 
 
 def check_deletable(record: TopicRecord, *, is_wanted: bool) -> None:

@@ -51,6 +51,7 @@ class Partitions:
     """The number of partitions, if the topic is created with fewer shards and the others are added afterwards."""
     exact_retention: bool = True
     is_partitioned: bool = False
+    replication_factor: int = 0
 
 
 def with_partitions(record: TopicRecord, partitions: Partitions) -> TopicRecord:
@@ -63,6 +64,7 @@ def with_partitions(record: TopicRecord, partitions: Partitions) -> TopicRecord:
         kafka_settings=partitions.settings,
         exact_retention=partitions.exact_retention,
         is_partitioned=partitions.is_partitioned,
+        replication_factor=partitions.replication_factor,
     )
 
 

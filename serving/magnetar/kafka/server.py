@@ -39,6 +39,7 @@ from magnetar.kafka.handlers.log_dirs import LogDirs
 from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.handlers.offsets import OffsetHandler
 from magnetar.kafka.handlers.produce import ProduceRequests
+from magnetar.kafka.handlers.reassignments import Reassignments
 from magnetar.kafka.handlers.sasl import SaslHandler
 from magnetar.kafka.handlers.scram_users import ScramUserRequests
 from magnetar.kafka.handlers.topics import TopicRequests
@@ -169,6 +170,7 @@ class KafkaServer(GroupHooks):
             TransactionHandler(broker, transactions, coordinator).handlers(),
             TransactionList(broker, transactions, readable).handlers(),
             TopicRequests(broker, cluster, node).handlers(),
+            Reassignments(broker, cluster).handlers(),
             LogDirs(broker, cluster, ClusterRecords(self._store, self._keyspace), node).handlers(),
             RecordDeletions(broker, readable).handlers(),
             AclRequests(broker).handlers(),

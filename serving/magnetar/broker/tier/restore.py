@@ -79,6 +79,7 @@ def restoring_topic(
         restoring=source,
         used_by_pulsar=old.used_by_pulsar,
         is_partitioned=old.is_partitioned,
+        replication_factor=old.replication_factor,
     )
 
 

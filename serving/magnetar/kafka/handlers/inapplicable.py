@@ -15,10 +15,6 @@ from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.records import TopicRecord
 
-_NO_REPLICAS = {
-    "error_code": ErrorCode.INVALID_REPLICA_ASSIGNMENT,
-    "error_message": "partitions have no replicas on brokers: balance brokers and bookies with `magnetar rebalance`",
-}
 _NO_DELEGATION = {"error_code": ErrorCode.DELEGATION_TOKEN_AUTH_DISABLED, "expiry_timestamp_ms": -1}
 _UNSUPPORTED = {"error_code": ErrorCode.UNSUPPORTED_VERSION}
 _NO_CONTROLLERS = _UNSUPPORTED | {"error_message": "the cluster has no Kafka controllers: use `magnetar cluster`"}
@@ -27,14 +23,6 @@ _NO_SHARE_GROUPS = _UNSUPPORTED | {
     "member_epoch": -1,
     "heartbeat_interval_ms": 0,
 }
-
-
-def _reassign(body: Message) -> Message:
-    def result(asked: Message) -> Message:
-        is_cancelled = asked["replicas"] is None
-        return asked | ({"error_code": ErrorCode.NO_REASSIGNMENT_IN_PROGRESS} if is_cancelled else _NO_REPLICAS)
-
-    return {"responses": [topic | {"partitions": list(map(result, topic["partitions"]))} for topic in body["topics"]]}
 
 
 def _move_to_log_dirs(body: Message) -> Message:
@@ -57,7 +45,6 @@ def _failed(numbers: list[int], code: ErrorCode) -> list[Message]:
 
 
 _ADVERTISED: Mapping[int, Callable[[Message], Message]] = {
-    ApiKey.ALTER_PARTITION_REASSIGNMENTS: _reassign,
     ApiKey.LIST_PARTITION_REASSIGNMENTS: lambda _: {"topics": []},
     ApiKey.ALTER_REPLICA_LOG_DIRS: _move_to_log_dirs,
     ApiKey.CREATE_DELEGATION_TOKEN: _create_delegation_token,
@@ -85,7 +72,7 @@ class InapplicableRequests:
         return found | {ApiKey.ELECT_LEADERS: self._elect_leaders}
 
     async def _elect_leaders(self, request: KafkaRequest) -> Response:
-        """Reports that no election is needed, because the only replica of a partition is its leader."""
+        """Reports that no election is needed, because the first replica of a partition is its leader."""
         asked = request.body["topic_partitions"]
         counts = {
             record.topic.rpartition("/")[2]: len(partition_shards(record))

@@ -18,6 +18,7 @@ from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.partitions import Partitions, missing_shards, partition_shards
 from magnetar.kafka.handlers.inapplicable import UNADVERTISED
 from magnetar.kafka.partitions.epochs import AdvertisedEpochs
+from magnetar.kafka.partitions.replicas import replicas_of, reported_factor
 from magnetar.kafka.partitions.topic_ids import NO_ID, TopicIds
 from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -251,9 +252,11 @@ class MetadataHandler:
         if missing_shards(record, record.partitions):
             return _absent(record.topic.rpartition("/")[2], ErrorCode.LEADER_NOT_AVAILABLE)
         epochs, lowest = self._epochs.of(record)
+        leaders = {shard_id: self.leader(shard_id, nodes) for shard_id in partition_shards(record)}
+        replicas = self._replicas(record, set(leaders.values()), nodes)
         partitions = [
-            _partition(number, self.leader(shard_id, nodes), epochs.get(shard_id, lowest))
-            for number, shard_id in enumerate(partition_shards(record))
+            _partition(number, leader, replicas[leader], epochs.get(shard_id, lowest))
+            for number, (shard_id, leader) in enumerate(leaders.items())
         ]
         operations = NOT_REQUESTED
         if request.body.get("include_topic_authorized_operations"):
@@ -264,6 +267,14 @@ class MetadataHandler:
             "partitions": partitions,
             "topic_authorized_operations": operations,
         }
+
+    def _replicas(self, record: TopicRecord, leaders: set[int], nodes: Mapping[str, KafkaNode]) -> dict[int, list[int]]:
+        """Returns the replicas of the topic's partitions by their leader."""
+        if not record.replication_factor:
+            return {leader: [] if leader == NO_LEADER else [leader] for leader in leaders}
+        numbers = sorted(node.number for node in nodes.values())
+        factor = reported_factor(self._broker, record, len(numbers))
+        return {leader: replicas_of(leader, numbers, factor) for leader in leaders}
 
 
 def _name_or_id(asked: Message) -> str | bytes:
@@ -288,17 +299,16 @@ def _brokers(nodes: Mapping[str, KafkaNode], number: str) -> list[Message]:
     return [{number: node.number, "host": node.host, "port": node.port} for node in nodes.values()]
 
 
-def _partition(number: int, leader: int, epoch: int) -> Message:
-    """Describes a partition with its owner as the only replica. Clients need not know where messages are stored."""
-    replicas = [leader] if leader != NO_LEADER else []
+def _partition(number: int, leader: int, replicas: list[int], epoch: int) -> Message:
+    has_leader = leader != NO_LEADER
     return {
-        "error_code": ErrorCode.NONE if replicas else ErrorCode.LEADER_NOT_AVAILABLE,
+        "error_code": ErrorCode.NONE if has_leader else ErrorCode.LEADER_NOT_AVAILABLE,
         "partition_index": number,
         "leader_id": leader,
         # librdkafka checks its position only if the response that raises the epoch names a leader.
-        "leader_epoch": epoch if replicas else NO_EPOCH,
+        "leader_epoch": epoch if has_leader else NO_EPOCH,
         "replica_nodes": replicas,
-        "isr_nodes": replicas,
+        "isr_nodes": replicas if has_leader else [],
     }
 
 

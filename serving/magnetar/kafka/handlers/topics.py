@@ -1,7 +1,7 @@
 """Handles the requests that create and delete topics, and that read and change their settings.
 
-Any broker can handle these requests. The replication factor that a client requests has no effect, because bookies
-replicate the data.
+Any broker can handle these requests. The replication factor that a client requests is only reported back, because
+bookies replicate the data.
 """
 
 from __future__ import annotations
@@ -38,11 +38,12 @@ from magnetar.kafka.partitions.configs import (
     tiering_after,
     with_cleanup,
 )
+from magnetar.kafka.partitions.replicas import reported_factor
 from magnetar.kafka.partitions.topic_ids import NO_ID
 from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
-from magnetar.metadata.model.levels import COMPACTION
+from magnetar.metadata.model.levels import COMPACTION, REPLICATION_FACTORS
 from magnetar.metadata.model.records import Cleanup, Policy, TieringPolicy, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Rule
 from magnetar.node.rpc import RpcError
@@ -116,6 +117,8 @@ class TopicRequests:
             keeping = compaction_after(keeping, settings, settings)
             check_lags(keeping)
         partitions = Partitions(keeping, tuple(sorted(settings.items())))
+        if REPLICATION_FACTORS in self._broker.features:
+            partitions = replace(partitions, replication_factor=_replication_factor(asked))
         if not request.body["validate_only"] and await self._has_store(settings, settings):
             partitions = replace(partitions, tiering=tiering_after(TieringPolicy(), settings, settings))
         if request.body["validate_only"]:
@@ -125,7 +128,8 @@ class TopicRequests:
             record = await self._broker.admin.partitions.create(topic, count, partitions, request.connection.caller)
             topic_id = await self._cluster.topic_ids.id_of(record)
         shown = [_setting(one) for one in self._shown_topic(record)]
-        return {"topic_id": topic_id, "num_partitions": count, "replication_factor": 1, "configs": shown}
+        factor = reported_factor(self._broker, record, len(self._cluster.nodes(request.connection)))
+        return {"topic_id": topic_id, "num_partitions": count, "replication_factor": factor, "configs": shown}
 
     async def _create_partitions(self, request: KafkaRequest) -> Response:
         return {"results": await _each_once(request, self._add_partitions)}
@@ -325,7 +329,7 @@ async def _each(
                 async with asyncio.timeout_at(due_s):
                     outcome = await respond(one)
         except Exception as error:
-            problem = _problem_of(error)
+            problem = problem_of(error)
             if problem is None:
                 raise
             outcome = {"error_code": problem.code, "error_message": problem.message}
@@ -336,7 +340,7 @@ async def _each(
     return [await result(one) async for one in in_slices(asked)]
 
 
-def _problem_of(error: Exception) -> TopicProblem | None:
+def problem_of(error: Exception) -> TopicProblem | None:
     """Converts an exception to the error for the client. Returns None for an unexpected exception."""
     if isinstance(error, TopicProblem):
         return error
@@ -372,6 +376,13 @@ def _partition_count(asked: Message, default: int) -> int:
         return default
     _check_count(count)
     return int(count)
+
+
+def _replication_factor(asked: Message) -> int:
+    """Returns the replication factor that a client requests for a new topic, or 0 for the default."""
+    if asked["assignments"]:
+        return len(asked["assignments"][0]["broker_ids"])
+    return max(int(asked["replication_factor"]), 0)
 
 
 def _check_count(count: int) -> None:

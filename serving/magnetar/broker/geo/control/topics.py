@@ -105,6 +105,7 @@ def template_of(peer: Definition, namespace: GeoNamespace, policies: Mapping[str
         partitions=theirs.partitions,
         kafka_settings=theirs.kafka_settings,
         exact_retention=theirs.exact_retention,
+        replication_factor=theirs.replication_factor,
     )
     return (
         _with_policy_geo(record, True, policies)
@@ -207,6 +208,7 @@ def _following(record: TopicRecord, primary: Definition, policies: Mapping[str, 
         return record
     theirs = primary.record
     record = replace(record, kafka_settings=theirs.kafka_settings, exact_retention=theirs.exact_retention)
+    record = replace(record, replication_factor=theirs.replication_factor or record.replication_factor)
     inherited, policy = policy_of(replace(record, policy=Policy()), policies), record.policy
     patterns = inheritable(primary.applied.geo.geo_subscriptions, inherited.geo.geo_subscriptions, mode)
     wanted = replace(primary.applied, geo=GeoPolicy(True, patterns))
