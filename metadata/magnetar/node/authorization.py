@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, Protocol, TypeAlias
 
-from magnetar.metadata.model.access_records import Action
+from magnetar.metadata.model.access_records import AclOperation, Action
 from magnetar.wire.names import ESCAPED_LENGTH_MAX, SCHEDULE_SUFFIX, InvalidName, TopicName
 
 ANONYMOUS = "anonymous"
@@ -122,10 +122,16 @@ OF_CERTIFICATES: Mapping[str, frozenset[Rule]] = {
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """The target of a call. A field is empty if the request does not name it. A namespace is "tenant/namespace/*"."""
+    """The target of a call. A field is empty if the request does not name it. A namespace is "tenant/namespace/*".
+
+    Attributes:
+        operation: If set, Kafka's ACLs for this operation count too, and `subscription` is a consumer group.
+    """
 
     topic: str = ""
     subscription: str = ""
+    transactional_id: str = ""
+    operation: AclOperation = AclOperation.NONE
 
 
 class TokenProblem(Exception):
@@ -188,6 +194,7 @@ class Authorizer:
         streams: The open streams, tracked so that they can be ended when their token expires or is revoked.
         check_current: Raises RpcError(UNAVAILABLE) if the known tokens and grants are too old to admit any client.
         certificate_problem: Returns why the certificate of an open connection is no longer accepted, or "".
+        has_acl: Returns whether a stored ACL, as opposed to a grant, allows the operation of a resource.
     """
 
     cluster: str
@@ -198,6 +205,7 @@ class Authorizer:
     streams: set[OpenStream] = field(default_factory=set)
     check_current: Callable[[], None] = lambda: None
     certificate_problem: Callable[[Caller], str] = lambda _: ""
+    has_acl: Callable[[Caller, Resource], bool] = lambda *_: False
 
     def check_streams(self) -> None:
         """Rechecks the permissions of all open streams, after a change that affects all callers."""

@@ -15,14 +15,16 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
+from urllib.parse import unquote
 
 import structlog
 
+from magnetar.auth.acls import PrincipalAcls, is_allowed, marker_of, missing_acl_message
 from magnetar.auth.grants import allowing, common_namespace, denial_message
 from magnetar.auth.static_tokens import presented
 from magnetar.catalog.errors import RETRY_AFTER_MS
-from magnetar.metadata.model.access_codec import decode_known_permissions, decode_mode, decode_token
-from magnetar.metadata.model.access_records import AccessMode, GrantRecord, TokenRecord
+from magnetar.metadata.model.access_codec import decode_acl, decode_known_permissions, decode_mode, decode_token
+from magnetar.metadata.model.access_records import AccessMode, AclRecord, GrantRecord, TokenRecord
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore
@@ -54,7 +56,7 @@ LOOKUPS_PER_S = 20
 be newer than this broker's view. The limit keeps an attacker from causing a store read with every invented token.
 """
 
-Record = GrantRecord | TokenRecord | AccessMode | None
+Record = GrantRecord | AclRecord | TokenRecord | AccessMode | None
 
 STREAMS_CHECKED_S = 1.0
 EXPIRED = "the token has expired: use a new one"
@@ -63,6 +65,8 @@ OUTDATED = (
     "another broker, or check that the store is running"
 )
 LISTINGS_PER_MAX_AGE = 4
+
+_NO_ACLS = PrincipalAcls()
 
 log = structlog.get_logger("magnetar.access")
 
@@ -87,6 +91,9 @@ class AccessView:
         self.mode = AccessMode.OFF
         self._records: dict[str, Record] = {}
         self._grants: dict[str, list[GrantRecord]] = {}
+        self._acls: dict[str, list[AclRecord]] = {}
+        self._indexed_acls: dict[str, PrincipalAcls] = {}
+        """The ACLs of the principals that have needed them since the last change."""
         self._tokens: dict[str, TokenRecord] = {}
         self._store = store
         self._keyspace = keyspace
@@ -111,6 +118,7 @@ class AccessView:
             self._decided,
             self._administered,
             check_current=self._check_current,
+            has_acl=lambda caller, resource: self._acls_of(caller.principal).allow(resource),
         )
         self.identity_provider: Authenticate | None = None
         """Authenticates tokens that this cluster did not issue. Raises TokenProblem for an invalid token."""
@@ -208,11 +216,26 @@ class AccessView:
         """Returns all grants with their keys, in key order."""
         return sorted((key, record) for key, record in self._records.items() if isinstance(record, GrantRecord))
 
+    def known_acls(self) -> list[AclRecord]:
+        return [acl for acls in self._acls.values() for acl in acls]
+
+    def _acls_of(self, principal: str) -> PrincipalAcls:
+        if principal in self._acls and principal not in self._indexed_acls:
+            self._indexed_acls[principal] = PrincipalAcls(self._acls[principal])
+        return self._indexed_acls.get(principal, _NO_ACLS)
+
     def known_tokens(self) -> list[TokenRecord]:
         return sorted(self._tokens.values(), key=lambda token: (token.name, token.created_us, token.token_id))
 
     def _granted(self, caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
-        if allowing(self.grants_of(caller.principal), rule, resource) is not None:
+        grants = self.grants_of(caller.principal)
+        if resource is not None and resource.operation:
+            acls = self._acls_of(caller.principal)
+            if is_allowed(grants, acls, rule, resource):
+                return None
+            if acls.is_restricted and (resource.subscription or resource.transactional_id) and not acls.allow(resource):
+                return missing_acl_message(caller.principal, resource)
+        elif allowing(grants, rule, resource) is not None:
             return None
         return denial_message(caller.principal, rule, resource)
 
@@ -333,25 +356,32 @@ class AccessView:
 
     def _decoded(self, item: KeyValue) -> Record:
         """Decodes an access record. A record that cannot be decoded grants no access."""
-        is_mode = item.key == self._keyspace.access_mode()
+        is_mode, acls_prefix = item.key == self._keyspace.access_mode(), self._keyspace.acls_prefix()
         try:
             if is_mode:
                 return decode_mode(item.value)
             if item.key.startswith(self._keyspace.tokens_prefix()):
                 return decode_token(item.value)
+            if item.key.startswith(acls_prefix):
+                return decode_acl(item.value)
             return decode_known_permissions(item.value) if item.key.startswith(self._keyspace.grants_prefix()) else None
         except DamagedRecord as damage:
             log.error(
                 "an access record cannot be decoded, so it grants no permissions", key=item.key, problem=str(damage)
             )
+            if item.key.startswith(acls_prefix):  # The ACL may have restricted its principal.
+                return marker_of(unquote(item.key.removeprefix(acls_prefix).partition("/")[0]))
             return AccessMode.ENFORCE if is_mode else None
 
     def _apply(self, revision: int) -> None:
         mode, grants = self.mode, self._grants
         self._tokens, self._grants = {}, defaultdict(list)
+        self._acls, self._indexed_acls = defaultdict(list), {}
         for record in self._records.values():
             if isinstance(record, GrantRecord):
                 self._grants[record.principal].append(record)
+            elif isinstance(record, AclRecord):
+                self._acls[record.principal].append(record)
             elif isinstance(record, TokenRecord):
                 self._tokens[record.token_id] = record
             elif record is not None:

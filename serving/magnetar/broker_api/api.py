@@ -15,6 +15,7 @@ from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
 
+from magnetar.auth.acl_records import AclRecords
 from magnetar.auth.authorizer import AccessView
 from magnetar.broker_api.consuming import Consuming
 from magnetar.broker_api.groups import GroupHooks, GroupServices
@@ -44,6 +45,8 @@ class AdminCall(Protocol):
 
 
 class Grants(Protocol):
+    acls: AclRecords
+
     async def manageable_grants(self, context: Context, *, to_revoke: bool = False) -> list[GrantRecord]: ...
     async def change_grant(self, request: access_pb2.ChangeGrantRequest, context: Context) -> object: ...
 

@@ -1,8 +1,19 @@
-"""Converts grants, tokens and the access mode to and from stored bytes and protobuf messages."""
+"""Converts grants, ACLs, tokens and the access mode to and from stored bytes and protobuf messages."""
 
 from __future__ import annotations
 
-from magnetar.metadata.model.access_records import AccessMode, Action, GrantRecord, ScramKeys, TokenRecord
+from dataclasses import asdict
+
+from magnetar.metadata.model.access_records import (
+    AccessMode,
+    AclOperation,
+    AclRecord,
+    Action,
+    GrantRecord,
+    ResourceType,
+    ScramKeys,
+    TokenRecord,
+)
 from magnetar.metadata.model.codec import DamagedRecord, parse_record
 from magnetar.v1 import access_pb2 as pb
 
@@ -48,6 +59,20 @@ def encode_grant(grant: GrantRecord) -> bytes:
 
 def decode_grant(data: bytes) -> GrantRecord:
     return grant_from_message(parse_record(pb.Grant, data))
+
+
+def encode_acl(acl: AclRecord) -> bytes:
+    return pb.KafkaAcl(**asdict(acl)).SerializeToString(deterministic=True)
+
+
+def decode_acl(data: bytes) -> AclRecord:
+    """Decodes a stored ACL. Raises DamagedRecord."""
+    message = parse_record(pb.KafkaAcl, data)
+    try:
+        kind, operation = ResourceType(message.resource_type), AclOperation(message.operation)
+    except ValueError as error:
+        raise DamagedRecord(f"this server does not know the ACL: upgrade this server (cause=`{error}`)") from None
+    return AclRecord(message.principal, message.namespace, kind, message.name, message.is_prefix, operation)
 
 
 def token_to_message(token: TokenRecord) -> pb.Token:

@@ -1,4 +1,4 @@
-"""The access control records: grants, tokens, and the access mode, which says whether brokers enforce grants.
+"""The access control records: grants, ACLs, tokens, and the access mode, which says whether brokers enforce them.
 
 Pure: this module does no I/O.
 """
@@ -6,7 +6,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, IntEnum
 
 
 class Action(Enum):
@@ -51,6 +51,66 @@ class GrantRecord:
     subscriptions: str = "*"
     granted_by: str = ""
     granted_us: int = 0
+
+
+class ResourceType(IntEnum):
+    """What an ACL applies to. The codes are those of Kafka's protocol."""
+
+    TOPIC = 2
+    GROUP = 3
+    CLUSTER = 4
+    TRANSACTIONAL_ID = 5
+
+
+class AclOperation(IntEnum):
+    """What an ACL allows. The codes are those of Kafka's protocol."""
+
+    NONE = 0
+    ANY = 1
+    """Asks whether a principal has any ACL at all. It is never stored."""
+    ALL = 2
+    READ = 3
+    WRITE = 4
+    CREATE = 5
+    DELETE = 6
+    ALTER = 7
+    DESCRIBE = 8
+    CLUSTER_ACTION = 9
+    DESCRIBE_CONFIGS = 10
+    ALTER_CONFIGS = 11
+    IDEMPOTENT_WRITE = 12
+
+
+@dataclass(frozen=True, slots=True)
+class AclRecord:
+    """One of Kafka's ACLs that no grant expresses. `auth/acls.py` has the rules.
+
+    Attributes:
+        namespace: The "tenant/namespace" of the topics to which the ACL applies.
+        name: A prefix, a whole name, or "*" for all names.
+    """
+
+    principal: str
+    namespace: str
+    resource_type: ResourceType
+    name: str
+    is_prefix: bool
+    operation: AclOperation
+
+    @property
+    def pattern(self) -> str:
+        """The name in the notation of grants."""
+        return f"{self.name}*" if self.is_prefix else self.name
+
+    @property
+    def restricts(self) -> bool:
+        """Whether the record makes its principal need ACLs for groups and transactional ids."""
+        return self.resource_type in (ResourceType.GROUP, ResourceType.TRANSACTIONAL_ID)
+
+    @property
+    def is_marker(self) -> bool:
+        """Whether the record only keeps its principal restricted after the deletion of an ACL."""
+        return self.operation is AclOperation.NONE
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from urllib.parse import quote
 
+from magnetar.auth.acl_records import AclRecords
 from magnetar.auth.authorizer import AccessView
 from magnetar.auth.grants import (
     ALL_TOPICS,
@@ -100,6 +101,7 @@ class AccessAdmin:
         self._view = view
         self._now_us = now_us
         self._trusts_clock = trusts_clock
+        self.acls = AclRecords(store, keyspace, view)
 
     # --- grants ---
 
@@ -123,6 +125,9 @@ class AccessAdmin:
             stored.pop(_identity(grant), None)
             if after is not None:
                 stored[_identity(grant)] = after
+        is_partial = wanted.actions or request.grant.topics or request.grant.subscriptions
+        if request.revoke and not is_partial and not request.dry_run:
+            await self.acls.revoke_all(wanted.principal, context)
         shown = [grant for grant in stored.values() if _may_manage(grant, context)]
         warning = await access_warning(self._store) if request.revoke and not request.dry_run else ""
         return pb.ChangeGrantResponse(grants=map(grant_to_message, shown), warning=warning)

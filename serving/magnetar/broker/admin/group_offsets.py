@@ -17,8 +17,9 @@ from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.partitions import partition_shards
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.access_records import AclOperation
 from magnetar.metadata.model.records import Anchor
-from magnetar.node.authorization import Rule
+from magnetar.node.authorization import Resource, Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, invalid_argument
 from magnetar.runtime.bounded import bounded_map
@@ -37,10 +38,11 @@ class GroupOffsetAdmin:
         self._own = own
 
     @rpc("ResetGroupOffsets", needs=Rule.CONSUME, changes=Changes.AUDITED)
-    async def reset(self, request: pb.ResetGroupOffsetsRequest, _context: Context) -> pb.ResetGroupOffsetsResponse:
+    async def reset(self, request: pb.ResetGroupOffsetsRequest, context: Context) -> pb.ResetGroupOffsetsResponse:
         topic, group = topic_name(request.topic), request.subscription
         if not group:
             raise invalid_argument("the id of the group is empty: name a consumer group of Kafka clients")
+        context.check(Rule.CONSUME, Resource(topic, group, operation=AclOperation.READ))
         _check_target(request)
         shard_ids = partition_shards(await self._topics.get(topic))
         committed = (await self._ask_coordinator(topic, group)).offsets

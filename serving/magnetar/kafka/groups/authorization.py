@@ -2,7 +2,8 @@
 
 Grants are given on topics, but many group requests contain only the group id. Access to a group is therefore derived
 from its topics. A client may access a group if it may consume one of the topics that the members subscribe to, and may
-access an offset if it may consume that offset's topic.
+access an offset if it may consume that offset's topic. A client with an ACL for the group needs no such topic to access
+the group itself (`auth/acls.py`).
 
 Only the first CHECKED_MAX topics of a group are considered, because the comparison with the grants runs on the event
 loop and delays all other requests.

@@ -1,7 +1,7 @@
-"""Handles the requests that list, create and delete ACLs, which are a view of grants (`protocol/acls.py`).
+"""Handles the requests that list, create and delete ACLs. `protocol/acls.py` says which of them are grants.
 
-Every change goes through the native `ChangeGrant` handler with the client's identity. A client can therefore grant and
-revoke the same permissions through Kafka's API as with `magnetar access`.
+Every change of a grant goes through the native `ChangeGrant` handler with the client's identity. A client can therefore
+grant and revoke the same permissions through Kafka's API as with `magnetar access`.
 """
 
 from __future__ import annotations
@@ -10,19 +10,23 @@ from collections import defaultdict
 from dataclasses import replace
 from functools import partial
 
-from magnetar.auth.grants import ALL_TOPICS, allowing
+from magnetar.auth.acl_records import may_create
+from magnetar.auth.grants import allowing
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import operation_refused
 from magnetar.kafka.handlers.native_admin import NativeCalls
-from magnetar.kafka.protocol.acls import Acl, ResourceType, UnsupportedAcl, acls_of, grant_of, matches
+from magnetar.kafka.protocol.acls import Acl, UnsupportedAcl, acl_of, acls_of, matches, record_of
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.model.access_codec import grant_to_message
-from magnetar.metadata.model.access_records import GrantRecord
+from magnetar.metadata.model.access_records import AclOperation, AclRecord, GrantRecord, ResourceType
+from magnetar.metadata.model.levels import KAFKA_ACLS
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context
 from magnetar.v1 import access_pb2
 from magnetar.wire.names import InvalidName
+
+Records = list[GrantRecord | AclRecord]
 
 
 class AclRequests:
@@ -30,6 +34,7 @@ class AclRequests:
 
     def __init__(self, broker: BrokerApi) -> None:
         self._broker = broker
+        self._acls = broker.admin.grants.acls
         self._namespace = broker.settings.kafka_namespace
 
     def handlers(self) -> Handlers:
@@ -39,16 +44,17 @@ class AclRequests:
             ApiKey.DELETE_ACLS: self._delete_acls,
         }
 
-    async def _matching(
-        self, acl_filter: Message, context: Context, *, to_revoke: bool = False
-    ) -> dict[Acl, list[GrantRecord]]:
-        """Returns the matching ACLs that the caller may manage, each with the single-action grants that produce it."""
-        found = defaultdict(list)
+    async def _matching(self, acl_filter: Message, context: Context, *, to_revoke: bool = False) -> dict[Acl, Records]:
+        """Returns the matching ACLs that the caller may manage, each with its stored ACLs or single-action grants."""
+        found: dict[Acl, Records] = defaultdict(list)
         grants = await self._broker.admin.grants.manageable_grants(context, to_revoke=to_revoke)
         async for grant in in_slices(grants, 200):
             for acl, action in acls_of(grant, self._namespace):
                 if matches(acl_filter, acl):
                     found[acl].append(replace(grant, actions=frozenset({action})))
+        async for record in in_slices(await self._acls.manageable(context, to_revoke=to_revoke), 200):
+            if (stored := acl_of(record, self._namespace)) is not None and matches(acl_filter, stored):
+                found[stored].append(record)
         return found
 
     async def _describe_acls(self, request: KafkaRequest) -> Response:
@@ -61,43 +67,59 @@ class AclRequests:
         return {"resources": []} | await NativeCalls(request, self._broker.authorizer).outcome(describe)
 
     async def _create_acls(self, request: KafkaRequest) -> Response:
-        """Creates the ACLs.
-
-        The ACLs that need no grant are handled last, because they may rely on another ACL of the request.
-        """
         calls, creations = NativeCalls(request, self._broker.authorizer), request.body["creations"]
-        results: dict[int, Message] = {}
-        for with_grant in (True, False):
-            async for number, creation in in_slices(enumerate(creations)):
-                if self._needs_grant(creation) == with_grant:
-                    results[number] = await calls.outcome(partial(self._create, request, creation))
+        ranked = [(self._rank(creation), number) async for number, creation in in_slices(enumerate(creations))]
+        results = {
+            number: await calls.outcome(partial(self._create, request, creations[number]))
+            async for _, number in in_slices(sorted(ranked))
+        }
         return {"results": [results[number] for number in range(len(creations))]}
 
-    def _needs_grant(self, creation: Message) -> bool:
+    def _rank(self, creation: Message) -> int:
+        """Returns the place of an ACL in the order of creation.
+
+        ACLs that restrict their principal come first, because a grant would allow every group until then. Grants come
+        next, because `_is_included` may rely on them.
+        """
         try:
-            return bool(grant_of(creation, self._namespace).actions)
+            record = record_of(creation, self._namespace)
         except (UnsupportedAcl, InvalidName):
-            return False
+            return 0
+        if isinstance(record, GrantRecord):
+            return 1
+        return 0 if record.restricts else 2
 
     async def _create(self, request: KafkaRequest, creation: Message, context: Context) -> None:
-        grant = grant_of(creation, self._namespace)
-        if grant.actions:
+        record, can_store = record_of(creation, self._namespace), KAFKA_ACLS in self._broker.features
+        if isinstance(record, GrantRecord):
             with request.context.auditing(creation):
-                await self._change(grant, context, revoke=False)
-        elif grant.topics != ALL_TOPICS:
-            context.check(Rule.GRANTS, Resource(grant.topics))
-            if allowing(self._broker.access.grants_of(grant.principal), Rule.TOPIC, Resource(grant.topics)) is None:
+                await self._change(record, context, revoke=False)
+        elif (can_store and may_create(record, context)) or not self._is_included(record, context):
+            if not can_store:
                 raise UnsupportedAcl(
-                    "DESCRIBE on a topic cannot be granted by itself: also allow READ, WRITE or ALL on the topic"
+                    "the cluster's feature level does not allow this ACL: raise it with `magnetar cluster level "
+                    "--raise`"
                 )
+            with request.context.auditing(creation):
+                await self._acls.create(record, context)
+
+    def _is_included(self, acl: AclRecord, context: Context) -> bool:
+        """Returns whether the ACL adds no permission. Such an ACL is accepted even if it cannot be stored."""
+        if acl.resource_type is ResourceType.CLUSTER:
+            return acl.operation is AclOperation.IDEMPOTENT_WRITE
+        if acl.restricts or acl.operation not in (AclOperation.DESCRIBE, AclOperation.DESCRIBE_CONFIGS):
+            return False
+        topics = Resource(f"{acl.namespace}/{acl.pattern}")
+        context.check(Rule.GRANTS, topics)
+        return allowing(self._broker.access.grants_of(acl.principal), Rule.TOPIC, topics) is not None
 
     async def _delete_acls(self, request: KafkaRequest) -> Response:
         calls, results = NativeCalls(request, self._broker.authorizer), []
         async for acl_filter in in_slices(request.body["filters"]):
             outcome = await calls.outcome(partial(self._find, acl_filter))
             deleted = [
-                acl.message() | await calls.outcome(partial(self._delete, request, acl, grants))
-                async for acl, grants in in_slices(outcome.pop("found", {}).items())
+                acl.message() | await calls.outcome(partial(self._delete, request, acl, records))
+                async for acl, records in in_slices(outcome.pop("found", {}).items())
             ]
             results.append(outcome | {"matching_acls": deleted})
         return {"filter_results": results}
@@ -105,8 +127,13 @@ class AclRequests:
     async def _find(self, acl_filter: Message, context: Context) -> Message:
         return {"found": await self._matching(acl_filter, context, to_revoke=True)}
 
-    async def _delete(self, request: KafkaRequest, acl: Acl, grants: list[GrantRecord], context: Context) -> None:
-        """Revokes the grants behind an ACL, except those that also apply to topics that Kafka clients cannot see."""
+    async def _delete(self, request: KafkaRequest, acl: Acl, records: Records, context: Context) -> None:
+        """Deletes the records of an ACL, except grants that also apply to topics that Kafka clients cannot see."""
+        for record in records:
+            if isinstance(record, AclRecord):
+                with request.context.auditing(acl.message()):
+                    await self._acls.delete(record, context)
+        grants = [record for record in records if isinstance(record, GrantRecord)]
         is_topic = acl.resource_type == ResourceType.TOPIC
         wider = [grant for grant in grants if is_topic and not grant.topics.startswith(f"{self._namespace}/")]
         for grant in grants:

@@ -12,7 +12,7 @@ from magnetar.kafka.groups.incremental.group import IncrementalGroup
 from magnetar.kafka.handlers.groups import code_of, is_hidden, problem_of_group
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.kafka.protocol.operations import GROUP_OPERATIONS
+from magnetar.kafka.protocol.operations import group_operations
 from magnetar.kafka.protocol.slices import in_slices
 
 UNKNOWN_STATE = "Dead"
@@ -49,7 +49,7 @@ class GroupList:
                 if (
                     (not states or state.lower() in states)
                     and (not types or kind in types)
-                    and request.connection.shows_group(name)
+                    and request.shows_group(name)
                     and not is_hidden(request, name, shard, self._coordinator.namespace)
                 ):
                     listed = {"group_id": name, "protocol_type": group.core.protocol_type, "group_state": state}
@@ -79,7 +79,7 @@ class GroupList:
         except Exception as problem:
             return response | {"error_code": code_of(problem)}
         if request.body.get("include_authorized_operations"):
-            response["authorized_operations"] = GROUP_OPERATIONS
+            response["authorized_operations"] = group_operations(request.connection, group)
         if known is None:
             return response
         # Tools that do not know ConsumerGroupDescribe see an incremental group as if it were a classic group.
@@ -119,7 +119,8 @@ class GroupList:
             known = groups.groups.get(group)
             if known is None:
                 return ErrorCode.GROUP_ID_NOT_FOUND
-            if len(own_offsets(known.offsets, partial(request.connection.shows_group, group))) < len(known.offsets):
+            own = own_offsets(known.offsets, partial(request.shows_group, group))
+            if len(own) < len(known.offsets) and not request.has_group_acl(group):
                 return ErrorCode.GROUP_AUTHORIZATION_FAILED
             topics = (offset.topic.rpartition("/")[2] for offset in known.offsets.values())
             async with self._failover.deleting(groups, group, list(topics)):

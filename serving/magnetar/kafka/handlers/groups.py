@@ -219,7 +219,9 @@ def problem_of_group(request: KafkaRequest, group: str) -> ErrorCode:
 def is_hidden(request: KafkaRequest, group: str, groups: GroupShard, namespace: str) -> bool:
     """Returns whether the group consumes only topics that the client may not consume. See `groups/authorization.py`."""
     known = groups.groups.get(group)
-    return known is not None and is_foreign(known.core, namespace, partial(request.connection.shows_group, group))
+    if known is None or request.has_group_acl(group):
+        return False
+    return is_foreign(known.core, namespace, partial(request.shows_group, group))
 
 
 def code_of(error: Exception) -> ErrorCode:

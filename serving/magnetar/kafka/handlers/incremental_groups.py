@@ -32,7 +32,7 @@ from magnetar.kafka.groups.reused_offsets import StaleMembers
 from magnetar.kafka.handlers.groups import code_of, is_hidden, problem_of_group
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.kafka.protocol.operations import GROUP_OPERATIONS
+from magnetar.kafka.protocol.operations import group_operations
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.model.levels import INCREMENTAL_GROUPS
 from magnetar.rpc.address import split_address
@@ -122,7 +122,7 @@ class IncrementalGroupHandler:
                 epochs = await self._stale.check_member(request, groups, names)
         if heartbeat.epoch <= JOIN_EPOCH:
             self._stale.forget(request.connection)
-        core, may_consume = _incremental(groups, group), partial(request.connection.shows_group, group)
+        core, may_consume = _incremental(groups, group), partial(request.shows_group, group)
         is_own = core is not None and is_own_member(core, heartbeat.member_id, self._namespace, may_consume)
         if not is_own and is_hidden(request, group, groups, self._namespace):
             raise HeartbeatRejected(
@@ -156,7 +156,7 @@ class IncrementalGroupHandler:
         subscription = Subscription(
             before.names if names is None else frozenset(names), before.pattern if pattern is None else pattern
         )
-        may_consume = partial(request.connection.shows_group, group)
+        may_consume = partial(request.shows_group, group)
         async for name in in_slices(subscription.names):
             topic = f"{self._namespace}/{name}"
             # Only a denial is passed to `why_refused`, which writes to the audit log.
@@ -197,7 +197,7 @@ class IncrementalGroupHandler:
             absent = "no group with this id uses group.protocol=consumer"
             return response | {"error_code": ErrorCode.GROUP_ID_NOT_FOUND, "error_message": absent}
         if request.body["include_authorized_operations"]:
-            response["authorized_operations"] = GROUP_OPERATIONS
+            response["authorized_operations"] = group_operations(request.connection, group)
         return response | {
             "group_state": core.state.value,
             "group_epoch": core.generation,

@@ -24,6 +24,7 @@ from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaConnect
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.operations import NOT_REQUESTED, cluster_operations, topic_operations
 from magnetar.kafka.protocol.slices import in_slices
+from magnetar.metadata.model.access_records import AclOperation
 from magnetar.metadata.model.leader_epochs import NO_EPOCH
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.store import MetadataUnavailable
@@ -246,7 +247,7 @@ class MetadataHandler:
 
     def _may_create(self, request: KafkaRequest, topic: str) -> bool:
         wanted = self._broker.settings.kafka_auto_create and request.body.get("allow_auto_topic_creation", True)
-        return wanted and request.connection.allows(Rule.PRODUCE, topic)
+        return wanted and request.connection.allows(Rule.PRODUCE, topic, AclOperation.CREATE)
 
     async def _topic(self, request: KafkaRequest, record: TopicRecord, nodes: Mapping[str, KafkaNode]) -> Message:
         if missing_shards(record, record.partitions):

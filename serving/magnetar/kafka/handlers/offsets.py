@@ -111,7 +111,7 @@ class OffsetHandler:
 
         async def read(topic: str) -> None:
             with suppress(RpcError):
-                if request.connection.shows_group(group, topic_name(topic)):
+                if request.shows_group(group, topic_name(topic)):
                     await catalog.get(topic)
 
         topics = dict.fromkeys(f"{self._namespace}/{name}" for name in islice(names, PRELOADED_MAX))
@@ -259,7 +259,7 @@ class OffsetHandler:
                 offsets = {} if known is None else dict(known.offsets)
                 unstable = set(groups.participant.pending.unstable(group) if request.body.get("require_stable") else ())
                 if asked is None:  # Offsets in deleted topics are omitted.
-                    offsets = own_offsets(offsets, partial(request.connection.shows_group, group))
+                    offsets = own_offsets(offsets, partial(request.shows_group, group))
                     every = in_slices(_all_partitions(offsets))
                     found = [_with_offsets(await self._fetched(topic, offsets, unstable)) async for topic in every]
                 else:
@@ -287,7 +287,7 @@ class OffsetHandler:
         else:
             known = groups.groups.get(group)
             names = [topic["name"] for topic in _all_partitions({} if known is None else known.offsets)]
-        yield from (name for name in names if request.connection.shows_group(group, f"{self._namespace}/{name}"))
+        yield from (name for name in names if request.shows_group(group, f"{self._namespace}/{name}"))
 
     async def _fetched(
         self, topic: Message, offsets: Mapping[int, GroupOffset], unstable: Collection[int], *, may_resume: bool = False

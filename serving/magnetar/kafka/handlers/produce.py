@@ -196,11 +196,16 @@ class ProduceRequests:
         if sum(1 + len(topic["partition_data"]) for topic in request.body["topic_data"]) > 2 * PRODUCERS_MAX:
             return False
         producers, in_transaction = self._producers_of(request.connection), bool(request.body.get("transactional_id"))
+        is_refused = in_transaction and not request.connection.allows_transactional_id(request.body["transactional_id"])
         for topic in request.body["topic_data"]:
             partitions: list[Message] = []
             response.message["responses"].append({"name": topic["name"], "partition_responses": partitions})
             for data in topic["partition_data"]:
                 index, records = data["index"], data["records"] or b""
+                if is_refused:
+                    code = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+                    partitions.append({"index": index, "error_code": code, "base_offset": -1})
+                    continue
                 try:
                     header = _header(records, in_transaction)
                 except MalformedRecords as error:

@@ -18,6 +18,7 @@ from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.kafka.transactions.coordinator import TransactionCoordinator
 from magnetar.kafka.transactions.epochs import may_use
+from magnetar.metadata.model.access_records import AclOperation
 from magnetar.node.authorization import Rule
 from magnetar.node.rpc import RpcError
 from magnetar.shard.producers.dedup import NO_OFFSET
@@ -44,7 +45,7 @@ _UNKNOWN: Message = {
 class TransactionList:
     """The handlers that describe transactions.
 
-    A client sees its own ids, or all ids if it has the permission `view`.
+    A client sees its own ids and those for which it has an ACL, or all ids if it has the permission `view`.
     """
 
     def __init__(self, broker: BrokerApi, coordinator: TransactionCoordinator, readable: ReadablePartitions) -> None:
@@ -79,13 +80,15 @@ class TransactionList:
         return {"transaction_states": found}
 
     async def _described(self, request: KafkaRequest, name: str) -> Message:
+        if not request.connection.shows_transactional_id(name):
+            return _UNKNOWN | {"error_code": ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED}
         try:
             ids = await self._coordinator.ids(name)
             await ids.check_newest()
             record = ids.find(name)
             if record is None:
                 return _UNKNOWN | {"error_code": ErrorCode.TRANSACTIONAL_ID_NOT_FOUND}
-            if not may_use(record, _viewer(request.connection)):
+            if not _shows(request.connection, record):
                 return _UNKNOWN | {"error_code": ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED}
             return {
                 "transaction_state": _state_of(ids, record),
@@ -108,7 +111,7 @@ class TransactionList:
         for topic in sorted(shard_ids):
             namespace, _, name = topic.rpartition("/")
             if namespace != self._broker.settings.kafka_namespace or not connection.has_permission(
-                Rule.DESCRIBE, topic
+                Rule.DESCRIBE, topic, AclOperation.DESCRIBE
             ):
                 continue
             if (stored := await self._broker.topics.find(topic)) is not None:
@@ -127,8 +130,10 @@ class TransactionList:
         return {"topics": topics}
 
 
-def _viewer(connection: KafkaConnection) -> str:
-    return "" if connection.has_permission(Rule.VIEW) else connection.caller.principal
+def _shows(connection: KafkaConnection, record: TransactionRecord) -> bool:
+    if connection.has_permission(Rule.VIEW) or connection.has_acl(AclOperation.DESCRIBE, transactional_id=record.name):
+        return True
+    return may_use(record, connection.caller.principal) and connection.shows_transactional_id(record.name)
 
 
 def _state_of(ids: IdShard, record: TransactionRecord) -> str:
@@ -136,14 +141,14 @@ def _state_of(ids: IdShard, record: TransactionRecord) -> str:
 
 
 async def _listed(request: KafkaRequest, ids: IdShard) -> list[Message]:
-    body, viewer = request.body, _viewer(request.connection)
+    body = request.body
     states, producer_ids = set(body["state_filters"]), set(body["producer_id_filters"])
     duration_ms, now_us = body.get("duration_filter", -1), ids.now_us()
     return [
         {"transactional_id": record.name, "producer_id": record.producer_id, "transaction_state": state}
         async for record in in_slices(list(ids.records.values()))
         if record.name
-        and may_use(record, viewer)
+        and _shows(request.connection, record)
         and (not producer_ids or record.producer_id in producer_ids)
         and (duration_ms < 0 or (record.state is not State.UNUSED and now_us - record.started_us > 1000 * duration_ms))
         and ((state := _state_of(ids, record)) in states or not states)

@@ -16,7 +16,6 @@ from magnetar.kafka.protocol.slices import in_slices
 from magnetar.kafka.transactions.connections import principal_of
 from magnetar.kafka.transactions.coordinator import TransactionCoordinator
 from magnetar.kafka.transactions.epochs import NAME_LENGTH_MAX, NO_PAIR, Pair, Rejected, TransactionalProducer
-from magnetar.node.authorization import Rule
 from magnetar.node.rpc import RpcError
 from magnetar.transactions.coordinator import IdsLoading
 from magnetar.transactions.records import Participant, State
@@ -141,11 +140,10 @@ def producer_of(request: KafkaRequest, prefix: str = "") -> TransactionalProduce
     name = body[f"{prefix}transactional_id"]
     if not 0 < len(name) <= NAME_LENGTH_MAX:
         raise Rejected(ErrorCode.INVALID_REQUEST)
-    principal = principal_of(connection)
-    if principal and not connection.allows(Rule.TOPIC):
+    if not connection.allows_transactional_id(name):
         raise Rejected(ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
     pair = Pair(body.get(f"{prefix}producer_id", -1), body.get(f"{prefix}producer_epoch", -1))
-    return TransactionalProducer(name, pair, principal)
+    return TransactionalProducer(name, pair, principal_of(connection, name))
 
 
 def coordinator_code_of(error: Exception) -> ErrorCode:

@@ -72,7 +72,8 @@ class TransactionalBatches:
         self, request: KafkaRequest, batches: Iterable[tuple[PartitionProducer, ProducedBatch]], due_s: float
     ) -> None:
         """Sets `sender` in the transactional batches, and asks for missing admissions (see `admissions.py`)."""
-        name, principal = request.body["transactional_id"], principal_of(request.connection)
+        name = request.body["transactional_id"]
+        principal = principal_of(request.connection, name)
         waiting: dict[tuple[ServedShard, TransactionalProducer], list[ProducedBatch]] = {}
         for producer, batch in batches:
             header, opening = batch.header, producer.opening

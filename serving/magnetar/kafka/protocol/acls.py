@@ -1,9 +1,9 @@
-"""Converts between Kafka's ACLs and grants.
+"""Converts between Kafka's ACLs and the records that store them.
 
 1. Each action of a grant is one ACL: `produce`, `consume` and `admin` are WRITE, READ and ALL on a topic, and `view`
    and `operate` are DESCRIBE and ALL on the cluster.
-2. Some ACLs need no grant. Every action on a topic includes describing it, and every client may be idempotent.
-3. All other ACLs are rejected, because the closest grant would allow more than the ACL does.
+2. The other allowing ACLs are stored as they are, and `auth/acls.py` enforces them.
+3. An ACL that cannot be enforced is rejected.
 
 Pure: this module does no I/O.
 """
@@ -14,39 +14,24 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import NamedTuple
 
+from magnetar.auth.acls import CLUSTER_NAME, EVERY
 from magnetar.auth.grants import ALL_TOPICS, topics_cover
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.principals import principal_of, user_of
-from magnetar.metadata.model.access_records import Action, GrantRecord
+from magnetar.metadata.model.access_records import AclOperation, AclRecord, Action, GrantRecord, ResourceType
 from magnetar.wire.names import InvalidName, check_name
 
 ANY = 1
 """In a filter, the code that matches every resource type, pattern type, operation or permission type."""
 ALLOW = 3
-EVERY = "*"
-CLUSTER_NAME = "kafka-cluster"
+NAME_LENGTH_MAX = 1_000
 USER = "User:"
-
-
-class ResourceType(IntEnum):
-    TOPIC = 2
-    GROUP = 3
-    CLUSTER = 4
 
 
 class PatternType(IntEnum):
     MATCH = 2
     LITERAL = 3
     PREFIXED = 4
-
-
-class AclOperation(IntEnum):
-    ALL = 2
-    READ = 3
-    WRITE = 4
-    DESCRIBE = 8
-    DESCRIBE_CONFIGS = 10
-    IDEMPOTENT_WRITE = 12
 
 
 _ACLS: dict[Action, tuple[int, int]] = {
@@ -57,22 +42,18 @@ _ACLS: dict[Action, tuple[int, int]] = {
     Action.OPERATE: (ResourceType.CLUSTER, AclOperation.ALL),
 }
 _ACTIONS = {acl: action for action, acl in _ACLS.items()}
-_WITHOUT_GRANT = {
-    (ResourceType.TOPIC, AclOperation.DESCRIBE),
-    (ResourceType.TOPIC, AclOperation.DESCRIBE_CONFIGS),
-    (ResourceType.CLUSTER, AclOperation.IDEMPOTENT_WRITE),
-}
-_UNSUPPORTED: dict[int, str] = {
-    ResourceType.TOPIC: "grants cannot allow this operation on its own: allow READ, WRITE or ALL on the topic; WRITE "
-    "includes creating the topic by publishing to it",
-    ResourceType.GROUP: "groups have no ACLs, and READ on a topic allows every group: to allow only some groups, use "
-    "`magnetar access grant PRINCIPAL consume TOPIC --subscription GROUP` instead of that ACL",
-    ResourceType.CLUSTER: "grants cannot allow this operation on its own: allow DESCRIBE or ALL on the cluster",
-}
+_OPERATIONS = frozenset(AclOperation) - {AclOperation.NONE, AclOperation.ANY}
+_ON_CLUSTER = (
+    AclOperation.ALL,
+    AclOperation.CREATE,
+    AclOperation.DESCRIBE,
+    AclOperation.DESCRIBE_CONFIGS,
+    AclOperation.IDEMPOTENT_WRITE,
+)
 
 
 class UnsupportedAcl(Exception):
-    """No grant can express an ACL. The message has the reason and the alternative."""
+    """An ACL cannot be enforced. The message has the reason and the alternative."""
 
 
 class Acl(NamedTuple):
@@ -88,37 +69,54 @@ class Acl(NamedTuple):
         return self._asdict() | {"host": EVERY, "permission_type": ALLOW}
 
 
-def grant_of(creation: Message, namespace: str) -> GrantRecord:
-    """Returns the grant for an ACL of a CreateAcls request. It has no actions if the ACL needs no grant.
+def record_of(creation: Message, namespace: str) -> GrantRecord | AclRecord:
+    """Returns the record for an ACL of a CreateAcls request. Raises UnsupportedAcl or InvalidName."""
+    _check_enforceable(creation)
+    kind, operation = ResourceType(creation["resource_type"]), AclOperation(creation["operation"])
+    principal, name = principal_of(creation["principal"].removeprefix(USER)), creation["resource_name"]
+    is_prefix = creation.get("resource_pattern_type") == PatternType.PREFIXED
+    _check_name(kind, name, is_prefix)
+    acl = AclRecord(principal, namespace, kind, name, is_prefix, operation)
+    if (action := _ACTIONS.get((kind, operation))) is None:
+        return acl
+    topics = ALL_TOPICS if kind is ResourceType.CLUSTER else f"{namespace}/{acl.pattern}"
+    return GrantRecord(principal, topics, frozenset({action}))
 
-    Raises UnsupportedAcl or InvalidName.
-    """
-    kind = creation["resource_type"], creation["operation"]
+
+def _check_enforceable(creation: Message) -> None:
     if creation["permission_type"] != ALLOW:
         raise UnsupportedAcl("grants can only allow, and everything else is denied: use the permission type ALLOW")
     if creation["host"] != EVERY:
         raise UnsupportedAcl("grants apply to all hosts: use the host *")
-    if kind not in _ACTIONS and kind not in _WITHOUT_GRANT:
-        raise UnsupportedAcl(_UNSUPPORTED.get(kind[0], "only topics and the cluster have ACLs: remove this ACL"))
+    if creation["resource_type"] not in list(ResourceType):
+        raise UnsupportedAcl("only topics, groups, transactional ids and the cluster have ACLs: remove this ACL")
+    if creation["operation"] not in _OPERATIONS:
+        raise UnsupportedAcl("the operation is not supported: use one such as READ, WRITE, DESCRIBE or ALL")
+    if creation["resource_type"] == ResourceType.CLUSTER and creation["operation"] not in _ON_CLUSTER:
+        names = ", ".join(one.name for one in _ON_CLUSTER)
+        raise UnsupportedAcl(f"this operation on the cluster cannot be allowed on its own: use one of {names}")
     if not creation["principal"].startswith(USER):
         raise UnsupportedAcl(f"only users can have ACLs: write the principal as {USER}NAME")
-    principal = principal_of(creation["principal"].removeprefix(USER))
-    topics = _topics(kind[0], creation["resource_name"], creation.get("resource_pattern_type"), namespace)
-    return GrantRecord(principal, topics, frozenset({_ACTIONS[kind]} if kind in _ACTIONS else ()))
-
-
-def _topics(resource_type: int, name: str, pattern_type: int | None, namespace: str) -> str:
-    """Returns a grant's topic pattern. `pattern_type` is None in version 0, in which all names are literal."""
-    is_prefix = pattern_type == PatternType.PREFIXED
-    if pattern_type not in (None, PatternType.LITERAL, PatternType.PREFIXED):
+    # Version 0 has no pattern type, and all of its names are literal.
+    if creation.get("resource_pattern_type") not in (None, PatternType.LITERAL, PatternType.PREFIXED):
         raise UnsupportedAcl("the pattern type of a new ACL is invalid: use LITERAL or PREFIXED")
-    if resource_type == ResourceType.CLUSTER:
-        if is_prefix or name != CLUSTER_NAME:
-            raise InvalidName(f"invalid name of the cluster: use the literal name {CLUSTER_NAME}")
-        return ALL_TOPICS
-    if name == EVERY and not is_prefix:
-        return f"{namespace}/{EVERY}"
-    return f"{namespace}/{check_name('topic', name)}{EVERY * is_prefix}"
+
+
+def _check_name(kind: ResourceType, name: str, is_prefix: bool) -> None:
+    if kind is ResourceType.CLUSTER and (is_prefix or name != CLUSTER_NAME):
+        raise InvalidName(f"invalid name of the cluster: use the literal name {CLUSTER_NAME}")
+    if kind is ResourceType.TOPIC and (is_prefix or name != EVERY):
+        check_name("topic", name)
+    if not 0 < len(name) <= NAME_LENGTH_MAX:
+        raise InvalidName(f"invalid name in the ACL: use 1 to {NAME_LENGTH_MAX} characters")
+
+
+def acl_of(record: AclRecord, namespace: str) -> Acl | None:
+    """Returns the ACL that a record stores, or None if the record allows the clients of this namespace nothing."""
+    if record.is_marker or (record.resource_type is ResourceType.TOPIC and record.namespace != namespace):
+        return None
+    pattern_type = PatternType.PREFIXED if record.is_prefix else PatternType.LITERAL
+    return Acl(record.resource_type, record.name, pattern_type, USER + user_of(record.principal), record.operation)
 
 
 def acls_of(grant: GrantRecord, namespace: str) -> Iterator[tuple[Acl, Action]]:

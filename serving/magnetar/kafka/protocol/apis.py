@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any, TypeAlias
 
+from magnetar.metadata.model.access_records import AclOperation
 from magnetar.node.authorization import ANONYMOUS, Authorizer, Caller, PortKind, Resource, Rule
 from magnetar.node.rpc import Context, RpcError
 from magnetar.v1 import common_pb2
@@ -86,7 +87,7 @@ _connections = itertools.count(1)
 RULES: Mapping[int, Rule] = {
     ApiKey.PRODUCE: Rule.PRODUCE,
     ApiKey.FETCH: Rule.CONSUME,
-    ApiKey.LIST_OFFSETS: Rule.CONSUME,
+    ApiKey.LIST_OFFSETS: Rule.TOPIC,
     ApiKey.METADATA: Rule.TOPIC,
     ApiKey.OFFSET_COMMIT: Rule.CONSUME,
     ApiKey.OFFSET_FETCH: Rule.CONSUME,
@@ -116,7 +117,7 @@ RULES: Mapping[int, Rule] = {
     ApiKey.DESCRIBE_CLUSTER: Rule.ANYONE,
     ApiKey.CONSUMER_GROUP_HEARTBEAT: Rule.CONSUME,
     ApiKey.CONSUMER_GROUP_DESCRIBE: Rule.CONSUME,
-    ApiKey.OFFSET_FOR_LEADER_EPOCH: Rule.CONSUME,
+    ApiKey.OFFSET_FOR_LEADER_EPOCH: Rule.TOPIC,
     ApiKey.ADD_PARTITIONS_TO_TXN: Rule.PRODUCE,
     ApiKey.ADD_OFFSETS_TO_TXN: Rule.CONSUME,
     ApiKey.END_TXN: Rule.TOPIC,
@@ -143,6 +144,37 @@ RULES: Mapping[int, Rule] = {
     ApiKey.LIST_TRANSACTIONS: Rule.ANYONE,
 }
 """The permission that each API requires on each topic or group in a request. A group counts as a subscription."""
+
+OPERATIONS: Mapping[int, AclOperation] = {
+    ApiKey.LIST_OFFSETS: AclOperation.DESCRIBE,
+    ApiKey.METADATA: AclOperation.DESCRIBE,
+    ApiKey.OFFSET_FETCH: AclOperation.DESCRIBE,
+    ApiKey.DESCRIBE_GROUPS: AclOperation.DESCRIBE,
+    ApiKey.LIST_GROUPS: AclOperation.DESCRIBE,
+    ApiKey.CONSUMER_GROUP_DESCRIBE: AclOperation.DESCRIBE,
+    ApiKey.OFFSET_FOR_LEADER_EPOCH: AclOperation.DESCRIBE,
+    ApiKey.OFFSET_COMMIT: AclOperation.READ,
+    ApiKey.JOIN_GROUP: AclOperation.READ,
+    ApiKey.HEARTBEAT: AclOperation.READ,
+    ApiKey.LEAVE_GROUP: AclOperation.READ,
+    ApiKey.SYNC_GROUP: AclOperation.READ,
+    ApiKey.CONSUMER_GROUP_HEARTBEAT: AclOperation.READ,
+    ApiKey.ADD_OFFSETS_TO_TXN: AclOperation.READ,
+    ApiKey.TXN_OFFSET_COMMIT: AclOperation.READ,
+    ApiKey.CREATE_TOPICS: AclOperation.CREATE,
+    ApiKey.DELETE_TOPICS: AclOperation.DELETE,
+    ApiKey.DELETE_RECORDS: AclOperation.DELETE,
+    ApiKey.DELETE_GROUPS: AclOperation.DELETE,
+    ApiKey.OFFSET_DELETE: AclOperation.DELETE,
+    ApiKey.CREATE_PARTITIONS: AclOperation.ALTER,
+    ApiKey.DESCRIBE_CONFIGS: AclOperation.DESCRIBE_CONFIGS,
+    ApiKey.DESCRIBE_CLIENT_QUOTAS: AclOperation.DESCRIBE_CONFIGS,
+    ApiKey.ALTER_CONFIGS: AclOperation.ALTER_CONFIGS,
+    ApiKey.INCREMENTAL_ALTER_CONFIGS: AclOperation.ALTER_CONFIGS,
+}
+"""The operation of the stored ACLs that also allow an API. The other APIs need a grant."""
+
+_NO_ACL = AclOperation.NONE
 
 
 async def _as_is(_token: str, caller: Caller) -> Caller:
@@ -243,12 +275,18 @@ class KafkaConnection:
     @property
     def must_log_in(self) -> bool:
         """Whether the client has no permission for any topic or for the cluster, and must authenticate first."""
-        return self._authorizer.authorize(self.caller, Rule.DESCRIBE, None) is not None
+        return self._authorizer.authorize(self.caller, Rule.DESCRIBE, Resource(operation=AclOperation.ANY)) is not None
 
-    def allows(self, rule: Rule, topic: str = "", subscription: str = "") -> bool:
-        return self.why_refused(rule, topic, subscription) is None
+    def allows(self, rule: Rule, topic: str = "", operation: AclOperation = _NO_ACL) -> bool:
+        return self.why_refused(rule, topic, operation=operation) is None
 
-    def why_refused(self, rule: Rule, topic: str = "", subscription: str = "") -> str | None:
+    def allows_transactional_id(self, name: str) -> bool:
+        """Returns whether the client may write with this transactional id. The coordinator checks who owns the id."""
+        return self._decide(Rule.TOPIC, Resource(transactional_id=name, operation=AclOperation.WRITE)) is None
+
+    def why_refused(
+        self, rule: Rule, topic: str = "", subscription: str = "", operation: AclOperation = _NO_ACL
+    ) -> str | None:
         """Returns the reason why the client may not do this, or None if it may.
 
         `topic` has the form tenant/namespace/topic. Without a topic, the check is whether the client has the permission
@@ -256,31 +294,45 @@ class KafkaConnection:
         """
         if rule is Rule.ANYONE:
             return None
-        resource = Resource(topic, subscription) if topic or subscription else None
+        resource = Resource(topic, subscription, "", operation) if topic or subscription or operation else None
+        return self._decide(rule, resource)
+
+    def _decide(self, rule: Rule, resource: Resource | None) -> str | None:
         problem = self._authorizer.authorize(self.caller, rule, resource)
         self._authorizer.decided(self.caller, rule, resource, problem)
         return NEEDS_TOKEN if problem and self.caller.principal == ANONYMOUS else problem
 
     def check(self, rule: Rule, resource: Resource | None) -> None:
         """Like `why_refused`, but raises RpcError(NOT_AUTHORIZED)."""
-        if problem := self.why_refused(rule, *((resource.topic, resource.subscription) if resource else ())):
+        resource = resource or Resource()
+        if problem := self.why_refused(rule, resource.topic, resource.subscription):
             raise RpcError(common_pb2.ERROR_REASON_NOT_AUTHORIZED, problem)
 
     def context(self, method: str) -> Context:
         checks, caller = self._authorizer, replace(self.caller, method=method)
         return Context(caller, checks.authorize, decided=checks.decided, administered=checks.administered)
 
-    def has_permission(self, rule: Rule, topic: str = "") -> bool:
+    def has_permission(self, rule: Rule, topic: str = "", operation: AclOperation = _NO_ACL) -> bool:
         """Like `allows`, but writes nothing to the audit log."""
-        return self._authorizer.authorize(self.caller, rule, Resource(topic) if topic else None) is None
+        resource = Resource(topic, operation=operation) if topic or operation else None
+        return self._authorizer.authorize(self.caller, rule, resource) is None
+
+    def has_acl(self, operation: AclOperation, *, group: str = "", transactional_id: str = "") -> bool:
+        """Returns whether an ACL allows the operation. Unlike a grant, it does so whoever else uses the group or id."""
+        return self._authorizer.has_acl(self.caller, Resource("", group, transactional_id, operation))
 
     def shows(self, topic: str) -> bool:
         """Returns whether the client may see this topic in a list of topics."""
-        return self.has_permission(Rule.TOPIC, topic)
+        return self.has_permission(Rule.TOPIC, topic, AclOperation.DESCRIBE)
 
-    def shows_group(self, group: str, topic: str = "") -> bool:
-        """Returns whether the client may see this consumer group, for the given topic or for any topic."""
-        return self._authorizer.authorize(self.caller, Rule.CONSUME, Resource(topic, group)) is None
+    def shows_group(self, group: str, topic: str = "", operation: AclOperation = AclOperation.READ) -> bool:
+        """Returns whether the client may do this with a consumer group, for the given topic or for any topic."""
+        return self._authorizer.authorize(self.caller, Rule.CONSUME, Resource(topic, group, "", operation)) is None
+
+    def shows_transactional_id(self, name: str) -> bool:
+        """Returns whether the client may describe this transactional id, provided that no other principal owns it."""
+        resource = Resource(transactional_id=name, operation=AclOperation.DESCRIBE)
+        return self._authorizer.authorize(self.caller, Rule.TOPIC, resource) is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,7 +356,15 @@ class KafkaRequest:
         return self.why_refused(topic, subscription) is None
 
     def why_refused(self, topic: str = "", subscription: str = "") -> str | None:
-        return self.connection.why_refused(RULES[self.key], topic, subscription)
+        return self.connection.why_refused(RULES[self.key], topic, subscription, OPERATIONS.get(self.key, _NO_ACL))
+
+    def shows_group(self, group: str, topic: str = "") -> bool:
+        """Like `allows` for a consumer group, but writes nothing to the audit log."""
+        return self.connection.shows_group(group, topic, OPERATIONS[self.key])
+
+    def has_group_acl(self, group: str) -> bool:
+        """Returns whether an ACL allows this API on the group, whichever topics the group consumes."""
+        return self.connection.has_acl(OPERATIONS[self.key], group=group)
 
     def due_s(self, most_s: float) -> float:
         """Returns the event loop time by which the response is due.

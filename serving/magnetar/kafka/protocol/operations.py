@@ -2,51 +2,45 @@
 
 from __future__ import annotations
 
-from enum import IntFlag
-
 from magnetar.kafka.protocol.apis import KafkaConnection
+from magnetar.metadata.model.access_records import AclOperation
 from magnetar.node.authorization import Rule
 
 NOT_REQUESTED = -(1 << 31)
 """The value of an authorized operations field that the client did not ask for."""
 
-
-class Operation(IntFlag):
-    """Kafka's ACL operations as flags. The operation with code n is bit n."""
-
-    READ = 1 << 3
-    WRITE = 1 << 4
-    CREATE = 1 << 5
-    DELETE = 1 << 6
-    ALTER = 1 << 7
-    DESCRIBE = 1 << 8
-    CLUSTER_ACTION = 1 << 9
-    DESCRIBE_CONFIGS = 1 << 10
-    ALTER_CONFIGS = 1 << 11
-    IDEMPOTENT_WRITE = 1 << 12
-
-
-GROUP_OPERATIONS = int(Operation.READ | Operation.DELETE | Operation.DESCRIBE)
-"""The operations on a group that a client may see. All of them require the same permission."""
-
+_ON_GROUPS = AclOperation.READ, AclOperation.DELETE, AclOperation.DESCRIBE
 _ON_TOPICS = {
-    Rule.TOPIC: Operation.DESCRIBE | Operation.DESCRIBE_CONFIGS,
-    Rule.CONSUME: Operation.READ,
-    Rule.PRODUCE: Operation.WRITE,
-    Rule.ADMIN: Operation.CREATE | Operation.DELETE | Operation.ALTER | Operation.ALTER_CONFIGS,
+    AclOperation.READ: Rule.CONSUME,
+    AclOperation.WRITE: Rule.PRODUCE,
+    AclOperation.CREATE: Rule.ADMIN,
+    AclOperation.DELETE: Rule.ADMIN,
+    AclOperation.ALTER: Rule.ADMIN,
+    AclOperation.DESCRIBE: Rule.TOPIC,
+    AclOperation.DESCRIBE_CONFIGS: Rule.TOPIC,
+    AclOperation.ALTER_CONFIGS: Rule.ADMIN,
 }
 _ON_CLUSTER = {
-    Rule.TOPIC: Operation.DESCRIBE | Operation.DESCRIBE_CONFIGS,
-    Rule.PRODUCE: Operation.IDEMPOTENT_WRITE,
-    Rule.OPERATE: Operation.CREATE | Operation.ALTER | Operation.ALTER_CONFIGS | Operation.CLUSTER_ACTION,
+    AclOperation.CREATE: Rule.OPERATE,
+    AclOperation.ALTER: Rule.OPERATE,
+    AclOperation.DESCRIBE: Rule.TOPIC,
+    AclOperation.CLUSTER_ACTION: Rule.OPERATE,
+    AclOperation.DESCRIBE_CONFIGS: Rule.TOPIC,
+    AclOperation.ALTER_CONFIGS: Rule.OPERATE,
+    AclOperation.IDEMPOTENT_WRITE: Rule.PRODUCE,
 }
+
+
+def group_operations(connection: KafkaConnection, group: str) -> int:
+    """Returns what the client may do with a consumer group."""
+    return sum(1 << one for one in _ON_GROUPS if connection.shows_group(group, operation=one))
 
 
 def topic_operations(connection: KafkaConnection, topic: str) -> int:
     """Returns what the client may do with a topic, which is given as tenant/namespace/topic."""
-    return sum(int(bits) for rule, bits in _ON_TOPICS.items() if connection.has_permission(rule, topic))
+    return sum(1 << one for one, rule in _ON_TOPICS.items() if connection.has_permission(rule, topic, one))
 
 
 def cluster_operations(connection: KafkaConnection) -> int:
     """Returns what the client may do with the cluster."""
-    return sum(int(bits) for rule, bits in _ON_CLUSTER.items() if connection.has_permission(rule))
+    return sum(1 << one for one, rule in _ON_CLUSTER.items() if connection.has_permission(rule, operation=one))

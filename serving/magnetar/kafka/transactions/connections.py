@@ -9,6 +9,7 @@ from prometheus_client import Counter
 
 from magnetar.kafka.protocol.apis import KafkaConnection
 from magnetar.kafka.transactions.proofs import Proofs
+from magnetar.metadata.model.access_records import AclOperation
 from magnetar.node.authorization import Rule
 from magnetar.shard.shard import ServedShard
 
@@ -74,6 +75,8 @@ class ProvenConnections:
         self._in_use.discard(shard)
 
 
-def principal_of(connection: KafkaConnection) -> str:
+def principal_of(connection: KafkaConnection, name: str) -> str:
     """Returns the value for `TransactionalProducer.principal`. Without enforced access control, it is always ""."""
-    return "" if connection.has_permission(Rule.OPERATE) else connection.caller.principal
+    if connection.has_permission(Rule.OPERATE) or connection.has_acl(AclOperation.WRITE, transactional_id=name):
+        return ""
+    return connection.caller.principal

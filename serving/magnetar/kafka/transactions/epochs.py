@@ -55,7 +55,7 @@ class TransactionalProducer(NamedTuple):
 
     Attributes:
         name: The transactional.id.
-        principal: The client's principal, or "" if the client may use the ids of all principals.
+        principal: The client's principal, or "" if the client may use the id whichever principal owns it.
     """
 
     name: str

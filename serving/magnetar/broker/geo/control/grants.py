@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from magnetar.auth.grants import part_covers
-from magnetar.metadata.model.access_records import OF_THE_CLUSTER, Action, GrantRecord
+from magnetar.metadata.model.access_records import OF_THE_CLUSTER, AclRecord, Action, GrantRecord
 
 GRANTS_MAX = 5_000
 """The maximum number of permissions that are compared."""
@@ -16,9 +16,13 @@ GRANTS_MAX = 5_000
 DIFFERENCES_MAX = 50
 
 
-def permissions_in(namespace: str, grants: Iterable[GrantRecord]) -> list[str]:
+def permissions_in(namespace: str, grants: Iterable[GrantRecord], acls: Iterable[AclRecord] = ()) -> list[str]:
     """Describes each permission that applications have on topics of the namespace, in sorted order."""
-    found = set()
+    found = {
+        f"{acl.principal} has the ACL {acl.operation.name} on {acl.resource_type.name} {acl.pattern!a}"
+        for acl in acls
+        if acl.namespace == namespace
+    }
     for grant in grants:
         if all(map(part_covers, grant.topics.split("/"), namespace.split("/"))):
             topics = f"{namespace}/{grant.topics.rpartition('/')[2]}"

@@ -211,7 +211,8 @@ class Switching:
         )
 
     def _permissions(self, namespace: str) -> list[str]:
-        return grants.permissions_in(namespace, (grant for _, grant in self._parts.access.known_grants()))
+        access = self._parts.access
+        return grants.permissions_in(namespace, (grant for _, grant in access.known_grants()), access.known_acls())
 
     async def _replicated(self, namespace: str) -> list[TopicRecord]:
         """Returns the topics that are or will be linked. The listing is never stale."""
