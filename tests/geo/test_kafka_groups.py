@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from magnetar.broker_api.groups import group_of, subscription_of
+from magnetar.catalog.internal_topics import KAFKA_GROUP_SHARDS
 from magnetar.client import EARLIEST, LATEST, Client, NotPrimary
-from magnetar.kafka.groups.coordinator import SHARDS
 from magnetar.kafka.groups.mirror import GroupMirror
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -196,7 +196,7 @@ async def test_the_status_is_unknown_until_a_new_coordinator_has_looked_for_comm
     east = Side(regions.east, await regions.east.client())
     assert len(await east.stored()) == 13
     status = await east.geo.status(NAMESPACE)
-    assert (status.is_caught_up, status.outgoing.backlog.unknown_shards) == (False, SHARDS)
+    assert (status.is_caught_up, status.outgoing.backlog.unknown_shards) == (False, KAFKA_GROUP_SHARDS)
     may_review.set()
     await east.geo.wait(NAMESPACE, timeout=PATIENCE_S)
     await fail_over(regions, west)

@@ -22,6 +22,12 @@ from magnetar.metadata.model.records import (
 KAFKA_GROUPS = "~magnetar/kafka/groups"
 """The consumer groups of Kafka clients."""
 
+KAFKA_GROUP_SHARDS = 16
+"""The number of shards of KAFKA_GROUPS. It never changes."""
+
+OFFSETS_VIEW = "__consumer_offsets"
+"""The name under which Kafka clients can read the commits in KAFKA_GROUPS."""
+
 TRANSACTION_IDS = "~magnetar/transactions/ids"
 """The records of transaction coordinators."""
 

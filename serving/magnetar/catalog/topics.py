@@ -209,6 +209,20 @@ class TopicCatalog:
         stored = self._cache.known(topic)
         return None if stored is None else stored.record
 
+    def is_known(self, topic: str) -> bool:
+        """Returns whether this broker has a record of the topic in memory. If not, the topic may still exist."""
+        return self._cache.known(topic) is not None or self.last_known.recall(self._keyspace.topic(topic)) is not None
+
+    async def exists(self, topic: str) -> bool:
+        """Returns whether the topic has a record, as far as the watch has reported. Raises MetadataUnavailable.
+
+        Unlike `get`, it does not ask the store about a missing topic unless there are too many topics to remember.
+        """
+        try:
+            return self.is_known(topic) or await self.last_known.get(self._keyspace.topic(topic)) is not None
+        except MetadataUnavailable:
+            return await self._cache.get(topic) is not None
+
     async def layout_with(self, topic: str, shard_id: int) -> TopicRecord:
         """Like `get`, but rereads the record if it lacks this shard, because a recent reshard may have created the
         shard, or the cached record may belong to a deleted topic with the same name.

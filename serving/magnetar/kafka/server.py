@@ -23,6 +23,7 @@ from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.incremental.topic_index import TopicIndex
 from magnetar.kafka.groups.lag import GroupLag
+from magnetar.kafka.groups.offsets_reader import ViewSources
 from magnetar.kafka.groups.resets import GroupResets
 from magnetar.kafka.groups.reused_offsets import StaleMembers
 from magnetar.kafka.handlers.acls import AclRequests
@@ -52,6 +53,7 @@ from magnetar.kafka.network.node_ids import node_number
 from magnetar.kafka.network.request_memory import RequestMemory
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
+from magnetar.kafka.partitions.offsets_view import view_notices
 from magnetar.kafka.partitions.topic_ids import TopicIds
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, Listener
 from magnetar.kafka.transactions.coordinator import TransactionCoordinator, join
@@ -100,6 +102,7 @@ class KafkaServer(GroupHooks):
         self._metrics = KafkaMetrics(registry or CollectorRegistry(), lambda: len(self._connections))
         self._handlers: Handlers = {}
         self.groups = self
+        self._view_notices: Callable[[], list[str]] = list
         self.listeners: Listeners | None = None
         self.address = ""
         """The address advertised to clients. It is set by `listen`."""
@@ -147,10 +150,13 @@ class KafkaServer(GroupHooks):
         cluster = MetadataHandler(broker, topic_ids, node, handlers)
         produce = ProduceRequests(broker)
         readable = ReadablePartitions(broker)
-        fetch = FetchRequests(broker, readable, topic_ids, ConvertedBatches(), self._memory.unread_responses)
-        self._metrics.fetch_sessions.set_function(fetch.sessions.count)
         coordinator = self._coordinator = Coordinator(broker)
         failover = self._failover = GroupFailover(broker, coordinator)
+        records = ClusterRecords(self._store, self._keyspace)
+        view = ViewSources(broker, coordinator, failover, records)
+        self._view_notices = partial(view_notices, broker)
+        fetch = FetchRequests(broker, readable, topic_ids, ConvertedBatches(), self._memory.unread_responses, view)
+        self._metrics.fetch_sessions.set_function(fetch.sessions.count)
         self._resets, self._offset_requests = GroupResets(broker, coordinator, failover), OffsetRequests(readable)
         stale = StaleMembers(broker)
         self._topic_index = TopicIndex(broker.topics, topic_ids, broker.settings.kafka_namespace)
@@ -171,7 +177,7 @@ class KafkaServer(GroupHooks):
             TransactionList(broker, transactions, readable).handlers(),
             TopicRequests(broker, cluster, node).handlers(),
             Reassignments(broker, cluster).handlers(),
-            LogDirs(broker, cluster, ClusterRecords(self._store, self._keyspace), node).handlers(),
+            LogDirs(broker, cluster, records, node).handlers(),
             RecordDeletions(broker, readable).handlers(),
             AclRequests(broker).handlers(),
             ScramUserRequests(broker.access, self._store, self._keyspace, broker.now_us).handlers(),
@@ -191,7 +197,7 @@ class KafkaServer(GroupHooks):
         log.info("serving Kafka clients", port=self.port)
 
     def notices(self) -> list[str]:
-        return [] if self.listeners is None else self.listeners.notices()
+        return [] if self.listeners is None else self.listeners.notices() + self._view_notices()
 
     async def stop(self) -> None:
         if self.listeners is None:

@@ -61,6 +61,16 @@ _VALUE = b"\1"
 log = structlog.get_logger("magnetar.kafka")
 
 
+def changes_in(batch: bytes) -> dict[bytes, bytes | None]:
+    """Returns the changes in a batch of the log, one for each of its offsets. Raises MalformedBatch."""
+    columns = decode_batch(batch)
+    return {
+        key: payload[1:] if payload else None
+        for key, payload in zip(columns.keys or (), columns.payloads, strict=False)
+        if key is not None
+    }
+
+
 class StateLog:
     """A key-value table backed by a shard's log. It acts as a producer on the shard while changes are being stored.
 
@@ -108,15 +118,8 @@ class StateLog:
             await asyncio.sleep(0)  # Let other tasks run, because a read from the cache does not suspend.
 
     def _replay(self, batch: bytes) -> None:
-        columns = decode_batch(batch)
         self._log_bytes += len(batch)
-        self._apply(
-            {
-                key: payload[1:] if payload else None
-                for key, payload in zip(columns.keys or (), columns.payloads, strict=False)
-                if key is not None
-            }
-        )
+        self._apply(changes_in(batch))
 
     def put(self, changes: Mapping[bytes, bytes | None], *, even_if_full: bool = False) -> asyncio.Future[None]:
         """Writes the given values and deletes the keys whose value is None.

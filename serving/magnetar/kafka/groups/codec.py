@@ -41,6 +41,10 @@ def member_key(group: str, member_id: str) -> bytes:
     return _MEMBER + len(name).to_bytes(2, "big") + name + member_id.encode()
 
 
+def is_group_key(key: bytes) -> bool:
+    return key[:1] == _GROUP
+
+
 def is_member_key(key: bytes) -> bool:
     return key[:1] == _MEMBER
 
@@ -64,7 +68,7 @@ def parse_pending_key(key: bytes) -> PendingKey:
 
 def parse_key(key: bytes) -> tuple[str, int | None]:
     """Returns the group id and the shard id of an offset key. The shard id is None for a group's other keys."""
-    if key[:1] == _GROUP:
+    if is_group_key(key):
         return key[1:].decode(), None
     if is_member_key(key):
         return key[3 : 3 + int.from_bytes(key[1:3], "big")].decode(), None

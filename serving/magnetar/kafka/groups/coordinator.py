@@ -16,7 +16,7 @@ from functools import partial
 from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.groups import shard_of_group
 from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
-from magnetar.catalog.internal_topics import KAFKA_GROUPS
+from magnetar.catalog.internal_topics import KAFKA_GROUP_SHARDS, KAFKA_GROUPS
 from magnetar.kafka.groups.group_shard import GroupShard
 from magnetar.kafka.groups.leftovers import delete_leftovers
 from magnetar.kafka.groups.member_budget import MemberBudget
@@ -25,9 +25,6 @@ from magnetar.managed_log.errors import LogError
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.v1 import common_pb2
-
-SHARDS = 16
-"""The number of shards of the internal topic. It never changes."""
 
 LOAD_S = 5.0
 """How long a request waits for a shard to be opened, and then again for the shard's groups to be loaded."""
@@ -84,7 +81,7 @@ class Coordinator:
 
         Creates the internal topic if it does not exist. Raises RpcError.
         """
-        return shard_of_group(await self._broker.topics.get_or_create_internal(KAFKA_GROUPS, SHARDS), group)
+        return shard_of_group(await self._broker.topics.get_or_create_internal(KAFKA_GROUPS, KAFKA_GROUP_SHARDS), group)
 
     async def groups(self, group: str) -> GroupShard:
         """Returns the shard that holds this group.

@@ -210,6 +210,10 @@ class GroupShard:
         """Returns the served time that has passed since the group's last rebalance or commit."""
         return self._now_us() - group.used_us
 
+    def age_us(self, offset: GroupOffset) -> int:
+        """Returns the served time that has passed since the offset was committed."""
+        return self._now_us() - offset.time_us
+
     def end(self) -> None:
         """Fails all pending requests and stops serving, because the shard has moved or the broker is stopping."""
         self._loading.cancel()

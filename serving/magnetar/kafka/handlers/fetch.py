@@ -27,6 +27,8 @@ from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
 from magnetar.broker_api.api import BrokerApi
+from magnetar.catalog.internal_topics import KAFKA_GROUPS
+from magnetar.kafka.groups.offsets_reader import OffsetsRead, ViewSources
 from magnetar.kafka.network.quotas import ClientQuotas, throttle
 from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.kafka.partitions.conversion import ConvertedBatches
@@ -35,6 +37,7 @@ from magnetar.kafka.partitions.fetch_sessions import Fetch, FetchSessions
 from magnetar.kafka.partitions.fetched import FetchedPartition, FetchedPartitions, TopicKey
 from magnetar.kafka.partitions.filling import fill
 from magnetar.kafka.partitions.lookup import ReadablePartitions
+from magnetar.kafka.partitions.offsets_view import view_name
 from magnetar.kafka.partitions.reader import PartitionRead
 from magnetar.kafka.partitions.topic_ids import TopicIds
 from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
@@ -82,12 +85,14 @@ class FetchRequests:
         topic_ids: TopicIds,
         converted: ConvertedBatches,
         unread: UnreadResponses,
+        view: ViewSources,
     ) -> None:
         self._broker = broker
         self._partitions = partitions
         self._topic_ids = topic_ids
         self._converted = converted
         self._unread = unread
+        self._view = view
         self.sessions = FetchSessions()
         self._quotas = ClientQuotas(broker.accounts)
         self._failed_s: WeakKeyDictionary[KafkaConnection, float] = WeakKeyDictionary()
@@ -108,7 +113,7 @@ class FetchRequests:
         reservations = None
         shards = chain((read.shard for read in reads.values()), (one.shard for one in fetch.partitions))
         shard = next(filter(None, shards), None)
-        if shard is not None and (reservations := self._quotas.admit(connection, shard.topic)) is None:
+        if shard is not None and (reservations := self._quotas.admit(connection, self._topic_of(shard))) is None:
             return None
         await self._gather(request, fetch.partitions, reads, reservations, until_s)
         found = [read for read in reads.values() if read.size_bytes]
@@ -152,9 +157,21 @@ class FetchRequests:
                 _limit_to_portion(reservations, list(woken.values()), capacity_bytes)
                 reads |= woken
                 taken += woken.values()
-            _check_permissions(request, taken)
+            self._check_permissions(request, taken)
         if has_errors and not size_bytes:
             self._failed_s[request.connection] = loop.time()
+
+    def _topic_of(self, shard: ServedShard) -> str:
+        """Returns the topic whose permissions and limits apply to reading the shard."""
+        return view_name(self._broker) if shard.topic == KAFKA_GROUPS else shard.topic
+
+    def _check_permissions(self, request: KafkaRequest, reads: list[PartitionRead]) -> None:
+        """Rechecks the client's permissions, which may have changed during the wait."""
+        shards = {read.shard.topic: read.shard for read in reads if read.shard is not None}
+        if refused := {topic for topic, shard in shards.items() if not request.allows(self._topic_of(shard))}:
+            for read in reads:
+                if read.shard is not None and read.shard.topic in refused:
+                    read.fail(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
 
     def _currency_check(self, request: KafkaRequest) -> Callable[[ServedShard], bool]:
         """Returns a function that tells whether a new lookup of a parked partition would still find this shard."""
@@ -163,7 +180,7 @@ class FetchRequests:
         def is_current(shard: ServedShard) -> bool:
             if (is_usable := usable.get(shard.topic)) is None:
                 record = self._broker.topics.known_layout(shard.topic)
-                is_allowed = request.connection.has_permission(RULES[ApiKey.FETCH], shard.topic)
+                is_allowed = request.connection.has_permission(RULES[ApiKey.FETCH], self._topic_of(shard))
                 is_usable = usable[shard.topic] = is_allowed and record is not None and not record.is_hidden
             return is_usable and self._broker.lookup.served(shard.shard_id) is shard
 
@@ -198,6 +215,8 @@ class FetchRequests:
         return await self._partitions.open(request, name, numbers, uses=uses, due_s=due_s, topic_id=topic_id)
 
     def _begin(self, request: KafkaRequest, asked: Message, shard: ServedShard | ErrorCode) -> PartitionRead:
+        if isinstance(shard, ServedShard) and shard.topic == KAFKA_GROUPS:
+            return OffsetsRead(self._view, request.connection, shard, asked)
         epochs = self._partitions.epochs.of(shard)
         read = PartitionRead(
             asked["partition"],
@@ -241,15 +260,6 @@ async def _responses(fetch: Fetch, reads: Reads, version: int) -> list[Message]:
     if fetch.listing is not None:
         topics = [(key, [settled.get(one) or one.idle_response for one in row]) for key, row in fetch.listing]
     return [{"topic" if isinstance(key, str) else "topic_id": key, "partitions": row} for key, row in topics]
-
-
-def _check_permissions(request: KafkaRequest, reads: list[PartitionRead]) -> None:
-    """Rechecks the client's permissions, which may have changed during the wait."""
-    topics = dict.fromkeys(read.shard.topic for read in reads if read.shard is not None)
-    if refused := {topic for topic in topics if not request.allows(topic)}:
-        for read in reads:
-            if read.shard is not None and read.shard.topic in refused:
-                read.fail(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
 
 
 def _limit_to_portion(reservations: Reservations | None, reads: list[PartitionRead], capacity_bytes: int) -> int:

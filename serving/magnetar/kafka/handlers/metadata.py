@@ -15,11 +15,13 @@ import structlog
 
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import rpc_error_of
+from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.partitions import Partitions, missing_shards, partition_shards
 from magnetar.kafka.handlers.inapplicable import UNADVERTISED
 from magnetar.kafka.partitions.epochs import AdvertisedEpochs
+from magnetar.kafka.partitions.offsets_view import is_view, view_name, viewed_topic
 from magnetar.kafka.partitions.replicas import replicas_of, reported_factor
-from magnetar.kafka.partitions.topic_ids import NO_ID, TopicIds
+from magnetar.kafka.partitions.topic_ids import NO_ID, TopicIds, has_id
 from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.operations import NOT_REQUESTED, cluster_operations, topic_operations
@@ -203,6 +205,8 @@ class MetadataHandler:
         if not request.allows(topic):
             return _absent(name, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
         try:
+            if await is_view(self._broker, name):
+                return await self._topic(request, await viewed_topic(self._broker), nodes)
             # The broker that was creating the topic may have failed before it had added all shards.
             record = await self._broker.admin.partitions.complete(await self._find(request, topic))
         except Exception as error:
@@ -219,14 +223,24 @@ class MetadataHandler:
         name = None if request.version >= BY_ID_FROM else ""
         absent: Message = {"name": name, "topic_id": topic_id, "partitions": []}
         try:
-            record = await self.topic_ids.find(topic_id)
+            record = await self.topic_ids.find(topic_id) or await self._view_with(topic_id)
         except MetadataUnavailable:
             return absent | {"error_code": ErrorCode.LEADER_NOT_AVAILABLE}
         if record is None:
             return absent | {"error_code": ErrorCode.UNKNOWN_TOPIC_ID}
-        if not request.allows(record.topic):
+        if not request.allows(self._shown_name(record)):
             return absent | {"error_code": ErrorCode.TOPIC_AUTHORIZATION_FAILED}
         return await self._topic(request, record, nodes)
+
+    async def _view_with(self, topic_id: bytes) -> TopicRecord | None:
+        """Returns the topic behind `__consumer_offsets` if the view has this id."""
+        if not await is_view(self._broker, self.topic_ids.known_name(topic_id) or ""):
+            return None
+        record = await viewed_topic(self._broker)
+        return record if has_id(record, topic_id) else None
+
+    def _shown_name(self, record: TopicRecord) -> str:
+        return view_name(self._broker) if record.topic == KAFKA_GROUPS else record.topic
 
     async def _find(self, request: KafkaRequest, topic: str) -> TopicRecord:
         """Returns the topic's record, creating the topic if that is allowed. Raises RpcError."""
@@ -247,12 +261,15 @@ class MetadataHandler:
 
     def _may_create(self, request: KafkaRequest, topic: str) -> bool:
         wanted = self._broker.settings.kafka_auto_create and request.body.get("allow_auto_topic_creation", True)
+        if topic == view_name(self._broker):
+            return False  # The topic that hid the view has just been deleted.
         return wanted and request.connection.allows(Rule.PRODUCE, topic, AclOperation.CREATE)
 
     async def _topic(self, request: KafkaRequest, record: TopicRecord, nodes: Mapping[str, KafkaNode]) -> Message:
         if missing_shards(record, record.partitions):
             return _absent(record.topic.rpartition("/")[2], ErrorCode.LEADER_NOT_AVAILABLE)
-        epochs, lowest = self._epochs.of(record)
+        name, is_internal = self._shown_name(record), record.topic == KAFKA_GROUPS
+        epochs, lowest = ({}, NO_EPOCH) if is_internal else self._epochs.of(record)
         leaders = {shard_id: self.leader(shard_id, nodes) for shard_id in partition_shards(record)}
         replicas = self._replicas(record, set(leaders.values()), nodes)
         partitions = [
@@ -261,9 +278,10 @@ class MetadataHandler:
         ]
         operations = NOT_REQUESTED
         if request.body.get("include_topic_authorized_operations"):
-            operations = topic_operations(request.connection, record.topic)
+            operations = topic_operations(request.connection, name)
         return {
-            "name": record.topic.rpartition("/")[2],
+            "name": name.rpartition("/")[2],
+            "is_internal": is_internal,
             "topic_id": await self.topic_ids.id_of(record),
             "partitions": partitions,
             "topic_authorized_operations": operations,

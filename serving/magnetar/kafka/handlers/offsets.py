@@ -27,6 +27,7 @@ from magnetar.kafka.groups.reused_offsets import StaleMembers, resumed, stamped
 from magnetar.kafka.handlers.groups import code_of, problem_of_group
 from magnetar.kafka.handlers.transactions import producer_of
 from magnetar.kafka.partitions.epochs import has_epochs
+from magnetar.kafka.partitions.offsets_view import is_view
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
@@ -192,6 +193,8 @@ class OffsetHandler:
             full_name = topic_name(f"{self._namespace}/{topic['name']}")
             if not request.allows(full_name, request.body["group_id"]):
                 return [ErrorCode.TOPIC_AUTHORIZATION_FAILED] * len(partitions)
+            if await is_view(self._broker, topic["name"]):
+                return [ErrorCode.INVALID_TOPIC_EXCEPTION] * len(partitions)
             record = records[full_name] = await self._broker.topics.with_partitions(full_name)
             shards = partition_shards(record)
         except RpcError as refused:

@@ -30,6 +30,7 @@ from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.network.quotas import ClientQuotas
 from magnetar.kafka.partitions.configs import RECORDS_OVERHEAD_BYTES
 from magnetar.kafka.partitions.connection_producers import PRODUCERS_MAX, ConnectionProducers, UnnamedProducers
+from magnetar.kafka.partitions.offsets_view import READ_ONLY, is_view
 from magnetar.kafka.partitions.producer import PartitionProducer, ProducedBatch
 from magnetar.kafka.partitions.transactional import TransactionalBatches, verify_duplicate
 from magnetar.kafka.partitions.validation import BatchValidator
@@ -283,6 +284,8 @@ class ProduceRequests:
         try:
             topic = topic_name(f"{self._namespace}/{producer.topic}")
             connection.check(Rule.PRODUCE, Resource(topic))  # Before the lookup, which fixes the topic's partitions.
+            if await is_view(self._broker, producer.topic):
+                return ErrorCode.INVALID_TOPIC_EXCEPTION, READ_ONLY
             await producer.open(self._publishing, connection, topic, await self._shard_id(topic, producer), epoch)
         except (ProducerExcluded, NotPrimary) as excluded:
             return ErrorCode.POLICY_VIOLATION, excluded.message

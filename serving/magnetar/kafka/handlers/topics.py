@@ -38,6 +38,7 @@ from magnetar.kafka.partitions.configs import (
     tiering_after,
     with_cleanup,
 )
+from magnetar.kafka.partitions.offsets_view import READ_ONLY, is_view
 from magnetar.kafka.partitions.replicas import reported_factor
 from magnetar.kafka.partitions.topic_ids import NO_ID
 from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaRequest, Message, Response
@@ -110,6 +111,8 @@ class TopicRequests:
 
     async def _create(self, request: KafkaRequest, asked: Message) -> Message:
         topic = self._named(request, asked["name"])
+        if await is_view(self._broker, asked["name"]):
+            raise TopicProblem(ErrorCode.TOPIC_ALREADY_EXISTS, READ_ONLY)
         count = _partition_count(asked, self._settings.kafka_partitions)
         settings = checked((one["name"], one["value"]) for one in asked["configs"])
         keeping = retention_of(settings)
@@ -188,7 +191,10 @@ class TopicRequests:
     async def _shown(self, request: KafkaRequest, asked: Message) -> list[ShownSetting]:
         kind, name = asked["resource_type"], asked["resource_name"]
         if kind == TOPIC_RESOURCE:
-            record = await self._visible(self._named(request, name))
+            topic = self._named(request, name)
+            if await is_view(self._broker, name):
+                return [ShownSetting(CLEANUP, "compact", ValueType.LIST, SettingSource.BROKER, is_read_only=True)]
+            record = await self._visible(topic)
             shown, rules = self._shown_topic(record), rules_of(record, self._topics.policies.known)
             if request.client_id == client_ids.COMPARE and not rules.keeps_acknowledged:
                 shown.append(ShownSetting(client_ids.NO_RETENTION, "true", ValueType.BOOLEAN, SettingSource.BROKER))
@@ -284,6 +290,8 @@ class TopicRequests:
         return topic
 
     async def _visible(self, topic: str) -> TopicRecord:
+        if await is_view(self._broker, topic.rpartition("/")[2]):
+            raise TopicProblem(ErrorCode.INVALID_TOPIC_EXCEPTION, READ_ONLY)
         record = await self._topics.get(topic)
         if record.purpose is TopicPurpose.SCHEDULE:
             raise topic_not_found(topic)

@@ -13,10 +13,12 @@ import structlog
 
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import rpc_error_of, topic_name
+from magnetar.catalog.internal_topics import OFFSETS_VIEW
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.partitions.epochs import ServedEpochs
+from magnetar.kafka.partitions.offsets_view import is_view, viewed_topic
 from magnetar.kafka.partitions.topic_ids import has_id
-from magnetar.kafka.protocol.apis import KafkaRequest
+from magnetar.kafka.protocol.apis import ApiKey, KafkaRequest
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError
@@ -47,6 +49,9 @@ _UNKNOWN = frozenset(
         common_pb2.ERROR_REASON_REFUSED,
     }
 )
+
+_READS_VIEW = frozenset({ApiKey.FETCH, ApiKey.LIST_OFFSETS, ApiKey.OFFSET_FOR_LEADER_EPOCH})
+"""The APIs that get the internal shards behind `__consumer_offsets`. None of them changes a shard."""
 
 log = structlog.get_logger("magnetar.kafka")
 
@@ -87,6 +92,10 @@ class ReadablePartitions:
             if not request.allows(full_name):
                 return dict.fromkeys(numbers, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
             topics = self._broker.topics
+            if topic == OFFSETS_VIEW and await is_view(self._broker, topic):
+                if request.key not in _READS_VIEW:
+                    return dict.fromkeys(numbers, ErrorCode.INVALID_TOPIC_EXCEPTION)
+                full_name = (await viewed_topic(self._broker)).topic
             if asyncio.get_running_loop().time() >= due_s and topics.known_layout(full_name) is None:
                 return dict.fromkeys(numbers, ErrorCode.NOT_LEADER_OR_FOLLOWER)
             if topic_id is not None and not has_id(await topics.get(full_name), topic_id):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 
+from magnetar.catalog.internal_topics import KAFKA_GROUPS, OFFSETS_VIEW
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.instance import cluster_instance
@@ -48,6 +49,8 @@ class TopicIds:
         topic_id = self._prefix + _shard_part(record)
         if record.topic.startswith(f"{self._namespace}/"):
             self._remember(topic_id, record.topic.rpartition("/")[2])
+        elif record.topic == KAFKA_GROUPS:
+            self._remember(topic_id, OFFSETS_VIEW)
         return topic_id
 
     def known_name(self, topic_id: bytes) -> str | None:
@@ -66,7 +69,9 @@ class TopicIds:
             return None
         shard = await ClusterRecords(self._store, self._keyspace).shard(int.from_bytes(topic_id[8:], "big"))
         namespace, _, name = ("" if shard is None else shard.record.topic).rpartition("/")
-        if namespace != self._namespace:
+        if shard is not None and shard.record.topic == KAFKA_GROUPS:
+            name = OFFSETS_VIEW
+        elif namespace != self._namespace:
             return None
         self._remember(topic_id, name)
         return name
