@@ -33,7 +33,7 @@ class KafkaReader:
         topic_ids = TopicIds(broker.topics, broker.topics._store, KEYSPACE, broker.settings.kafka_namespace)
         self._handlers = {
             **ProduceRequests(broker.api).handlers(),
-            **FetchRequests(broker.api, readable, topic_ids, self.converted, self.unread).handlers(),
+            **FetchRequests(broker.api, readable, topic_ids, self.converted, self.unread, None).handlers(),
             **OffsetRequests(readable).handlers(),
         }
 

@@ -51,9 +51,10 @@ async def test_offsets_of_a_group_are_reset_and_settings_changed(bootstrap, topi
 
 
 async def test_acls_are_added_listed_and_removed(bootstrap, topic):
-    acl = ("--topic", topic, "--allow-principal", "User:ann", "--operation", "Write", "--operation", "Describe")
+    acl = ("--topic", topic, "--allow-principal", "User:ann", "--producer", "--transactional-id", "t", "--idempotent")
+    acl += ("--consumer", "--group", "g")
     await tool("AclCommand", bootstrap, "--add", *acl)
-    assert "principal=User:ann, host=*, operation=WRITE" in await tool("AclCommand", bootstrap, "--list")
+    assert (await tool("AclCommand", bootstrap, "--list")).count("principal=User:ann, host=*") == 8
     await tool("AclCommand", bootstrap, "--remove", "--force", *acl)
     assert "User:ann" not in await tool("AclCommand", bootstrap, "--list")
 

@@ -1,4 +1,4 @@
-"""Kafka's ACLs are a view of grants, and never let a client grant more than it could with the native API."""
+"""Kafka's ACLs are stored as given, and never let a client grant more than it could with the native API."""
 
 from __future__ import annotations
 
@@ -23,50 +23,34 @@ from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.principals import principal_of, user_of
 from magnetar.metadata.model.access_records import Action
-from testing.kafka_client import RawKafkaClient
+from magnetar.metadata.model.levels import FEATURE_LEVELS, KAFKA_ACLS, NEWEST_LEVEL
+from testing.kafka_acls import (
+    ALL,
+    ALTER,
+    ANY,
+    CLUSTER,
+    CREATE,
+    DELETE,
+    DENY,
+    DESCRIBE,
+    GROUP,
+    IDEMPOTENT_WRITE,
+    LITERAL,
+    MATCH,
+    ON_CLUSTER,
+    PREFIXED,
+    READ,
+    TRANSACTION,
+    WRITE,
+    AclClient,
+    acl,
+    selecting,
+)
 from testing.secured_kafka import broker, ca
 
 __all__ = ["broker", "ca"]
 
-TOPIC, GROUP, CLUSTER, TRANSACTION = 2, 3, 4, 5
-ANY, MATCH, LITERAL, PREFIXED = 1, 2, 3, 4
-ALL, READ, WRITE, CREATE, DELETE, ALTER, DESCRIBE, IDEMPOTENT_WRITE = 2, 3, 4, 5, 6, 7, 8, 12
-DENY, ALLOW = 2, 3
 REFUSED = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
-ON_CLUSTER = {"resource_type": CLUSTER, "resource_name": "kafka-cluster"}
-
-
-def acl(**changes) -> dict:
-    return {
-        "resource_type": TOPIC, "resource_name": "app-orders", "resource_pattern_type": LITERAL,
-        "principal": "User:ann", "host": "*", "operation": READ, "permission_type": ALLOW,
-    } | changes  # fmt: skip
-
-
-def selecting(**changes) -> dict:
-    return {
-        "resource_type_filter": ANY, "resource_name_filter": None, "pattern_type_filter": ANY,
-        "principal_filter": None, "host_filter": None, "operation": ANY, "permission_type": ANY,
-    } | changes  # fmt: skip
-
-
-class AclClient(RawKafkaClient):
-    async def log_in(self, token: str) -> None:
-        await self.ask(ApiKey.SASL_HANDSHAKE, mechanism="PLAIN")
-        await self.ask(ApiKey.SASL_AUTHENTICATE, auth_bytes=b"\0user\0" + token.encode())
-
-    async def create(self, *acls: dict) -> list[int]:
-        return [one["error_code"] for one in (await self.ask(ApiKey.CREATE_ACLS, creations=acls))["results"]]
-
-    async def names(self, **changes) -> list[str]:
-        found = await self.ask(ApiKey.DESCRIBE_ACLS, **selecting(**changes))
-        assert found["error_code"] == ErrorCode.NONE
-        return sorted(resource["resource_name"] for resource in found["resources"] for _ in resource["acls"])
-
-    async def delete(self, **changes) -> list[tuple[str, int]]:
-        (result,) = (await self.ask(ApiKey.DELETE_ACLS, filters=[selecting(**changes)]))["filter_results"]
-        assert result["error_code"] == ErrorCode.NONE
-        return sorted((one["resource_name"], one["error_code"]) for one in result["matching_acls"])
 
 
 @pytest.fixture
@@ -103,6 +87,12 @@ async def test_a_real_client_lists_and_deletes_exactly_what_it_has_created(broke
             (ResourceType.TOPIC, "orders", literal, AclOperation.WRITE),
             (ResourceType.TOPIC, "orders", ResourcePatternType.PREFIXED, AclOperation.ALL),
             (ResourceType.TOPIC, "*", literal, AclOperation.READ),
+            (ResourceType.TOPIC, "orders", literal, AclOperation.DESCRIBE),
+            (ResourceType.TOPIC, "new", ResourcePatternType.PREFIXED, AclOperation.CREATE),
+            (ResourceType.GROUP, "a/b é*", literal, AclOperation.READ),
+            (ResourceType.GROUP, "a/b é", ResourcePatternType.PREFIXED, AclOperation.READ),
+            (ResourceType.TRANSACTIONAL_ID, "*", literal, AclOperation.ALL),
+            (ResourceType.BROKER, "kafka-cluster", literal, AclOperation.IDEMPOTENT_WRITE),
             (ResourceType.BROKER, "kafka-cluster", literal, AclOperation.DESCRIBE),
         )
     ]
@@ -120,17 +110,19 @@ async def test_a_real_client_lists_and_deletes_exactly_what_it_has_created(broke
     assert sorted(await asyncio.to_thread(admin.describe_acls(everything).result, 20)) == sorted(bindings)
     assert sorted(await asyncio.to_thread(admin.delete_acls([everything])[everything].result, 20)) == sorted(bindings)
     assert granted(broker) == set()
+    assert await asyncio.to_thread(admin.describe_acls(everything).result, 20) == []
     denial = AclBinding(ResourceType.TOPIC, "a", literal, "User:ann", "*", AclOperation.READ, AclPermissionType.DENY)
     with pytest.raises(KafkaException, match="grants can only allow"):
         await asyncio.to_thread(admin.create_acls([denial])[denial].result, 20)
 
 
-async def test_what_grants_cannot_express_is_refused_and_grants_nothing(broker, client):
+async def test_what_cannot_be_enforced_is_refused_and_grants_nothing(broker, client):
     unsupported = [
         acl(permission_type=DENY),
         acl(host="192.0.2.1"),
-        *(acl(operation=operation) for operation in (ANY, CREATE, DELETE, ALTER, DESCRIBE, 99)),
-        *(acl(resource_type=kind) for kind in (ANY, GROUP, TRANSACTION, CLUSTER)),
+        *(acl(operation=operation) for operation in (0, ANY, 99)),
+        *(acl(resource_type=kind) for kind in (ANY, CLUSTER, 6, 7)),
+        *(acl(resource_type=GROUP, resource_name=name) for name in ("", "g" * 1001)),
         *(acl(resource_name=name) for name in ("", "app-*", "other/namespace/topic")),
         *(acl(resource_name=name, resource_pattern_type=PREFIXED) for name in ("", "*")),
         *(acl(resource_pattern_type=pattern) for pattern in (ANY, MATCH)),
@@ -139,13 +131,17 @@ async def test_what_grants_cannot_express_is_refused_and_grants_nothing(broker, 
         acl(resource_type=CLUSTER, operation=ALL),
     ]
     assert await client.create(*unsupported) == [ErrorCode.INVALID_REQUEST] * len(unsupported)
-    assert broker.access.known_grants() == []
+    assert broker.access.known_grants() == broker.access.known_acls() == []
 
 
-async def test_acls_that_other_permissions_include_are_accepted(broker, client):
+async def test_below_the_feature_level_only_grants_and_what_they_include_are_accepted(broker, client, monkeypatch):
+    monkeypatch.setitem(FEATURE_LEVELS, KAFKA_ACLS, NEWEST_LEVEL + 1)
+    newer = acl(operation=DESCRIBE), acl(operation=CREATE), acl(resource_type=GROUP)
+    assert await client.create(*newer) == [ErrorCode.INVALID_REQUEST] * 3
     acls = acl(operation=DESCRIBE), acl(operation=WRITE), acl(**ON_CLUSTER, operation=IDEMPOTENT_WRITE)
     assert await client.create(*acls) == [ErrorCode.NONE] * 3
     assert granted(broker) == {("public/default/app-orders", "produce")}
+    assert broker.access.known_acls() == []
 
 
 @pytest.mark.parametrize("version", [0, 3])
@@ -167,10 +163,14 @@ async def test_an_administrator_of_topics_manages_only_the_grants_on_them(broker
         acl(resource_name="*"),
         acl(resource_name="app", resource_pattern_type=PREFIXED),
         acl(principal="User:ANONYMOUS"),
-        *(acl(**ON_CLUSTER, operation=operation) for operation in (ALL, DESCRIBE)),
+        *(acl(**ON_CLUSTER, operation=operation) for operation in (ALL, DESCRIBE, CREATE)),
+        acl(principal="User:ANONYMOUS", operation=DELETE),
+        acl(resource_name="app", resource_pattern_type=PREFIXED, operation=DELETE),
+        *(acl(resource_type=kind, operation=ALL) for kind in (GROUP, TRANSACTION)),
     ]
     assert await client.create(*beyond) == [REFUSED] * len(beyond)
-    assert broker.access.known_grants() == before
+    assert await client.create(acl(**ON_CLUSTER, operation=IDEMPOTENT_WRITE)) == [ErrorCode.NONE]
+    assert (broker.access.known_grants(), broker.access.known_acls()) == (before, [])
     assert await client.create(acl(resource_name="app-in", resource_pattern_type=PREFIXED)) == [ErrorCode.NONE]
     assert await client.names() == ["app-", "app-in"]
     assert (

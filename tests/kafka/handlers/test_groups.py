@@ -277,7 +277,7 @@ async def test_a_new_coordinator_whose_clock_is_ahead_keeps_all_offsets(client, 
 async def test_a_client_without_a_right_to_the_group_is_refused(client, monkeypatch):
     await client.enter()
 
-    def why_refused(_self, _rule, _topic="", subscription=""):
+    def why_refused(_self, _rule, _topic="", subscription="", _operation=0):
         return "no right" if subscription else None
 
     monkeypatch.setattr(KafkaConnection, "why_refused", why_refused)

@@ -79,7 +79,7 @@ async def test_consumers_that_may_not_publish_do_not_create_a_deleted_topic_agai
     await described(bootstrap, "orders")
     await broker.delete_topic("public/default/orders")
 
-    def why_refused(_self, rule, _topic="", subscription=""):
+    def why_refused(_self, rule, _topic="", subscription="", _operation=0):
         return "no right" if rule is Rule.PRODUCE else None
 
     with monkeypatch.context() as reading:

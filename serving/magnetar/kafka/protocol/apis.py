@@ -278,7 +278,7 @@ class KafkaConnection:
         return self._authorizer.authorize(self.caller, Rule.DESCRIBE, Resource(operation=AclOperation.ANY)) is not None
 
     def allows(self, rule: Rule, topic: str = "", operation: AclOperation = _NO_ACL) -> bool:
-        return self.why_refused(rule, topic, operation=operation) is None
+        return self.why_refused(rule, topic, "", operation) is None
 
     def allows_transactional_id(self, name: str) -> bool:
         """Returns whether the client may write with this transactional id. The coordinator checks who owns the id."""
