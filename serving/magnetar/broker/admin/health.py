@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import suppress
 from itertools import islice
 from typing import TypeVar
 
@@ -20,6 +21,7 @@ from magnetar.broker.health.storage_risks import in_maintenance
 from magnetar.broker.health.summaries import SimilarLedgers, Summaries
 from magnetar.broker.health.undo_window import NOT_CHOSEN, undo_window
 from magnetar.broker.stats.reports import BrokerReports
+from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.compaction import is_only_requested
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.placement import ReplicationsInUse, policy_scopes, replication_of
@@ -43,6 +45,8 @@ TOPICS_LISTED_MAX = 1_000
 READINGS_MAX = 2
 """Maximum number of passes over all records. A pass is repeated if bookies started or brokers stopped during it."""
 SUMMARIES_AT_ONCE = 5_000
+RECOVERIES_MAX = 100
+RECOVERY_S = 2.0
 
 T = TypeVar("T")
 
@@ -74,7 +78,9 @@ class HealthAdmin:
         add_geo: Callable[[Findings], Awaitable[None]],
         overview: Overview,
         now_us: Callable[[], int],
+        owners: ShardOwners,
     ) -> None:
+        self._owners = owners
         self._overview = overview
         self._now_us = now_us
         self._store = store
@@ -94,6 +100,8 @@ class HealthAdmin:
     @rpc("ClusterHealth", needs=Rule.VIEW, changes=Changes.NOTHING)
     async def cluster_health(self, request: pb.ClusterHealthRequest, _context: Context) -> pb.ClusterHealthResponse:
         findings, cache_age_s = await self._from_records(fresh=request.fresh)
+        if findings.recovering and await self._resume_recoveries(findings):
+            findings, cache_age_s = await self._from_records(fresh=True)
         overview, (down, down_notices), *_ = await asyncio.gather(
             self._overview.read(findings.bookies.values(), findings.pending_copies),
             down_servers(self._store, self._keyspace, findings, self._now_us()),
@@ -119,6 +127,20 @@ class HealthAdmin:
             down=down,
             overview=overview,
         )
+
+    async def _resume_recoveries(self, findings: Findings) -> bool:
+        """Opens the shards whose recovery is unfinished, and returns whether any has opened.
+
+        A recovery that a restart has interrupted waits for the shard's next use, and looks like one that cannot finish.
+        """
+
+        async def opens(shard: int) -> bool:
+            request = pb.DescribeShardRequest(topic=findings.topics.get(shard, ""), shard_id=shard)
+            with suppress(RpcError, TimeoutError):  # The shard is then reported.
+                return await asyncio.wait_for(self._owners.describe(request), RECOVERY_S) is not None
+            return False
+
+        return any(await asyncio.gather(*map(opens, islice(findings.recovering, RECOVERIES_MAX))))
 
     async def _from_records(self, *, fresh: bool) -> tuple[Findings, float | None]:
         """Returns the findings that follow from the records, and the age of the cache if it was used."""

@@ -175,5 +175,6 @@ def admin_parts(
             lambda findings: broker.geo.status.add_to(findings),
             Overview(reports, own_loads, OperationRecords(store, keyspace)),
             now_us,
+            owners,
         ),
     )

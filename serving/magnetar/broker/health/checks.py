@@ -138,6 +138,8 @@ class Findings:
     """The topic of each shard."""
     undecided: dict[int, set[int]] = field(default_factory=dict)
     """For each shard, the ledgers that have lost too many copies to determine where they end."""
+    recovering: dict[int, set[int]] = field(default_factory=dict)
+    """For each shard of restored metadata, the ledgers whose recovery is running, was interrupted or cannot finish."""
     incomplete: set[int] = field(default_factory=set)
     """Closed ledgers with entries that no bookie returns."""
     lacking_racks: int = 0
@@ -217,10 +219,10 @@ class Findings:
         # Restored metadata may list a ledger that was deleted after the backup. Its recovery cannot finish even if all
         # of its bookies are running.
         waits = (self.restored is not None or record.possible_bookies) and record.state is LedgerState.IN_RECOVERY
-        is_undecided = waits or not is_recoverable(record, self.bookies.values())
-        if record.state is not LedgerState.CLOSED and not missing and is_undecided:
+        is_lost = not is_recoverable(record, self.bookies.values())
+        if record.state is not LedgerState.CLOSED and not missing and (waits or is_lost):
             for ledger_id, shard in shards.items():
-                self.undecided.setdefault(shard, set()).add(ledger_id)
+                (self.undecided if is_lost else self.recovering).setdefault(shard, set()).add(ledger_id)
         if record.state is LedgerState.CLOSED and lacks_racks(record, self._racks):
             self.lacking_racks += count
         self._rack_findings.ledgers(record, shards.values())
@@ -242,7 +244,7 @@ class Findings:
     @property
     def unavailable_shards(self) -> int:
         blocked = {*self.unreadable, *self.halted, *self.stalled, *self.undecided, *self.unrecoverable}
-        return len(blocked.union(*self.orphans.values()))
+        return len(blocked.union(self.recovering, *self.orphans.values()))
 
     def _of_shards(self, findings: Iterable[Finding]) -> list[Finding]:
         """Adds the topic to findings about shards. The shards beyond NAMED_PROBLEMS_MAX are listed by id only."""
@@ -259,7 +261,7 @@ class Findings:
     def problems(self, ensemble_size: int) -> list[Finding]:
         """Returns each problem with its remedy. The result is empty if the cluster is healthy."""
         level = self.versions.level
-        explained = {*self.halted, *self.undecided}
+        explained = {*self.halted, *self.undecided, *self.recovering}
         return [
             *([_metadata_unwritable(self.metadata_error)] if self.metadata_error else []),
             *self._bookie_problems(ensemble_size),
@@ -275,6 +277,7 @@ class Findings:
             *self._of_shards(_unreadable(shard, ledgers) for shard, ledgers in sorted(self.unreadable.items())),
             *self._of_shards(_unrecoverable(shard, bookies) for shard, bookies in sorted(self.unrecoverable.items())),
             *self._of_shards(_undecided(shard, min(ids)) for shard, ids in sorted(self.undecided.items())),
+            *self._of_shards(_recovering(s, min(ids)) for s, ids in sorted(self.recovering.items())),
             *_limited([_incomplete(ledger_id) for ledger_id in sorted(self.incomplete)], "ledger"),
             *self._of_shards(_halted(shard, bookies) for shard, bookies in sorted(self.halted.items())),
             *self._of_shards(_stalled(s, *why) for s, why in sorted(self.stalled.items()) if s not in explained),
@@ -503,6 +506,15 @@ def _undecided(shard: int, ledger_id: int) -> Finding:
     return Finding(
         f"shard {shard} lost so many copies of its last messages that no broker can take it over: "
         f"`magnetar ledgers recover {ledger_id} --dry-run` shows what is lost, and --accept-loss discards it",
+        "shard",
+        str(shard),
+    )
+
+
+def _recovering(shard: int, ledger_id: int) -> Finding:
+    return Finding(
+        f"shard {shard} has not been recovered since the metadata was restored: check again in a minute; if this "
+        f"persists, `magnetar ledgers recover {ledger_id} --dry-run` shows whether any messages are missing",
         "shard",
         str(shard),
     )

@@ -135,6 +135,12 @@ def _bookies_down(findings: Findings, *, can_repair: bool) -> Iterator[Incident]
     is_planned = not is_blocking and all(one in findings.maintained for one in down)
     if can_repair and not is_blocking:
         details.insert(0, "You can also wait for repair to make new copies: see `magnetar cluster repair`.")
+    if not findings.bookies:
+        details.insert(
+            0,
+            "If the metadata store was restored from a snapshot, the bookies refuse to use it, and their disks are "
+            "intact: empty the store, and rebuild it with `cluster restore --from-bookies`.",
+        )
     yield Incident(
         "bookies_down",
         Symptom.MISSING_BOOKIE,
