@@ -316,7 +316,12 @@ def _check_private(file: Path) -> None:
     """Checks that only this user can access the key. A key owned by root may be group-readable, as in Kubernetes."""
     found = _reading(file, file.stat)
     shared = stat.S_IMODE(found.st_mode) & (0o037 if found.st_uid == 0 else 0o077)
-    if shared or found.st_uid not in (0, os.geteuid()):
+    if found.st_uid not in (0, os.geteuid()):
+        raise TlsError(
+            f"the key belongs to another user: run the program as that user, or change the owner of {file} "
+            f"(owner=`{found.st_uid}`)"
+        )
+    if shared:
         raise TlsError(
             f"other users can read or change the key: run `chmod 600 {file}`, as the user that runs the server "
             f"(mode=`{stat.S_IMODE(found.st_mode):o}`)"

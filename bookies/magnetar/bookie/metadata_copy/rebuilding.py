@@ -105,7 +105,8 @@ class _Bookies:
         if not self.copies:
             reasons = "; ".join(f"{name}: {problem}" for name, problem in self.problems.items())
             raise BackupError(
-                f"no bookie has a usable copy of the metadata: name a running bookie, or restore a backup ({reasons})"
+                "no bookie has a usable copy of the metadata, or none is reachable: name a running bookie, and run "
+                f"this on a host that the firewall admits to the bookies; otherwise restore a backup ({reasons})"
             )
         return newest(self.copies.values())
 
