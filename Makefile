@@ -50,6 +50,9 @@ test-all: $(VENV)/.dev etcd helm minio postgresql ## Run all three tiers of test
 test-full: ## Run what CI runs, the long tests and the released programs, but no other suite; takes hours
 	$(MAKE) --keep-going -j 1 check docs dist demo test-all test-other-python test-lowest sim suite-released bench-check cluster-test
 
+release-check: $(VENV)/.dev ## Run test-full and every suite, or continue that; ONLY=checks, SINCE=commit, DRY_RUN=1
+	$(BIN)/python tests/release_check.py $(addprefix --only=,$(ONLY)) $(addprefix --since=,$(SINCE)) $(if $(DRY_RUN),--dry-run)
+
 test-fast: test
 
 test-delayed: $(VENV)/.dev etcd helm minio postgresql ## Run the tests with random delays; SEED=x, ONLY=tests
