@@ -21,7 +21,7 @@ from magnetar.rpc.http_listener import HttpLimits, HttpListener
 
 BACKLOG = 1024
 SHORT_CONNECTIONS_MAX = 1000
-"""The number of HTTP connections in addition to those that streams may use."""
+"""The number of HTTP connections in addition to those that streams and pulls may use."""
 FINISH_S = 5.0
 """How long requests in flight may take to finish when the gateway stops."""
 
@@ -36,7 +36,7 @@ async def serving(settings: Settings) -> AsyncIterator[Addresses]:
         raise StartError(str(error)) from None
     gateway, limits = Gateway(settings), settings.limits
     # One host may use all connections, because all callers share one address if there is a proxy.
-    connections = limits.streams + SHORT_CONNECTIONS_MAX
+    connections = limits.streams + gateway.pulls.limit + SHORT_CONNECTIONS_MAX
     http = HttpListener(
         HttpApp(gateway),
         None if certificate is None else certificate.context,
@@ -54,7 +54,7 @@ async def serving(settings: Settings) -> AsyncIterator[Addresses]:
             accepting.cancel()
             await asyncio.gather(accepting, return_exceptions=True)
             listening.close()
-            gateway.stopping.set_result(None)
+            gateway.end_waits()
             await asyncio.gather(http.close(FINISH_S), server.stop(FINISH_S))
             await gateway.close()
 

@@ -11,7 +11,9 @@ from typing import NamedTuple
 
 HTTP_PORT = 7630
 HOST = "127.0.0.1"
-STREAMS_DEFAULT = 500
+STREAMS_DEFAULT = 1000
+PULLS_PER_STREAM = 25
+"""Pulls have a higher limit than streams, because they share their consumers and buffer nothing while they wait."""
 
 REQUEST_BYTES_MAX = 8 << 20
 PUBLISHED_MAX = 10_000
@@ -41,7 +43,7 @@ class Limits:
     """The limits on what callers can make a gateway hold.
 
     Attributes:
-        streams: Concurrent reads, event streams, waiting pulls and gRPC subscriptions.
+        streams: Concurrent reads, event streams and gRPC subscriptions.
         producers: Open producers. There is one for each combination of token, topic and producer name.
         queues: Open consumers for pulls. There is one for each combination of token and subscription.
         request_bytes: The total size of the requests in flight.
@@ -61,6 +63,10 @@ class Limits:
     request_s: float = 30.0
     stalled_s: float = 30.0
     heartbeat_s: float = 15.0
+
+    @property
+    def pulls(self) -> int:
+        return PULLS_PER_STREAM * self.streams
 
 
 @dataclass(frozen=True, slots=True)

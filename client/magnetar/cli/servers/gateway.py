@@ -76,7 +76,7 @@ def gateway(
         list[str] | None, typer.Option("--allow-origin", parser=origin, metavar="URL", help=ORIGINS_HELP)
     ] = None,
     max_streams: Annotated[
-        int, typer.Option(min=1, help="Limit on concurrent reads, event streams, pulls and subscriptions.")
+        int, typer.Option(min=1, help="Limit on reads, event streams and subscriptions. Pulls get 25 times it.")
     ] = STREAMS_DEFAULT,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,

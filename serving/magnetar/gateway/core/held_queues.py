@@ -69,6 +69,7 @@ class OpenQueue:
     Attributes:
         released: Set whenever a delivery ends.
         turn: Makes concurrent pulls wait for messages one after another, so that the oldest pull is served first.
+        waiting: The number of pulls that wait for their turn.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class OpenQueue:
         self.held: dict[str, Delivery] = {}
         self.released = asyncio.Event()
         self.turn = asyncio.Lock()
+        self.waiting = 0
         self._queues = queues
         self._client = client
         self._deliveries_max = deliveries_max
@@ -318,11 +320,14 @@ async def _skip(client: Client, subscription: Subscription, id: MessageId, *, dr
 async def _pull(queue: OpenQueue, count: int, wait_s: float, visibility_s: float) -> list[Delivery]:
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + wait_s
+    queue.waiting += 1
     try:
         async with asyncio.timeout_at(deadline_s):
             await queue.turn.acquire()
     except TimeoutError:
         return []
+    finally:
+        queue.waiting -= 1
     deliveries: list[Delivery] = []
     try:
         if queue.is_full:
@@ -333,7 +338,7 @@ async def _pull(queue: OpenQueue, count: int, wait_s: float, visibility_s: float
         deliveries = await queue.take(count, deadline_s - loop.time(), visibility_s)
         for _ in range(LINGERS_MAX):
             is_large = sum(delivery.size_bytes for delivery in deliveries) >= REQUEST_BYTES_MAX
-            if not 0 < len(deliveries) < count or is_large or queue.is_full:
+            if not 0 < len(deliveries) < count or is_large or queue.is_full or queue.waiting:
                 break
             if not (more := await queue.take(count - len(deliveries), LINGER_S, visibility_s)):
                 break

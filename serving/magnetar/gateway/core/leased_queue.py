@@ -24,8 +24,9 @@ from magnetar.client._fetcher.lease_fetcher import LeaseCall, LeaseFetcher
 from magnetar.client._producer.receipts import EndOf
 from magnetar.client.consumer import core_of, topic_consumer_of
 from magnetar.gateway.core.receipts import LEASE_ID_BITS, Receipt, Subscription
+from magnetar.gateway.core.shares import Shares
 from magnetar.gateway.core.sizes import size_of
-from magnetar.gateway.settings import LINGER_S, LINGERS_MAX, RECEIPTS_MAX, REQUEST_BYTES_MAX
+from magnetar.gateway.settings import FETCH_S, LINGER_S, LINGERS_MAX, RECEIPTS_MAX, REQUEST_BYTES_MAX
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1.admin_pb2 import PeekSubscriptionRequest, PeekSubscriptionResponse
 from magnetar.v1.broker_pb2 import LEASE_ACTION_NACK, LEASE_ACTION_RELEASE, LEASE_ACTION_RENEW, LeaseAction
@@ -39,6 +40,9 @@ IDLE_AFTER_S = 0.1
 
 PASSED_OVER_S = 0.1
 """How long a pull waits for the shards whose offers the previous pull did not use."""
+
+ROUND_MESSAGES_MAX = 4000
+"""The most offers that are counted in order to divide them among pulls."""
 
 SWEEPS = 3
 SWEEP_INTERVAL_S = 1.0
@@ -75,6 +79,7 @@ class LeasedQueue:
         self._loop = asyncio.get_running_loop()
         self._turn = asyncio.Lock()
         """Makes concurrent pulls wait for messages one after another, so that the oldest pull is served first."""
+        self._shares = Shares()
         self._wanting = 0
         self._was_idle = False
         self._idle: asyncio.TimerHandle | None = None
@@ -113,15 +118,11 @@ class LeasedQueue:
         deadline_s = self._loop.time() + wait_s
         while True:
             with self._taking() as taking:
+                self._shares.waiting += 1
                 try:
-                    async with asyncio.timeout_at(deadline_s):
-                        await self._turn.acquire()
-                except TimeoutError:
-                    return {}
-                try:
-                    await self._collect(taking, count, deadline_s - self._loop.time(), visibility_s)
+                    await self._collect_in_turn(taking, count, deadline_s, visibility_s)
                 finally:
-                    self._turn.release()
+                    self._shares.waiting -= 1
                 leased = await self._granted(taking, visibility_s)
             if leased or self._loop.time() >= deadline_s:
                 return leased
@@ -138,17 +139,42 @@ class LeasedQueue:
             self._request(taking, messages, visibility_s)
             return await self._granted(taking, visibility_s)
 
+    async def _collect_in_turn(self, taking: _Taking, count: int, deadline_s: float, visibility_s: float) -> None:
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                await self._turn.acquire()
+        except TimeoutError:
+            return
+        try:
+            await self._collect(taking, count, deadline_s - self._loop.time(), visibility_s)
+        finally:
+            self._turn.release()
+
     async def _collect(self, taking: _Taking, count: int, wait_s: float, visibility_s: float) -> None:
+        """Requests leases. It lingers for the rest of a backlog only if no other caller is pulling."""
         await self._prefer_oldest(count)
-        size_bytes = 0
+        size_bytes, empty_after_s = 0, self._loop.time() + FETCH_S
         for _ in range(1 + LINGERS_MAX):
-            messages = await self._consumer.receive_batch(count - len(taking.messages), wait_s)
-            self._request(taking, messages, visibility_s)
-            if not messages or len(taking.messages) == count:
+            if not (messages := await self._consumer.receive_batch(count - len(taking.messages), wait_s)):
+                return
+            is_shared = self._shares.callers(self._loop.time()) > 1
+            self._request(taking, self._share_of(messages) if is_shared else messages, visibility_s)
+            if is_shared or len(taking.messages) == count or self._loop.time() >= empty_after_s:
                 return
             size_bytes, wait_s = size_bytes + sum(map(size_of, messages)), LINGER_S
             if size_bytes >= REQUEST_BYTES_MAX:
                 return
+
+    def _share_of(self, messages: list[Message]) -> list[Message]:
+        """Returns the offers that this pull may keep, and leaves the others for the next pulls."""
+        count, now_s = len(messages), self._loop.time()
+        if count > 1 and self._shares.needs_round(now_s):
+            messages = self._core.receive_queue.take(ROUND_MESSAGES_MAX, messages)
+            self._shares.begin_round(len(messages), now_s)
+        count = max(1, self._shares.take(count))
+        if count < len(messages):
+            self._core.receive_queue.take_back(messages[count:])
+        return messages[:count]
 
     async def _prefer_oldest(self, count: int) -> None:
         """Waits for the offers of other shards after a pause. Otherwise the fastest shard would serve every pull."""

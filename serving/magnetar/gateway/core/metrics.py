@@ -31,7 +31,8 @@ class GatewayMetrics:
         )
         self.in_use = Gauge(
             "magnetar_gateway_in_use",
-            "Open clients, producers, queues and streams, unacknowledged deliveries, and bytes of requests in flight",
+            "Open clients, producers, queues and streams, the pulls among those streams, unacknowledged deliveries, "
+            "and bytes of requests in flight",
             ["resource"],
             registry=registry,
         )

@@ -94,12 +94,12 @@ class _Service:
 
     async def subscribe(self, _requests: object, context: Any) -> None:
         async with self._call("subscribe", context) as (token, _):
-            await self._gateway.stream(SubscribeCall(self._gateway, context, token).run())
+            await self._gateway.streams.run(SubscribeCall(self._gateway, context, token).run())
 
     async def read(self, data: bytes, context: Any) -> None:
         async with self._call("read", context) as (token, _):
             request = parse(pb.ReadRequest, data)
-            await self._gateway.stream(self._read(token, request, Responses(self._gateway, context)))
+            await self._gateway.streams.run(self._read(token, request, Responses(self._gateway, context)))
 
     async def _read(self, token: str, request: pb.ReadRequest, responses: Responses) -> None:
         start = start_of(request.start or "earliest")

@@ -146,7 +146,7 @@ class SubscribeCall:
             in_flight.caller_left(is_orderly=not self._context.cancelled())
         except BaseException as error:
             # If a server has ended the call, the caller may still be working, so its leases must last.
-            if not self._gateway.stopping.done() and not isinstance(error, RetriableError | NotAuthenticated):
+            if not self._gateway.streams.is_stopped and not isinstance(error, RetriableError | NotAuthenticated):
                 in_flight.caller_left(is_orderly=False)
             raise
         finally:

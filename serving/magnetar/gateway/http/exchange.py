@@ -13,7 +13,8 @@ from starlette.types import Receive, Scope, Send
 
 from magnetar.client import MagnetarError, MessageTooLarge
 from magnetar.gateway.core.errors import UnsupportedBody, shown
-from magnetar.gateway.core.gateway import Gateway, unless
+from magnetar.gateway.core.gateway import Gateway
+from magnetar.gateway.core.waits import Waits
 from magnetar.gateway.settings import REQUEST_BYTES_MAX
 
 T = TypeVar("T")
@@ -103,20 +104,21 @@ class Exchange:
             raise problem
         return b"".join(pieces)
 
-    async def while_connected(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs `work` under the gateway's limit on streams.
+    async def while_connected(self, waits: Waits, work: Coroutine[Any, Any, T]) -> T:
+        """Runs `work` under one of the gateway's limits.
 
         Cancels it and raises Disconnected if the caller disconnects.
         """
         watching = asyncio.create_task(self._disconnection())
         try:
-            return await unless(watching, self.gateway.stream(work), Disconnected())
+            return await waits.run(work, watching)
         finally:
             watching.cancel()
 
-    async def _disconnection(self) -> None:
+    async def _disconnection(self) -> Exception:
         while (await self._receive())["type"] != "http.disconnect":
             pass
+        return Disconnected()
 
     async def start(self, status: int, headers: Mapping[str, str]) -> None:
         self.is_started = True

@@ -44,7 +44,7 @@ async def publish(exchange: Exchange, values: Values) -> None:
 
 
 async def read(exchange: Exchange, values: Values) -> None:
-    messages, position, is_at_end = await exchange.while_connected(_page(exchange, values))
+    messages, position, is_at_end = await exchange.while_connected(exchange.gateway.streams, _page(exchange, values))
     exchange.gateway.metrics.delivered.inc(len(messages))
     decoded = await exchange.gateway.values.of(exchange.token, messages)
     await exchange.respond_messages(list(map(_described, messages)), decoded, position=position, at_end=is_at_end)
@@ -70,7 +70,8 @@ async def events(exchange: Exchange, values: Values) -> None:
     last_id = exchange.headers.get("last-event-id")
     start = _after_event(last_id) if last_id else start_of(values["start"])
     try:
-        await exchange.while_connected(_follow(exchange, _topic(values), start, values["position_event"]))
+        work = _follow(exchange, _topic(values), start, values["position_event"])
+        await exchange.while_connected(exchange.gateway.streams, work)
     except MagnetarError as error:
         if not exchange.is_started:
             # After any status other than 200, a browser's EventSource gives up instead of reconnecting.
@@ -125,7 +126,8 @@ async def _follow(exchange: Exchange, topic: str, start: Start, position_event: 
 async def pull(exchange: Exchange, values: Values) -> None:
     body = (await exchange.body()).strip()
     acknowledged = None if body in (b"", b"{}") else receipts_in(body, "ack")
-    expired, deliveries = await exchange.while_connected(_ack_and_pull(exchange, values, acknowledged or []))
+    work = _ack_and_pull(exchange, values, acknowledged or [])
+    expired, deliveries = await exchange.while_connected(exchange.gateway.pulls, work)
     exchange.gateway.metrics.delivered.inc(len(deliveries))
     decoded = await exchange.gateway.values.of(exchange.token, [message for _, message in deliveries])
     others = {} if acknowledged is None else {"expired": expired}

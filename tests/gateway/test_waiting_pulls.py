@@ -1,0 +1,38 @@
+"""Many callers that wait for the messages of one queue."""
+
+from __future__ import annotations
+
+import asyncio
+
+from magnetar.gateway.core.shares import RETURN_S, Shares
+from magnetar.gateway.settings import PULLS_PER_STREAM, Limits
+from testing.gateway_world import JSONL, ok, refusal
+
+
+async def test_a_burst_reaches_every_waiting_pull(gateway):
+    await gateway.publish(b"this raises the number of offers that the gateway asks for")
+    await gateway.pull(max_messages=100)
+    pulls = [asyncio.create_task(gateway.pull(max_messages=100, wait=20)) for _ in range(4)]
+    await gateway.until_in_use("pulls", 4)
+    await gateway.publish("1\n" * 8, JSONL)
+    assert {len(messages) for messages in await asyncio.gather(*pulls)} <= {1, 2}
+
+
+async def test_pulls_have_their_own_limit_and_leave_room_for_reads(start_gateway):
+    gateway = await start_gateway(limits=Limits(streams=1))
+    ok(await gateway.on_queue("create"))
+    pulls = [asyncio.create_task(gateway.pull()) for _ in range(PULLS_PER_STREAM)]
+    await gateway.until_in_use("pulls", PULLS_PER_STREAM)
+    assert refusal(await gateway.on_queue("pull")) == (429, "overloaded")
+    assert (await gateway.read())["messages"] == []
+    await gateway.publish_numbers(range(PULLS_PER_STREAM))
+    assert all(await asyncio.gather(*pulls))
+
+
+def test_a_caller_that_was_just_served_keeps_its_share_for_a_moment():
+    shares = Shares()
+    shares.waiting = 4
+    shares.begin_round(8, 0)
+    assert [(shares.take(100), shares.needs_round(0)) for _ in range(4)] == [(2, False)] * 3 + [(2, True)]
+    shares.waiting = 1
+    assert [shares.callers(RETURN_S / 2), shares.callers(RETURN_S)] == [4, 1]
