@@ -75,7 +75,7 @@ class Cluster(BookieCluster):
         if "pulsar_listen" in settings:
             from magnetar.pulsar.server import PulsarServer
 
-            protocols.append(PulsarServer(registry, context))
+            protocols.append(PulsarServer(registry, encrypted))
         broker = await Broker.start(
             BrokerSettings(**merged),
             self.store,

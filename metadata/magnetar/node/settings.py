@@ -389,6 +389,11 @@ class BrokerSettings(Joining):
         Field(description="The address for Pulsar clients. Disabled if empty."),
     ] = ""
     pulsar_advertised_address: AdvertisedAddress = ""
+    pulsar_relay_listen: Annotated[
+        str,
+        AfterValidator(_address_or_default),
+        Field(description="The address for Pulsar clients that reach only one broker. Disabled if empty."),
+    ] = ""
     pulsar_require_tls: bool = Field(
         default=False, description="Whether the Pulsar port rejects plaintext connections."
     )
@@ -533,6 +538,14 @@ class BrokerSettings(Joining):
                 )
             if name in ("ssl", "sasl_ssl") and name not in folders and not self.kafka_require_tls:
                 raise ValueError(f"a listener's name does not make it require TLS: add {name} to kafka_tls_listeners")
+        return self
+
+    @model_validator(mode="after")
+    def _pulsar_relay_has_what_it_needs(self) -> Self:
+        if self.pulsar_relay_listen and not self.pulsar_listen:
+            raise ValueError("pulsar_relay_listen leads to the brokers' Pulsar ports: set pulsar_listen too")
+        if self.pulsar_relay_listen and not self.relay:
+            raise ValueError("relaying is turned off: remove pulsar_relay_listen, or set relay=true")
         return self
 
     @property

@@ -234,6 +234,7 @@ class Topics:
         address = await self.owner(client, request.topic, client.local)
         owner = pb.Owner(request_id=request.request_id, outcome=pb.Owner.FOUND, is_final=True)
         owner.url, owner.tls_url = f"pulsar://{address}", f"pulsar+ssl://{address}"
+        owner.keeps_service_url = client.keeps_service_url
         client.send("owner", owner)
 
     async def _list_topics(

@@ -15,6 +15,7 @@ from magnetar.ledger.barrier import BarrierStore
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.transport.probe import keep_confirming
 from magnetar.metadata.cluster.feature_level import EnabledFeatures
+from magnetar.metadata.cluster.instance import read_instance
 from magnetar.metadata.cluster.last_seen import LastSeenRecords
 from magnetar.metadata.cluster.restore_watch import RestoreWatch
 from magnetar.metadata.model.access_records import AccessMode
@@ -81,7 +82,7 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
     )
     store = await with_barrier(settings, store, keyspace, directory, parts)
     kafka = kafka_server(settings, store, keyspace, registry, certificate)
-    pulsar = pulsar_server(settings, registry, certificate)
+    pulsar = pulsar_server(settings, registry, certificate, cluster_id=await read_instance(store, keyspace))
     broker = await Broker.start(
         settings,
         store,
@@ -150,11 +151,16 @@ def kafka_server(
 
 
 def pulsar_server(
-    settings: BrokerSettings, registry: CollectorRegistry, certificate: ServerCertificate | None
+    settings: BrokerSettings,
+    registry: CollectorRegistry,
+    certificate: ServerCertificate | None,
+    *,
+    cluster_id: str = "",
+    is_standalone: bool = False,
 ) -> PulsarServer | None:
     """Like `kafka_server`, for Pulsar's clients."""
     if not settings.pulsar_listen:
         return None
     from magnetar.pulsar.server import PulsarServer
 
-    return PulsarServer(registry, None if certificate is None else certificate.context)
+    return PulsarServer(registry, certificate, cluster_id=cluster_id, is_standalone=is_standalone)

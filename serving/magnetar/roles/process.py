@@ -172,7 +172,10 @@ def _check_reachable(settings: Listening) -> None:
 
 def exposed(settings: Listening, is_enforced: bool) -> list[str]:
     """Returns the addresses at which other hosts can use the role without a token or certificate."""
-    ports = [getattr(settings, key, "") for key in ("listen", "tls_listen", "kafka_listen", "pulsar_listen")]
+    ports = [
+        getattr(settings, key, "")
+        for key in ("listen", "tls_listen", "kafka_listen", "pulsar_listen", "pulsar_relay_listen")
+    ]
     if isinstance(settings, BrokerSettings) and settings.kafka_listen:
         ports += [listener.listen for listener in settings.all_kafka_listeners if listener.name]
     if is_enforced or not any(ports):

@@ -235,7 +235,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
     certificate = security.certificate if security else await own_certificate("broker", settings, registry, parts)
     copied = await with_barrier(settings, store, keyspace, directory, parts)
     kafka = kafka_server(settings, copied, keyspace, registry, certificate)
-    pulsar = pulsar_server(settings, registry, certificate)
+    pulsar = pulsar_server(settings, registry, certificate, is_standalone=True)
     broker = await Broker.start(
         settings,
         copied,

@@ -55,7 +55,13 @@ def worker_assignments(settings: BrokerSettings, number: int) -> list[str]:
         address = getattr(settings, key)
         if address:
             assignments.append(f"{key}={_shifted(address, number)}")
-    for key in ("kafka_listen", "kafka_advertised_address", "pulsar_listen", "pulsar_advertised_address"):
+    for key in (
+        "kafka_listen",
+        "kafka_advertised_address",
+        "pulsar_listen",
+        "pulsar_advertised_address",
+        "pulsar_relay_listen",
+    ):
         address = getattr(settings, key)
         if address:
             assignments.append(f"{key}={_shifted(address, number, ports=1)}")

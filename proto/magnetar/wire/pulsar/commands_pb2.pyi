@@ -106,12 +106,19 @@ class Command(_message.Message):
     def __init__(self, kind: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., ping: _Optional[_Union[Empty, _Mapping]] = ..., pong: _Optional[_Union[Empty, _Mapping]] = ..., challenge: _Optional[_Union[Reauthentication, _Mapping]] = ..., challenge_answer: _Optional[_Union[Reauthentication, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., failed: _Optional[_Union[Failed, _Mapping]] = ..., count_partitions: _Optional[_Union[CountPartitions, _Mapping]] = ..., partition_count: _Optional[_Union[PartitionCount, _Mapping]] = ..., find_owner: _Optional[_Union[FindOwner, _Mapping]] = ..., owner: _Optional[_Union[Owner, _Mapping]] = ..., list_topics: _Optional[_Union[ListTopics, _Mapping]] = ..., topic_list: _Optional[_Union[TopicList, _Mapping]] = ..., watch_topics: _Optional[_Union[WatchTopics, _Mapping]] = ..., watch_opened: _Optional[_Union[WatchOpened, _Mapping]] = ..., watch_update: _Optional[_Union[WatchUpdate, _Mapping]] = ..., close_watch: _Optional[_Union[CloseWatch, _Mapping]] = ..., open_producer: _Optional[_Union[OpenProducer, _Mapping]] = ..., producer_opened: _Optional[_Union[ProducerOpened, _Mapping]] = ..., send: _Optional[_Union[Send, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., send_failed: _Optional[_Union[SendFailed, _Mapping]] = ..., close_producer: _Optional[_Union[ProducerRequest, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., permits: _Optional[_Union[Permits, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., ack_result: _Optional[_Union[AckResult, _Mapping]] = ..., redeliver: _Optional[_Union[Redeliver, _Mapping]] = ..., seek: _Optional[_Union[Seek, _Mapping]] = ..., get_last_id: _Optional[_Union[ConsumerRequest, _Mapping]] = ..., last_id: _Optional[_Union[LastId, _Mapping]] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., get_consumer_stats: _Optional[_Union[GetConsumerStats, _Mapping]] = ..., consumer_stats: _Optional[_Union[ConsumerStats, _Mapping]] = ..., unsubscribe: _Optional[_Union[Unsubscribe, _Mapping]] = ..., close_consumer: _Optional[_Union[ConsumerRequest, _Mapping]] = ..., get_schema: _Optional[_Union[GetSchema, _Mapping]] = ..., schema_found: _Optional[_Union[SchemaFound, _Mapping]] = ..., register_schema: _Optional[_Union[RegisterSchema, _Mapping]] = ..., schema_registered: _Optional[_Union[SchemaRegistered, _Mapping]] = ..., open_coordinator: _Optional[_Union[Done, _Mapping]] = ..., coordinator_refused: _Optional[_Union[Failed, _Mapping]] = ..., begin_transaction: _Optional[_Union[Done, _Mapping]] = ..., transaction_refused: _Optional[_Union[TransactionRefused, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("client_version", "protocol_version", "abilities", "method", "credential", "proxy_target", "proxied_principal")
+    __slots__ = ("client_version", "protocol_version", "abilities", "method", "credential", "proxy_target", "proxied_principal", "relayed_to")
     class Abilities(_message.Message):
         __slots__ = ("answers_challenges",)
         ANSWERS_CHALLENGES_FIELD_NUMBER: _ClassVar[int]
         answers_challenges: bool
         def __init__(self, answers_challenges: bool = ...) -> None: ...
+    class Broker(_message.Message):
+        __slots__ = ("cluster_id", "broker_id")
+        CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+        BROKER_ID_FIELD_NUMBER: _ClassVar[int]
+        cluster_id: str
+        broker_id: str
+        def __init__(self, cluster_id: _Optional[str] = ..., broker_id: _Optional[str] = ...) -> None: ...
     CLIENT_VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     ABILITIES_FIELD_NUMBER: _ClassVar[int]
@@ -119,6 +126,7 @@ class Hello(_message.Message):
     CREDENTIAL_FIELD_NUMBER: _ClassVar[int]
     PROXY_TARGET_FIELD_NUMBER: _ClassVar[int]
     PROXIED_PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
+    RELAYED_TO_FIELD_NUMBER: _ClassVar[int]
     client_version: str
     protocol_version: int
     abilities: Hello.Abilities
@@ -126,7 +134,8 @@ class Hello(_message.Message):
     credential: bytes
     proxy_target: str
     proxied_principal: str
-    def __init__(self, client_version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., abilities: _Optional[_Union[Hello.Abilities, _Mapping]] = ..., method: _Optional[str] = ..., credential: _Optional[bytes] = ..., proxy_target: _Optional[str] = ..., proxied_principal: _Optional[str] = ...) -> None: ...
+    relayed_to: Hello.Broker
+    def __init__(self, client_version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., abilities: _Optional[_Union[Hello.Abilities, _Mapping]] = ..., method: _Optional[str] = ..., credential: _Optional[bytes] = ..., proxy_target: _Optional[str] = ..., proxied_principal: _Optional[str] = ..., relayed_to: _Optional[_Union[Hello.Broker, _Mapping]] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("server_version", "protocol_version", "message_bytes_max", "abilities")
@@ -227,7 +236,7 @@ class FindOwner(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., topic: _Optional[str] = ..., listener: _Optional[str] = ...) -> None: ...
 
 class Owner(_message.Message):
-    __slots__ = ("request_id", "outcome", "url", "tls_url", "is_final", "code", "reason")
+    __slots__ = ("request_id", "outcome", "url", "tls_url", "is_final", "keeps_service_url", "code", "reason")
     class Outcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ASK_THERE: _ClassVar[Owner.Outcome]
@@ -241,6 +250,7 @@ class Owner(_message.Message):
     URL_FIELD_NUMBER: _ClassVar[int]
     TLS_URL_FIELD_NUMBER: _ClassVar[int]
     IS_FINAL_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_SERVICE_URL_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     request_id: int
@@ -248,9 +258,10 @@ class Owner(_message.Message):
     url: str
     tls_url: str
     is_final: bool
+    keeps_service_url: bool
     code: int
     reason: str
-    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[Owner.Outcome, str]] = ..., url: _Optional[str] = ..., tls_url: _Optional[str] = ..., is_final: bool = ..., code: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[Owner.Outcome, str]] = ..., url: _Optional[str] = ..., tls_url: _Optional[str] = ..., is_final: bool = ..., keeps_service_url: bool = ..., code: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class ListTopics(_message.Message):
     __slots__ = ("request_id", "namespace", "storage")

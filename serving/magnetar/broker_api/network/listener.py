@@ -60,7 +60,8 @@ class ClientConnection(asyncio.Protocol):
 def connection_limits(protocol: str, per_host_max: int, settings: BrokerSettings) -> ConnectionLimits:
     """Returns the limits for all ports of a protocol. A `per_host_max` of 0 means no limit for a single host."""
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    shares = max(1, bool(settings.kafka_listen) + bool(settings.pulsar_listen))
+    # A relayed connection has a second socket, which leads to the owner.
+    shares = max(1, sum(map(bool, (settings.kafka_listen, settings.pulsar_listen, settings.pulsar_relay_listen))))
     share = CONNECTIONS_MAX if files_max == resource.RLIM_INFINITY else files_max // 2 // shares
     return ConnectionLimits(min(CONNECTIONS_MAX, share), per_host_max, protocol)
 

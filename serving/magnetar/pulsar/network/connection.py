@@ -7,6 +7,7 @@
 4. A silent client is pinged, and disconnected if it stays silent. That frees its producer names and its messages.
    If another client asks for something that it holds exclusively, it is pinged at once, and has less time to answer.
 5. A client whose token is about to expire is asked for a new one.
+6. If the Hello names another broker, the connection is handed to `relay.py`, and that broker applies these rules.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from magnetar.node.authorization import Authorizer, Caller, PortKind, Resource, 
 from magnetar.node.rpc import Context, RpcError
 from magnetar.pulsar.network import login
 from magnetar.pulsar.network.metrics import PulsarMetrics
+from magnetar.pulsar.network.relay import Relay
 from magnetar.pulsar.protocol.client import NO_REQUEST, Handlers, PulsarClient
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal, failure_frame, refusal_of
 from magnetar.pulsar.protocol.frames import FRAME_PADDING_BYTES, FrameReader, MalformedFrame, frame, parse_frame
@@ -68,6 +70,7 @@ class Shared:
     left_ms: Callable[[Caller], int]
     message_bytes_max: int
     metrics: PulsarMetrics
+    relay: Relay
     connections: dict[Connection, None] = field(default_factory=dict)
     received: SlowRequests = field(default_factory=lambda: SlowRequests(RECEIVED_BYTES_MAX))
     iteration: IterationBudget = field(default_factory=lambda: IterationBudget(PIPELINED_PER_ITERATION))
@@ -76,7 +79,8 @@ class Shared:
 class Connection(ClientConnection):
     """Implements `PulsarClient` and `OpenStream`, with the rules in the module docstring."""
 
-    def __init__(self, shared: Shared, port: PortKind) -> None:
+    def __init__(self, shared: Shared, port: PortKind, *, keeps_service_url: bool = False) -> None:
+        self.keeps_service_url = keeps_service_url
         self.caller = Caller(port=port, method="Pulsar")
         self.peer = self.local = self.software = ""
         self.is_closed, self.is_writable = False, True
@@ -323,9 +327,14 @@ class Connection(ClientConnection):
     # --- logging in and staying connected ---
 
     async def _log_in(self, hello: pb.Hello) -> None:
+        port = self.caller.port  # Logging in makes a client on loopback look like one that uses TLS.
         self.caller = await login.log_in(self._authorizer, self.caller, hello)
         if self.is_closed:
             return
+        if not self._shared.relay.is_for_this_broker(hello, may_relay=self.keeps_service_url):
+            self._relay_to(await self._shared.relay.connect(replace(self.caller, port=port), hello))
+            return
+        self.keeps_service_url |= hello.HasField("relayed_to")
         self.software, self._answers_challenges = hello.client_version[:100], hello.abilities.answers_challenges
         self._authorizer.streams.add(self)
         self._frames.frame_bytes_max = max(self.frame_bytes_max, HELLO_BYTES_MAX)
@@ -338,6 +347,17 @@ class Connection(ClientConnection):
         self._timer.cancel()
         self._timer = self._loop.call_later(TICK_S, self._tick)
         self.send("welcome", login.welcome(hello, self._shared.message_bytes_max))
+
+    def _relay_to(self, owner: asyncio.Transport) -> None:
+        if self.is_closed or self._transport.is_closing():
+            owner.abort()
+            return
+        self._timer.cancel()
+        if self._is_paused:
+            self._is_paused = False
+            self._transport.resume_reading()
+        self._shared.relay.join(self._transport, owner, partial(self.connection_lost, None))
+        owner.write(self._frames.take_all())
 
     async def _renew(self, answer: pb.Reauthentication) -> None:
         self.caller = await login.renew(self._authorizer, self.caller, answer)

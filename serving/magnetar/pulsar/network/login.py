@@ -29,8 +29,8 @@ async def log_in(authorizer: Authorizer, caller: Caller, hello: pb.Hello) -> Cal
     if hello.protocol_version < OLDEST_VERSION:
         reason = f"the client is too old: upgrade it (protocol=`{hello.protocol_version}` min=`{OLDEST_VERSION}`)"
         raise Refusal(reason, ErrorCode.UNSUPPORTED_VERSION)
-    if hello.proxy_target or hello.proxied_principal:
-        raise Refusal("Pulsar's proxy is not supported: connect to the brokers directly")
+    if hello.proxied_principal:
+        raise Refusal("Pulsar's proxy is not supported: connect to the brokers, or set pulsar_relay_listen")
     if hello.method == TOKEN:
         caller = await _identified(authorizer, caller, hello.credential)
     elif hello.method == "basic":

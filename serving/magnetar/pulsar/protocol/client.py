@@ -23,6 +23,7 @@ class PulsarClient(Client, Protocol):
         peer: The client's address, as `host:port`.
         local: The address to which the client has connected.
         software: The name and version of the client's library.
+        keeps_service_url: Whether lookups tell the client to reach every broker through its service URL.
         is_writable: False while the client has too many bytes to read.
         frame_bytes_max: The size of the largest frame that the client accepts.
         on_writable: Called when `is_writable` becomes true.
@@ -33,6 +34,7 @@ class PulsarClient(Client, Protocol):
     peer: str
     local: str
     software: str
+    keeps_service_url: bool
     is_closed: bool
     is_writable: bool
     frame_bytes_max: int

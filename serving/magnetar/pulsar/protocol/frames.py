@@ -60,6 +60,11 @@ class FrameReader:
     def feed(self, data: bytes) -> None:
         self._buffer += data
 
+    def take_all(self) -> bytes:
+        """Removes and returns the bytes that have not been read as frames."""
+        data, self._buffer = bytes(self._buffer), bytearray()
+        return data
+
     def next(self) -> bytes | None:
         """Removes and returns the next frame without its size, or None if it is incomplete. Raises MalformedFrame."""
         buffer = self._buffer
