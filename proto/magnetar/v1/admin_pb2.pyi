@@ -222,14 +222,18 @@ class DeleteTopicRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., dry_run: bool = ...) -> None: ...
 
 class DeleteTopicResponse(_message.Message):
-    __slots__ = ("shards", "messages", "bytes")
+    __slots__ = ("shards", "messages", "bytes", "scheduled_messages", "evicted_bytes")
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
+    SCHEDULED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    EVICTED_BYTES_FIELD_NUMBER: _ClassVar[int]
     shards: int
     messages: int
     bytes: int
-    def __init__(self, shards: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
+    scheduled_messages: int
+    evicted_bytes: int
+    def __init__(self, shards: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., scheduled_messages: _Optional[int] = ..., evicted_bytes: _Optional[int] = ...) -> None: ...
 
 class ConfigurePolicyRequest(_message.Message):
     __slots__ = ("topic", "namespace", "scaling", "unset", "dry_run", "keeping", "tiering", "placement", "geo")

@@ -52,7 +52,14 @@ class RestoreTopicResponse(_message.Message):
     def __init__(self, report: _Optional[_Union[ArchiveReport, _Mapping]] = ...) -> None: ...
 
 class ArchiveReport(_message.Message):
-    __slots__ = ("topic", "done", "objects", "objects_total", "messages", "size_bytes", "damaged_objects", "replaced_objects", "lost_messages", "problems", "size_bytes_total", "subscriptions", "scheduled_messages", "unsettled_messages")
+    __slots__ = ("topic", "done", "objects", "objects_total", "messages", "size_bytes", "damaged_objects", "replaced_objects", "lost_messages", "problems", "size_bytes_total", "subscriptions", "scheduled_messages", "unsettled_messages", "notices", "waiting", "needed_disk_bytes", "free_disk_bytes", "groups", "in_place", "reset_settings")
+    class ResetSettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
@@ -67,6 +74,13 @@ class ArchiveReport(_message.Message):
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     SCHEDULED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     UNSETTLED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    NOTICES_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    NEEDED_DISK_BYTES_FIELD_NUMBER: _ClassVar[int]
+    FREE_DISK_BYTES_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    IN_PLACE_FIELD_NUMBER: _ClassVar[int]
+    RESET_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     done: bool
     objects: int
@@ -81,4 +95,11 @@ class ArchiveReport(_message.Message):
     subscriptions: _containers.RepeatedScalarFieldContainer[str]
     scheduled_messages: int
     unsettled_messages: int
-    def __init__(self, topic: _Optional[str] = ..., done: bool = ..., objects: _Optional[int] = ..., objects_total: _Optional[int] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., damaged_objects: _Optional[int] = ..., replaced_objects: _Optional[int] = ..., lost_messages: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., size_bytes_total: _Optional[int] = ..., subscriptions: _Optional[_Iterable[str]] = ..., scheduled_messages: _Optional[int] = ..., unsettled_messages: _Optional[int] = ...) -> None: ...
+    notices: _containers.RepeatedScalarFieldContainer[str]
+    waiting: str
+    needed_disk_bytes: int
+    free_disk_bytes: int
+    groups: _containers.RepeatedScalarFieldContainer[str]
+    in_place: bool
+    reset_settings: _containers.ScalarMap[str, str]
+    def __init__(self, topic: _Optional[str] = ..., done: bool = ..., objects: _Optional[int] = ..., objects_total: _Optional[int] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., damaged_objects: _Optional[int] = ..., replaced_objects: _Optional[int] = ..., lost_messages: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., size_bytes_total: _Optional[int] = ..., subscriptions: _Optional[_Iterable[str]] = ..., scheduled_messages: _Optional[int] = ..., unsettled_messages: _Optional[int] = ..., notices: _Optional[_Iterable[str]] = ..., waiting: _Optional[str] = ..., needed_disk_bytes: _Optional[int] = ..., free_disk_bytes: _Optional[int] = ..., groups: _Optional[_Iterable[str]] = ..., in_place: bool = ..., reset_settings: _Optional[_Mapping[str, str]] = ...) -> None: ...

@@ -95,3 +95,56 @@ class FindPartitionOffsetsResponse(_message.Message):
     end_offset: int
     at_timestamp: int
     def __init__(self, start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., at_timestamp: _Optional[int] = ...) -> None: ...
+
+class RestoreGroupOffsetsRequest(_message.Message):
+    __slots__ = ("topic", "shard_id", "passed_on", "former", "partitions", "dry_run", "removes_members")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    PASSED_ON_FIELD_NUMBER: _ClassVar[int]
+    FORMER_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    REMOVES_MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    shard_id: int
+    passed_on: bool
+    former: _metadata_pb2.TopicRecord
+    partitions: _containers.RepeatedCompositeFieldContainer[RestoredPartition]
+    dry_run: bool
+    removes_members: bool
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., former: _Optional[_Union[_metadata_pb2.TopicRecord, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[RestoredPartition, _Mapping]]] = ..., dry_run: bool = ..., removes_members: bool = ...) -> None: ...
+
+class RestoredPartition(_message.Message):
+    __slots__ = ("former_id", "restored_ends", "shard_id", "end_offset")
+    FORMER_ID_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_ENDS_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    former_id: int
+    restored_ends: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.RestoredEnd]
+    shard_id: int
+    end_offset: int
+    def __init__(self, former_id: _Optional[int] = ..., restored_ends: _Optional[_Iterable[_Union[_metadata_pb2.RestoredEnd, _Mapping]]] = ..., shard_id: _Optional[int] = ..., end_offset: _Optional[int] = ...) -> None: ...
+
+class RestoreGroupOffsetsResponse(_message.Message):
+    __slots__ = ("groups",)
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    groups: _containers.RepeatedCompositeFieldContainer[RestoredGroup]
+    def __init__(self, groups: _Optional[_Iterable[_Union[RestoredGroup, _Mapping]]] = ...) -> None: ...
+
+class RestoredGroup(_message.Message):
+    __slots__ = ("group", "offsets", "is_unsettled")
+    class OffsetsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    IS_UNSETTLED_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    offsets: _containers.ScalarMap[int, int]
+    is_unsettled: bool
+    def __init__(self, group: _Optional[str] = ..., offsets: _Optional[_Mapping[int, int]] = ..., is_unsettled: bool = ...) -> None: ...

@@ -64,32 +64,68 @@ class DescribeUndoRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ...) -> None: ...
 
 class DescribeUndoResponse(_message.Message):
-    __slots__ = ("at_us",)
+    __slots__ = ("at_us", "restores_parts", "kept_bytes_max")
     AT_US_FIELD_NUMBER: _ClassVar[int]
+    RESTORES_PARTS_FIELD_NUMBER: _ClassVar[int]
+    KEPT_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     at_us: int
-    def __init__(self, at_us: _Optional[int] = ...) -> None: ...
+    restores_parts: bool
+    kept_bytes_max: int
+    def __init__(self, at_us: _Optional[int] = ..., restores_parts: bool = ..., kept_bytes_max: _Optional[int] = ...) -> None: ...
 
 class RestoreTopicAtRequest(_message.Message):
-    __slots__ = ("job_id", "topic", "source_topic", "at_us", "accept_loss", "dry_run")
+    __slots__ = ("job_id", "topic", "source_topic", "at_us", "accept_loss", "dry_run", "subscription", "hide_from_patterns")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SOURCE_TOPIC_FIELD_NUMBER: _ClassVar[int]
     AT_US_FIELD_NUMBER: _ClassVar[int]
     ACCEPT_LOSS_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    HIDE_FROM_PATTERNS_FIELD_NUMBER: _ClassVar[int]
     job_id: bytes
     topic: str
     source_topic: str
     at_us: int
     accept_loss: bool
     dry_run: bool
-    def __init__(self, job_id: _Optional[bytes] = ..., topic: _Optional[str] = ..., source_topic: _Optional[str] = ..., at_us: _Optional[int] = ..., accept_loss: bool = ..., dry_run: bool = ...) -> None: ...
+    subscription: str
+    hide_from_patterns: bool
+    def __init__(self, job_id: _Optional[bytes] = ..., topic: _Optional[str] = ..., source_topic: _Optional[str] = ..., at_us: _Optional[int] = ..., accept_loss: bool = ..., dry_run: bool = ..., subscription: _Optional[str] = ..., hide_from_patterns: bool = ...) -> None: ...
 
 class RestoreTopicAtResponse(_message.Message):
     __slots__ = ("report",)
     REPORT_FIELD_NUMBER: _ClassVar[int]
     report: _archive_pb2.ArchiveReport
     def __init__(self, report: _Optional[_Union[_archive_pb2.ArchiveReport, _Mapping]] = ...) -> None: ...
+
+class CancelRestoreRequest(_message.Message):
+    __slots__ = ("topic", "dry_run")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    dry_run: bool
+    def __init__(self, topic: _Optional[str] = ..., dry_run: bool = ...) -> None: ...
+
+class CancelRestoreResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class RestoreCursorRequest(_message.Message):
+    __slots__ = ("topic", "shard_id", "passed_on", "snapshot")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    PASSED_ON_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    shard_id: int
+    passed_on: bool
+    snapshot: bytes
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., snapshot: _Optional[bytes] = ...) -> None: ...
+
+class RestoreCursorResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class EraseTopicRequest(_message.Message):
     __slots__ = ("topic", "dry_run")

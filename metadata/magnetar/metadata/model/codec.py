@@ -42,6 +42,7 @@ from magnetar.metadata.model.records import (
     Drained,
     Exchange,
     Exclusivity,
+    FormerShard,
     Fragment,
     GeoPolicy,
     GeoSubscription,
@@ -594,6 +595,12 @@ def encode_topic(record: TopicRecord) -> bytes:
         replication_factor=record.replication_factor,
         has_pulsar_keys=record.has_pulsar_keys,
         restoring=record.restoring,
+        restored_from=record.restored_from,
+        hidden_from_patterns=record.hidden_from_patterns,
+        former_shards=[
+            pb.FormerShard(former_id=one.former_id, end_offset=one.end_offset, shard_id=one.shard_id, shift=one.shift)
+            for one in record.former_shards
+        ],
         lost_tails=[
             pb.LostTail(shard_id=one.shard_id, epoch=one.epoch, offset=one.offset, leader_epoch=one.leader_epoch)
             for one in record.lost_tails
@@ -628,6 +635,11 @@ def decode_topic(data: bytes) -> TopicRecord:
         replication_factor=message.replication_factor,
         has_pulsar_keys=message.has_pulsar_keys,
         restoring=message.restoring,
+        restored_from=tuple(message.restored_from),
+        hidden_from_patterns=message.hidden_from_patterns,
+        former_shards=tuple(
+            FormerShard(one.former_id, one.end_offset, one.shard_id, one.shift) for one in message.former_shards
+        ),
         lost_tails=tuple(LostTail(one.shard_id, one.epoch, one.offset, one.leader_epoch) for one in message.lost_tails),
         exclusivity=Exclusivity(message.exclusive_epoch, message.exclusive),
         geo=_link_from_message(message.link) if message.HasField("link") else NEVER_LINKED,

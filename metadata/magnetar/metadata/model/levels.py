@@ -160,6 +160,9 @@ REPLICATION_FACTORS = "replication-factors"
 KAFKA_ACLS = "kafka-acls"
 """Kafka's ACLs are stored as they were given, including those for groups and transactional ids."""
 
+RESTORED_TOPICS = "restored-topics"
+"""The record of a restored topic names its sources and their shards, and can hide the topic from patterns."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -208,6 +211,7 @@ FEATURE_LEVELS = {
     PULSAR_EXTRAS: 10,
     REPLICATION_FACTORS: 11,
     KAFKA_ACLS: 11,
+    RESTORED_TOPICS: 11,
 }
 """The minimum feature level of each feature."""
 

@@ -727,6 +727,16 @@ class LostTail:
 
 
 @dataclass(frozen=True, slots=True)
+class FormerShard:
+    """A restore has copied the messages of `former_id` below `end_offset` to a shard, adding `shift` to the offsets."""
+
+    former_id: int
+    end_offset: int
+    shard_id: int
+    shift: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class TopicRecord:
     """The record of a topic.
 
@@ -747,6 +757,9 @@ class TopicRecord:
         is_partitioned: Whether Pulsar's clients see partitions even while the topic has only one.
         restoring: While the topic is being restored, its source: the name of the archive object that describes the
             topic, or the name of a topic and a time.
+        restored_from: The topics from which this one was restored, directly or not. An erasure of them names it.
+        hidden_from_patterns: Whether consumers find the topic only by its name.
+        former_shards: In a restored schedule, the shards whose message ids still cancel its messages.
     """
 
     topic: str
@@ -771,6 +784,9 @@ class TopicRecord:
     used_by_pulsar: bool = False
     is_partitioned: bool = False
     has_pulsar_keys: bool = False
+    restored_from: tuple[str, ...] = ()
+    hidden_from_patterns: bool = False
+    former_shards: tuple[FormerShard, ...] = ()
     replication_factor: int = 0
 
     @property
