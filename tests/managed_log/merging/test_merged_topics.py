@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -89,6 +90,18 @@ async def test_nothing_is_merged_without_the_setting_or_the_level_or_with_tierin
     await cluster.rounds()
     assert not log.merger.is_busy
     assert (len(await cluster.segments()), log.merger.look_again_us()) == (6, groups.NEVER_US)
+
+
+async def test_a_copy_that_ends_early_does_not_replace_its_segments(cluster, monkeypatch):
+    async def without_entries(merger, *arguments):
+        await copy(merger, *(replace(one, last_entry=-1) if hasattr(one, "fragments") else one for one in arguments))
+
+    await cluster.write_hours(range(8))
+    before, copy = await contents(cluster), Merger._copy_segment
+    monkeypatch.setattr(Merger, "_copy_segment", without_entries)
+    log = await cluster.to_present()
+    await eventually(lambda: log.merger._failures or log.record.compaction.merges)
+    assert (log.record.compaction.merges, await contents(cluster)) == (0, before)
 
 
 async def test_an_idle_shard_is_opened_only_for_a_merge(cluster):
