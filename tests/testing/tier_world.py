@@ -16,8 +16,9 @@ from magnetar.client import EARLIEST, LATEST, Client, Message
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.tier_access import TierSettings
 from magnetar.runtime.clock import wall_clock_us
-from magnetar.tier.store import MemoryStore, ObjectInfo
+from magnetar.tier.store import ObjectInfo
 from testing.broker_world import PATIENCE_S, TOPIC, Cluster, eventually
+from testing.memory_objects import MemoryStore
 
 DAY_US = 86_400_000_000
 URL = "file:///archive"

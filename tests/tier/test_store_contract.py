@@ -13,8 +13,9 @@ import pytest
 
 from magnetar.runtime.bounded import bounded_map
 from magnetar.tier.location import InvalidLocation, open_store
-from magnetar.tier.store import BrowsableStore, MemoryStore, ObjectMissing, StoreUnavailable
+from magnetar.tier.store import BrowsableStore, ObjectMissing, StoreUnavailable
 from magnetar.v1.tier_pb2 import TierLocation
+from testing.memory_objects import MemoryStore
 from testing.minio_server import SECRET, Minio
 from testing.minio_server import minio as minio
 

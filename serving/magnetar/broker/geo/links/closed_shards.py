@@ -77,11 +77,6 @@ class ClosedShards:
     def has_work(self) -> bool:
         return bool(self._to_check or self._unlisted())
 
-    def idle_status(self, shard_id: int) -> LinkStatus | None:
-        """Returns the status of a shard that this broker has closed as idle, or None for any other shard."""
-        idle = self._idle.get(shard_id)
-        return idle.status if idle is not None and self._is_idle_here(shard_id) else None
-
     def waiting(self) -> Iterator[tuple[str, LinkStatus]]:
         """Yields the topic and status of each idle shard that has unsent messages."""
         for shard_id, idle in self._idle.items():
