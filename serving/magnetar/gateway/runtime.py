@@ -18,6 +18,7 @@ from magnetar.gateway.http.app import HttpApp
 from magnetar.gateway.settings import Addresses, Settings, StartError
 from magnetar.rpc.address import PORT_MAX, bracketed
 from magnetar.rpc.http_listener import HttpLimits, HttpListener
+from magnetar.rpc.listening import listening_socket
 
 BACKLOG = 1024
 SHORT_CONNECTIONS_MAX = 1000
@@ -60,9 +61,8 @@ async def serving(settings: Settings) -> AsyncIterator[Addresses]:
 
 
 def _listen(host: str, port: int, *, or_any_port: bool = False) -> socket.socket:
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        return socket.create_server((host.strip("[]"), port), family=family, backlog=BACKLOG)
+        return listening_socket(host, port, BACKLOG)
     except OSError as error:
         if or_any_port:
             return _listen(host, 0)
