@@ -31,7 +31,7 @@ from magnetar.client._admin.overview import (
 )
 from magnetar.client._admin.peek import MessageState, PeekedMessage, peeked_messages, state_code
 from magnetar.client._admin.policies import PolicyCalls, PolicyDescription, PolicyValues
-from magnetar.client._admin.ports import PortCheck, port_check, try_client_ports
+from magnetar.client._admin.ports import PortCheck, port_check, try_client_ports, try_relays
 from magnetar.client._admin.rebalance import Rebalance
 from magnetar.client._admin.redrive import RedriveClient, Redriving
 from magnetar.client._admin.results import (
@@ -963,7 +963,8 @@ class Cluster(PolicyCalls):
         """Makes every broker connect to all other servers, and connects to the brokers' ports for clients."""
         response = await self._ask("CheckPorts", admin_pb2.CheckPortsRequest(), admin_pb2.CheckPortsResponse)
         own = await try_client_ports(response.client_ports, self._brokers().tls)
-        return port_check([*response.attempts, *own], dict(response.silent_brokers))
+        relayed = await try_relays(own, self._brokers())
+        return port_check([*response.attempts, *own], dict(response.silent_brokers), relayed)
 
     async def repair(
         self,

@@ -32,7 +32,8 @@ from magnetar.client._transport.contexts import SERVER_VARIABLE, ClientContext, 
 from magnetar.client._transport.credentials import TokenLike, credentials
 from magnetar.client._transport.lookup import Layouts
 from magnetar.client._transport.reconnect import LinkContext
-from magnetar.client._transport.rpc import BrokerRpc, GrpcRpc
+from magnetar.client._transport.routed_rpc import RoutedRpc
+from magnetar.client._transport.rpc import BrokerRpc
 from magnetar.client.consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 from magnetar.client.message import Message
@@ -64,7 +65,7 @@ class Client(OnlyAsync):
     entered. In any other loop, or in a forked process, its methods raise ClientClosed.
     """
 
-    def __init__(self, servers: str, *, timeout: float, rpc: Callable[[], BrokerRpc] = GrpcRpc) -> None:
+    def __init__(self, servers: str, *, timeout: float, rpc: Callable[[], BrokerRpc] = RoutedRpc) -> None:
         self._timeout_s = checked_timeout(timeout)
         self._servers = parse_servers(servers)
         self._rpc = rpc
@@ -653,7 +654,7 @@ def connect(
     own = credentials(tls, ca, token, certificate, found)
     if servers == FROM_ENVIRONMENT:
         servers = found.server or DEFAULT_SERVER
-    return Client(servers, timeout=timeout, rpc=lambda: GrpcRpc(own))
+    return Client(servers, timeout=timeout, rpc=lambda: RoutedRpc(own))
 
 
 def parse_servers(servers: str) -> tuple[str, ...]:

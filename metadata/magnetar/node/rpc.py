@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import grpc
@@ -261,6 +262,8 @@ class ServerStream(Context):
         self.peer = caller.peer
         self.needs: tuple[Rule, Resource | None] = Rule.ANYONE, None
         self.on_permissions_changed: Callable[[], None] | None = None
+        self.relay_to = ""
+        """The address of the server that handles the call, unless this server does."""
         self.awaits_hello = False
         """Whether the next request is a hello frame, which has a deadline."""
         self._task = asyncio.current_task()
@@ -374,10 +377,26 @@ This is either `serve` or a simulated network, which uses only the first two arg
 class Targets(Protocol):
     """Handles the calls that name the server for which they are meant."""
 
+    @property
+    def relay(self) -> Relaying: ...
+
     def identity(self, port: PortKind) -> common_pb2.BrokerIdentity: ...
 
-    def check(self, target: common_pb2.CallTarget) -> None:
-        """Raises RpcError(WRONG_SERVER) if the call is meant for another server."""
+    def check(self, target: common_pb2.CallTarget) -> str:
+        """Returns the address to which the call asks to be relayed, or "" if the call is meant for this server.
+
+        Raises RpcError(WRONG_SERVER) if neither applies.
+        """
+
+
+class Relaying(Protocol):
+    """Passes the calls of authorized callers on to `ServerStream.relay_to`. Each method raises RpcError."""
+
+    def admit(self, method: str, stream: ServerStream) -> None: ...
+
+    async def call(self, method: str, request: bytes, stream: ServerStream) -> bytes: ...
+
+    async def stream(self, method: str, stream: ServerStream) -> None: ...
 
 
 def generic_handler(
@@ -425,11 +444,18 @@ class Entrance:
         if self.targets is None or (target := target_of(context.invocation_metadata())) is None:
             return await self._authorized(context)
         # The target comes first. Another cluster would reject the token, and a client does not retry that error.
-        self.targets.check(target)
+        relay_to = self.targets.check(target)
         stream = await self._authorized(context)
         if self.rule is not Rule.ANYONE or stream.allows(Rule.DESCRIBE, Resource()):
             context.set_trailing_metadata(identity_metadata(self.targets.identity(self.port)))
+        if relay_to:
+            stream.relay_to = relay_to
+            self.targets.relay.admit(self._path, stream)
         return stream
+
+    @property
+    def _path(self) -> str:
+        return f"/{self.method.containing_service.full_name}/{self.method.name}"
 
     async def _authorized(self, context: GrpcContext) -> ServerStream:
         caller = Caller(ANONYMOUS, context.peer(), self.port, self.method.name)
@@ -445,8 +471,16 @@ class Entrance:
             stream.check(*stream.needs)
         return stream
 
+    async def respond(self, stream: ServerStream, handler: UnaryHandler) -> bytes:
+        """Runs the handler of a unary call. Raises RpcError."""
+        if stream.relay_to and self.targets is not None:
+            return await self.targets.relay.call(self._path, await self.only_request(stream), stream)
+        return await handler(await self.only_request(stream), stream)
+
     async def handle(self, stream: ServerStream, handler: StreamHandler) -> None:
         """Runs the handler of a stream. Raises RpcError if the server ends the stream."""
+        if stream.relay_to and self.targets is not None:
+            handler = partial(self.targets.relay.stream, self._path)
         stream.awaits_hello = "hello" in self.method.input_type.fields_by_name
         if self.authorizer is None:
             await handler(stream)
@@ -518,8 +552,7 @@ async def _identified(caller: Caller, authorizer: Authorizer, context: GrpcConte
 
 def _unary(entrance: Entrance, handler: UnaryHandler) -> Callable[[Any, GrpcContext], Awaitable[bytes]]:
     async def run_handler(context: GrpcContext) -> bytes:
-        stream = await entrance.enter(context)
-        return await handler(await entrance.only_request(stream), stream)
+        return await entrance.respond(await entrance.enter(context), handler)
 
     # gRPC keeps an aborted call, this stack frame and the error in a reference cycle until the cycle collector runs.
     # Keep the request and the stack frames that parsed it out of that cycle, so that their memory is freed immediately.

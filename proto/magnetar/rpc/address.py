@@ -6,7 +6,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import re
-from ipaddress import AddressValueError, IPv6Address
+from ipaddress import AddressValueError, IPv6Address, ip_address
 
 PORT_MAX = 65_535
 BROKER_PORT = 7650
@@ -32,6 +32,15 @@ def split_address(text: str, *, port_min: int = 0, usual_port: int = BROKER_PORT
 def bracketed(host: str) -> str:
     """Returns a host in the form that precedes a port, with brackets around an IPv6 address."""
     return f"[{host}]" if ":" in host and not host.startswith("[") else host
+
+
+def is_loopback_address(address: str) -> bool:
+    """Returns whether host:port means a different server on every machine."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def _corrected(text: str, usual_port: int) -> str:

@@ -32,6 +32,16 @@ OWNER_METHODS = frozenset(
 )
 """The methods of clients that only the owner of a shard can serve."""
 
+PROBE_METHOD = "/grpc.health.v1.Health/Check"
+"""Shows whether a broker can be reached. Brokers of all versions respond to an empty request."""
+
+RELAYED_METHODS = OWNER_METHODS | {
+    PROBE_METHOD,
+    "/magnetar.v1.BrokerService/Resolve",
+    "/magnetar.v1.BrokerService/FollowLayouts",
+}
+"""The methods that a broker relays. Clients use the last two to get one particular broker's view of the owners."""
+
 
 def target_metadata(target: CallTarget) -> CallMetadata:
     return ((TARGET_KEY, target.SerializeToString()),)

@@ -249,7 +249,7 @@ class Broker:
         self.metrics = BrokerMetrics(registry)
         self.budget = ByteBudget(settings.pending_bytes)
         self.view = ClusterView(store, keyspace)
-        self.ports = Listeners(settings, self.view, serve, encrypted)
+        self.ports = Listeners(settings, self.view, serve, encrypted, self.metrics.relay)
         self.peers = peers or Peers(self.ports.links.connect, self.ports.links.route, self.ports.targets.peer)
         self.tasks = Supervisor(log, rng.random, is_operational, self.metrics.tasks.count_failure)
         self._owners = ShardOwners(self, ClusterRecords(store, keyspace), bookies, now_us, rng)

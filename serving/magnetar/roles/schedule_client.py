@@ -26,7 +26,6 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.shielding import shield
 from magnetar.shard.scheduling.scheduler import ScheduledMessage
 from magnetar.shard.scheduling.scheduler_task import PublisherReplaced
-from magnetar.v1.common_pb2 import CallTarget
 
 TIMEOUT_S = 10.0
 CLOSE_S = 1.0
@@ -151,9 +150,7 @@ class OwnBrokerRpc(GrpcRpc):
         super().__init__()
         self._links = links
 
-    async def call(
-        self, address: str, method: str, request: bytes, timeout_s: float, target: CallTarget | None = None
-    ) -> bytes:
+    async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
         """Makes a call, treating "no broker at this address" as a retryable error.
 
         The addresses belong to registered brokers, so if nothing responds at an address, its broker is restarting,
@@ -161,7 +158,7 @@ class OwnBrokerRpc(GrpcRpc):
         after an hour.
         """
         try:
-            return await super().call(address, method, request, timeout_s, target)
+            return await super().call(address, method, request, timeout_s)
         except BrokerError as refused:
             if refused.no_broker:
                 raise unavailable(refused.message) from None

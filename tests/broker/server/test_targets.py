@@ -48,7 +48,7 @@ async def owner_behind(cluster, name):
     owner = await cluster.start_broker(advertised_address=advertised.address)
     advertised.target_port = owner.port
     await publish(owner.address)
-    second = await cluster.start_broker("second")
+    second = await cluster.start_broker("second", relay=False)
     await eventually(lambda: len(second.view.brokers()) == 2)
     return owner, advertised, second
 
@@ -77,7 +77,9 @@ async def test_a_redirect_is_not_followed_into_a_cluster_with_the_same_names(clu
     twin = await other_cluster.start_broker(advertised_address=owner.address)
     advertised.target_port = twin.port
     assert await publish(twin.address) == 0
-    with pytest.raises(ClusterUnavailable, match=owner.address):
+    with pytest.raises(
+        ClusterUnavailable, match=f"sent this client to {owner.address}, but a broker of another cluster"
+    ):
         await publish(second.address, timeout=2)
     assert await publish(twin.address) == 1
 

@@ -30,7 +30,7 @@ def sent(monkeypatch):
 
         return begin
 
-    for kind in ("_send", "stream", "responses"):
+    for kind in ("_send", "_stream", "responses"):
         monkeypatch.setattr(GrpcRpc, kind, counted(getattr(GrpcRpc, kind)))
     monkeypatch.setattr(layout_feed, "SPARE_S", 0.01)
     monkeypatch.setattr(lookup, "LOOKUPS_S", PATIENCE_S)  # After this time, the lookups of a call are repeated alone.

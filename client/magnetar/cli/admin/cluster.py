@@ -138,6 +138,8 @@ def check(
             [(one.server, one.address, ", ".join(one.reached_from)) for one in ports.ports],
         )
         print()
+        for broker, entry in ports.relayed.items():
+            emit_facts([("relayed", f"this client cannot connect to {broker}, and reaches it through {entry}")])
         if found is None:
             emit_facts(("problem", problem) for problem in ports.problems)
         else:

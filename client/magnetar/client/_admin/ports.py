@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from ipaddress import ip_address
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 
-from magnetar.client._compat import keep_compatible
-from magnetar.rpc.address import split_address
+from magnetar.client._transport.bootstrap import Brokers
+from magnetar.rpc.address import is_loopback_address, split_address
 from magnetar.rpc.channel import ChannelTls
 from magnetar.rpc.ports import why_unreachable
 from magnetar.v1 import admin_pb2
@@ -40,10 +39,16 @@ class CheckedPort:
 
 @dataclass(frozen=True, slots=True)
 class PortCheck:
-    """The ports of all running servers, and each problem with its remedy."""
+    """The ports of all running servers, and each problem with its remedy.
+
+    Attributes:
+        relayed: The brokers that this client reaches only through one of its configured addresses, each with that
+            address. It is no problem that this client cannot connect to their ports.
+    """
 
     ports: tuple[CheckedPort, ...]
     problems: tuple[str, ...]
+    relayed: dict[str, str] = field(default_factory=dict)
 
 
 async def try_client_ports(
@@ -60,7 +65,16 @@ async def try_client_ports(
     ]
 
 
-def port_check(attempts: Iterable[admin_pb2.PortAttempt], silent_brokers: dict[str, str]) -> PortCheck:
+async def try_relays(attempts: Iterable[admin_pb2.PortAttempt], brokers: Brokers) -> dict[str, str]:
+    """Returns `PortCheck.relayed`, given this client's attempts to connect directly."""
+    ports = [one.port for one in attempts if one.failure and one.port.is_tls == (brokers.tls is not None)]
+    entries = await asyncio.gather(*(brokers.entry_for(port.address) for port in ports))
+    return {f"broker {port.id}": entry for port, entry in zip(ports, entries, strict=True) if entry}
+
+
+def port_check(
+    attempts: Iterable[admin_pb2.PortAttempt], silent_brokers: dict[str, str], relayed: Mapping[str, str] = {}
+) -> PortCheck:
     """Sums up the attempts. `silent_brokers` did not report theirs, each for the given reason."""
     outcomes: dict[tuple[str, str], dict[str, str]] = {}
     for attempt in attempts:
@@ -75,19 +89,20 @@ def port_check(attempts: Iterable[admin_pb2.PortAttempt], silent_brokers: dict[s
         )
         for (server, address), tried in sorted(outcomes.items())
     )
-    problems = [problem for port in ports for problem in _problems(port, ports)]
+    needed = [port for port in ports if port.server not in relayed or port.failures.keys() != {CLIENT}]
+    problems = [problem for port in needed for problem in _problems(port, ports)]
     explained = {port.server for port in ports if port.failures.keys() - {CLIENT}}
     problems += [
         f"broker {broker} did not check its connections: upgrade it if it is older, or read its log (cause=`{why}`)"
         for broker, why in sorted(silent_brokers.items())
         if f"broker {broker}" not in explained
     ]
-    return PortCheck(ports, tuple(problems))
+    return PortCheck(ports, tuple(problems), dict(relayed))
 
 
 def _problems(port: CheckedPort, ports: Sequence[CheckedPort]) -> Iterator[str]:
     where = f"{port.server} at {port.address}"
-    is_loopback = port.server != "metadata" and _is_loopback(port.address)
+    is_loopback = port.server != "metadata" and is_loopback_address(port.address)
     if is_loopback and (port.failures or any(_shares_port(port, other) for other in ports)):
         yield f"{where} is unreachable: {_LOOPBACK}"
         return
@@ -101,15 +116,4 @@ def _shares_port(port: CheckedPort, other: CheckedPort) -> bool:
     """Returns whether a connection to the loopback address of `port` ends at another server, on that server's host."""
     if other.server == port.server or split_address(other.address)[1] != split_address(port.address)[1]:
         return False
-    return other.address == port.address or not _is_loopback(other.address)
-
-
-def _is_loopback(address: str) -> bool:
-    host = split_address(address)[0].strip("[]")
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
-
-
-keep_compatible(__name__)
+    return other.address == port.address or not is_loopback_address(other.address)

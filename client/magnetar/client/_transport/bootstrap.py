@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from magnetar.client._transport.broker_error import BrokerError, unavailable
 from magnetar.client._transport.identities import Identities
+from magnetar.client._transport.routed_rpc import RoutedRpc
 from magnetar.client._transport.rpc import BrokerRpc, GrpcRpc, RpcStream
 from magnetar.client.errors import InvalidArgument
 from magnetar.rpc.channel import ChannelTls
@@ -76,6 +77,10 @@ class Brokers:
         if isinstance(self._rpc, GrpcRpc):
             for address in addresses:
                 self._rpc.end_backoff(address)
+
+    async def entry_for(self, address: str) -> str:
+        """Returns a configured address through which this broker answers now, or "" if there is none."""
+        return await self._rpc.entry_for(address) if isinstance(self._rpc, RoutedRpc) else ""
 
     def known(self) -> list[str]:
         """Returns the broker that responded last, then the configured brokers, then the learned brokers."""

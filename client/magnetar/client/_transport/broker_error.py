@@ -87,6 +87,8 @@ class BrokerError(Exception):
         hung_up: Whether the server closed the connection before responding, or could not prove its identity.
         is_response: Whether the broker for which the request was meant has sent this error.
         wrong_server: Whether another broker than the intended one has rejected the request.
+        is_rerouted: Whether the client now has another path to the broker, so that it can retry at once.
+        by_proxy: Whether a proxy has ended the call, presumably because of its size.
         identity: The broker that received the request, if it has named itself.
         one_batch: Whether the error rejects only one identified batch.
         primary: The addresses of the primary cluster, if the broker belongs to a standby.
@@ -112,7 +114,7 @@ class BrokerError(Exception):
         self.silence = silence
         self.no_broker = no_broker
         self.hung_up = hung_up
-        self.is_response = self.wrong_server = False
+        self.is_response = self.wrong_server = self.is_rerouted = self.by_proxy = False
         self.identity: common_pb2.BrokerIdentity | None = None
         self.one_batch = False
         self.primary = ""

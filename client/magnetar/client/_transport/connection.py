@@ -35,6 +35,7 @@ from magnetar.client._transport.broker_error import (
     ClientEnded,
     unavailable,
 )
+from magnetar.client._transport.routed_rpc import RoutedStream
 from magnetar.client._transport.rpc import BROKER_SERVICE, BrokerRpc, RpcStream
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.runtime.timeouts import stepped_timeout
@@ -143,6 +144,8 @@ class BrokerStream(ABC, Generic[HandleT]):
         """The features that the cluster's feature level allows. Set by the handshake."""
         self.received_at = -math.inf
         """When the last frame after the handshake arrived."""
+        self.frame_bytes_max = 0
+        """The size of the largest frame of batches since all producers last had their responses."""
         self._rpc = rpc
         self._ended = ended
         self._handles: dict[int, HandleT] = {}
@@ -252,6 +255,8 @@ class BrokerStream(ABC, Generic[HandleT]):
         if error is not None:
             raise BrokerError.of(error)
         self.registered = hello.address or self.address
+        if isinstance(stream, RoutedStream):
+            stream.check_broker(self.registered)
         self.features = frozenset(hello.features)
         self.cluster = hello.cluster
 
@@ -427,6 +432,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         if len(batches) < BATCHES_PER_FRAME_MAX and size < SMALL_FRAME_BYTES:
             self._awaited = handles[-1]
             self._answered.clear()
+        self.frame_bytes_max = max(size, self.frame_bytes_max) if self._unanswered else size
         now = self._loop.time()
         for number in handles:
             self._unanswered.setdefault(number, now)
@@ -610,6 +616,6 @@ class Streams(Generic[StreamT]):
 
     def _forget(self, address: str) -> None:
         failure = self._streams.pop(address).failure
-        if failure is not None and failure.reason == UNAVAILABLE and not self._stopped:
+        if failure is not None and failure.reason == UNAVAILABLE and not (failure.is_rerouted or self._stopped):
             self._unreachable[address] = failure
             asyncio.get_running_loop().call_later(UNREACHABLE_S, self._unreachable.pop, address, None)

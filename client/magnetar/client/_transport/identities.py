@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from magnetar.rpc.addressing import OWNER_METHODS
+from magnetar.rpc.addressing import OWNER_METHODS, PROBE_METHOD
 from magnetar.v1.common_pb2 import BrokerIdentity, CallTarget
 
 _GEO_SERVICE = "/magnetar.v1.GeoService/"
@@ -28,10 +28,22 @@ class Identities:
         if address in self.configured:
             self.configured[address] = identity
 
+    def names_itself(self, address: str) -> bool:
+        return self.configured[address] not in (None, BrokerIdentity())
+
+    def entries(self) -> list[str]:
+        """Returns the configured addresses, beginning with those at which a broker has named itself."""
+        return sorted(self.configured, key=lambda address: not self.names_itself(address))
+
+    def entry_of(self, learned: str) -> str:
+        """Returns the configured address at which the broker with this learned address has answered, or ""."""
+        found = (entry for entry, one in self.configured.items() if one is not None and one.address == learned)
+        return "" if learned in self.configured else next(found, "")
+
     def target(self, address: str, method: str) -> CallTarget:
         """Returns who must answer a call of this method at this address."""
         if self.configured and address not in self.configured:
             clusters = {identity.cluster_id for identity in self.configured.values() if identity is not None}
             return CallTarget(address=address, cluster_ids=() if "" in clusters else sorted(clusters))
-        needs_owner = method in OWNER_METHODS or method.startswith(_GEO_SERVICE)
+        needs_owner = method in OWNER_METHODS or method == PROBE_METHOD or method.startswith(_GEO_SERVICE)
         return CallTarget(address=address if needs_owner else "", is_configured=True)

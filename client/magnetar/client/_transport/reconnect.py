@@ -98,6 +98,9 @@ BLOCKED_S = 1.0
 The timeout then restarts.
 """
 
+NARROW_BYTES_PER_S = 30_000
+"""If a link of this rate could not carry a frame within the timeout, the error names the link as a possible cause."""
+
 log = logging.getLogger("magnetar.client")
 
 
@@ -274,6 +277,9 @@ class ShardLink(ABC, Generic[StreamT]):
             stream = self._cluster.streams.ready_at(address) or await self._connect(address)
             self._number = self._open(stream)
         except BrokerError as error:
+            if error.is_rerouted:
+                self._owner = self._connecting_to
+                return error
             if error.reason == UNAVAILABLE:
                 self._unreached_at = self._loop.time()
             if self._connecting_to and error.reason == UNAVAILABLE and self._cluster.layouts.pushed(self.topic):
@@ -455,12 +461,20 @@ class ShardLink(ABC, Generic[StreamT]):
 
     def _cause(self) -> BrokerError:
         """Why there is no progress, as far as the client knows."""
+        if self._last_error.by_proxy and self._attempts:
+            return self._last_error
+        if self._stream is not None and self._stream.frame_bytes_max > NARROW_BYTES_PER_S * self._cluster.timeout_s:
+            return unavailable(
+                f"{self._stream.frame_bytes_max:,} bytes sent at once were not confirmed in time, and may still be on "
+                "their way: raise the timeout if the link is slow, and otherwise see `magnetar cluster health` "
+                f"(broker=`{self._stream.address}`)"
+            )
         if self._stream is not None:
             return unavailable(
                 "the shard's broker is connected but does not confirm requests: `magnetar cluster health` shows "
                 f"whether bookies are missing (broker=`{self._stream.address}`)"
             )
-        if self._connecting_to:
+        if self._connecting_to and not (self._last_error.reason == UNAVAILABLE and self._attempts > 1):
             return unavailable(f"the shard's broker cannot be reached (broker=`{self._connecting_to}`)")
         return self._last_error
 

@@ -54,11 +54,15 @@ REPLACED_CHANNELS_MAX = 256
 DISCONNECT_S = 1.0
 """How long the calls on a channel to the wrong server may continue. An address gets one new channel in this time."""
 
+PROXY_LIMIT_BYTES_MIN = 1_000_000
+"""A stream that is reset before it has sent this much has hardly met a size limit. The default of nginx is 1 MiB."""
+
 HUNG_UP = ("socket closed", "handshake failed", "reset by peer", "verification check failed")
 """Phrases in gRPC errors for a connection that closed before use, which happens if only one side uses TLS."""
 
 NO_ANSWER = "no broker answers"
 """The beginning of the error for an address to which no connection can be made."""
+START_ONE = "start one, or connect to another one"
 
 BROKER_SERVICE = "/magnetar.v1.BrokerService/"
 ADMIN_SERVICE = "/magnetar.v1.AdminService/"
@@ -107,7 +111,7 @@ class GrpcRpc:
         self._credentials = credentials
         self._channels: dict[str, Channel] = {}
         self._replaced: deque[Channel] = deque(maxlen=REPLACED_CHANNELS_MAX)
-        self._is_closed = False
+        self.is_closed = False
         self._disconnecting: set[str] = set()
         self._tasks = TaskSet()
         self.identities = Identities()
@@ -116,8 +120,11 @@ class GrpcRpc:
     def tls(self) -> ChannelTls | None:
         return self._credentials.tls
 
-    async def call(
-        self, address: str, method: str, request: bytes, timeout_s: float, target: CallTarget | None = None
+    async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
+        return await self._call(address, method, request, timeout_s, None)
+
+    async def _call(
+        self, address: str, method: str, request: bytes, timeout_s: float, target: CallTarget | None
     ) -> bytes:
         time = asyncio.get_running_loop().time
         deadline = time() + timeout_s
@@ -195,7 +202,10 @@ class GrpcRpc:
         finally:
             del call
 
-    def stream(self, address: str, method: str, target: CallTarget | None = None) -> GrpcStream:
+    def stream(self, address: str, method: str) -> RpcStream:
+        return self._stream(address, method, None)
+
+    def _stream(self, address: str, method: str, target: CallTarget | None) -> GrpcStream:
         self._channel(address)
         named = self._naming(address, method, target)
         return GrpcStream(
@@ -205,14 +215,14 @@ class GrpcRpc:
             partial(self._failed, address, target),
         )
 
-    def responses(self, address: str, method: str, request: bytes, target: CallTarget | None = None) -> GrpcStream:
+    def responses(self, address: str, method: str, request: bytes) -> RpcStream:
         self._channel(address)
-        named = self._naming(address, method, target)
+        named = self._naming(address, method, None)
         return GrpcStream(
             address,
             lambda token: self._channel(address).unary_stream(method)(request, metadata=named + token),
             self._credentials.token,
-            partial(self._failed, address, target),
+            partial(self._failed, address, None),
         )
 
     def _naming(self, address: str, method: str, target: CallTarget | None) -> CallMetadata:
@@ -226,23 +236,30 @@ class GrpcRpc:
         """Makes the next call resolve the address and connect again, which gRPC does not while a connection works."""
         if address in self._channels and address not in self._disconnecting:
             self._disconnecting.add(address)
-            self._replaced.append(self._channels.pop(address))
-            self._tasks.spawn(self._close_later(address, self._replaced[-1]), f"disconnect {address}")
+            self._retire(address)
+
+    def _retire(self, address: str) -> None:
+        self._replaced.append(self._channels.pop(address))
+        self._tasks.spawn(self._close_later(address, self._replaced[-1]), f"disconnect {address}")
 
     async def _close_later(self, address: str, channel: Channel) -> None:
         with suppress(asyncio.CancelledError):  # The traceback would keep the channel alive.
             await asyncio.sleep(DISCONNECT_S)
-            self._disconnecting.remove(address)
+            self._disconnecting.discard(address)
             await channel.close()
+
+    def is_connected(self, address: str) -> bool:
+        channel = self._channels.get(address)
+        return isinstance(channel, grpc.aio.Channel) and channel.get_state() is grpc.ChannelConnectivity.READY
 
     def end_backoff(self, address: str) -> None:
         """Makes the next call connect at once. gRPC would fail calls until its own next attempt to reconnect."""
         channel = self._channels.get(address)
         if isinstance(channel, grpc.aio.Channel) and channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-            self._replaced.append(self._channels.pop(address))
+            self._retire(address)
 
     async def close(self) -> None:
-        self._is_closed = True
+        self.is_closed = True
         channels, self._channels = [*self._channels.values(), *self._replaced], {}
         self._replaced.clear()
         async with AsyncExitStack() as closing:
@@ -254,7 +271,7 @@ class GrpcRpc:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _channel(self, address: str) -> Channel:
-        if self._is_closed:
+        if self.is_closed:
             raise ClientEnded
         own = self._credentials
         if own.files is not None and (tls := own.files.current()) != own.tls:
@@ -309,7 +326,7 @@ class GrpcStream:
         failed: Callable[[BrokerError], None],
     ) -> None:
         self._address = address
-        self._failed = failed
+        self.failed = failed
         self._begin: Callable[[CallMetadata], Any] | None = begin
         """Starts the call. None once the call has started or the stream is closed."""
         self._source = source
@@ -317,17 +334,21 @@ class GrpcStream:
         self._call: Any = None
         """The gRPC call. None before it starts and after it is closed."""
         self._has_responded = False
+        self._written_bytes = 0
+        self._proxy = ""
+        """The product that a proxy has named in the response's headers. Brokers name none."""
 
     async def write(self, frame: bytes) -> None:
         if self._call is None:
             await self._start()
+        self._written_bytes += len(frame)
         try:
             if self._call.done():  # A write would not report the status with which the server has ended the call.
                 await self.read()
             await _outcome(self._call.write(frame), self._address)
         except BrokerError as refused:
-            self._failed(refused)
-            raise
+            self.failed(refused)
+            raise self._or_size_limit(refused) from None
 
     async def read(self) -> bytes | None:
         if self._call is None:
@@ -335,12 +356,26 @@ class GrpcStream:
         try:
             frame = await _outcome(self._call.read(), self._address)
         except BrokerError as refused:
-            self._failed(refused)
+            self.failed(refused)
             if refused.reason == UNAUTHENTICATED and await self._can_continue():
                 raise unavailable(refused.message) from None
-            raise
+            raise self._or_size_limit(refused) from None
+        if not self._has_responded and self._call is not None:
+            self._proxy = dict([*await _outcome(self._call.initial_metadata(), self._address)]).get("server", "")
         self._has_responded = True
         return None if frame is grpc.aio.EOF else bytes(frame)
+
+    def _or_size_limit(self, refused: BrokerError) -> BrokerError:
+        """A proxy that has begun its response can only reset the stream when the requests exceed its limit."""
+        is_reset = not refused.is_response and "status=`INTERNAL`" in refused.message
+        if is_reset and self._proxy and self._written_bytes >= PROXY_LIMIT_BYTES_MIN:
+            return _size_limit(f"proxy=`{self._proxy}` sent_bytes=`{self._written_bytes}` address=`{self._address}`")
+        return refused
+
+    def cancel(self) -> None:
+        """Makes the reader and the writer fail as if the connection had broken."""
+        if self._call is not None:
+            self._call.cancel()
 
     async def close(self) -> None:
         self._begin = None
@@ -395,6 +430,15 @@ def _broken(address: str) -> BrokerError:
     return unavailable(f"the connection broke (broker=`{address}`)")
 
 
+def _size_limit(detail: str) -> BrokerError:
+    refused = unavailable(
+        "a proxy has ended the call, probably at its size limit for requests: remove that limit, in nginx with "
+        f"`client_max_body_size 0` ({detail})"
+    )
+    refused.by_proxy = True
+    return refused
+
+
 def _no_response(detail: str) -> BrokerError:
     return BrokerError(
         UNAVAILABLE,
@@ -404,15 +448,24 @@ def _no_response(detail: str) -> BrokerError:
     )
 
 
+def _sent_by(address: str, sent: common_pb2.Error) -> BrokerError:
+    if sent.reason == common_pb2.ERROR_REASON_WRONG_SERVER:
+        return wrong_server(sent.message, address)
+    if sent.reason == common_pb2.ERROR_REASON_RELAY_FAILED:
+        return unavailable(f"{sent.message} (relay=`{address}`)")
+    return BrokerError.of(sent)
+
+
 def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
     """Returns the error that the broker sent or, if it sent none, an error based on the gRPC status."""
     sent = error_of(error)
     if sent is not None:
-        is_wrong = sent.reason == common_pb2.ERROR_REASON_WRONG_SERVER
-        refused = wrong_server(sent.message, address) if is_wrong else BrokerError.of(sent)
+        refused = _sent_by(address, sent)
         refused.identity = identity_of(error.trailing_metadata())
         return refused
     detail = f"{error.details() or 'no details'} (broker=`{address}` status=`{error.code().name}`)"
+    if "status: 413" in detail:
+        return _size_limit(detail)
     match error.code():
         case grpc.StatusCode.UNIMPLEMENTED:
             return BrokerError(
@@ -442,7 +495,7 @@ def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
         case grpc.StatusCode.UNAVAILABLE:
             return BrokerError(
                 UNAVAILABLE,
-                f"{NO_ANSWER}: start one, or connect to another one ({detail})",
+                f"{NO_ANSWER}: {START_ONE} ({detail})",
                 hung_up=any(words in detail.lower() for words in HUNG_UP),
             )
         case _:

@@ -16,6 +16,7 @@ from magnetar.node.settings import BrokerSettings, is_every_interface
 from magnetar.placement.broker_links import BrokerLinks
 from magnetar.placement.cluster_view import ClusterView, address_at, is_at
 from magnetar.rpc.address import split_address
+from magnetar.shard.metrics import RelayMetrics
 
 
 class Listeners:
@@ -30,7 +31,12 @@ class Listeners:
     """
 
     def __init__(
-        self, settings: BrokerSettings, view: ClusterView, serve: Serve, certificate: PortCertificate | None
+        self,
+        settings: BrokerSettings,
+        view: ClusterView,
+        serve: Serve,
+        certificate: PortCertificate | None,
+        metrics: RelayMetrics,
     ) -> None:
         self.port = self.tls_port = 0
         self.address = settings.advertised_address if settings.listen else ""
@@ -42,7 +48,7 @@ class Listeners:
         self._servers: list[Server] = []
         tls = certificate.channel_tls if certificate is not None and settings.internal_listen else None
         self.links = BrokerLinks(view, self, tls)
-        self.targets = BrokerTargets(self, view)
+        self.targets = BrokerTargets(self, view, certificate, metrics, relays=settings.relay)
 
     async def open(self, services: Sequence[Service], authorizer: Authorizer, cluster_id: str) -> None:
         """Opens the configured ports. Raises ListenError."""
@@ -94,6 +100,7 @@ class Listeners:
 
     async def close(self, grace_s: float) -> None:
         await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
+        await self.targets.relay.close()
 
     async def _listen(
         self, services: Sequence[Service], listen: str, authorizer: Authorizer, kind: PortKind, address_for: AddressFor

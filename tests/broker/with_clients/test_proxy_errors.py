@@ -1,0 +1,51 @@
+"""Errors name the cause when something between the client and the broker holds a message up."""
+
+import random
+import subprocess
+
+import pytest
+
+from magnetar.client import MagnetarError, connect
+from testing import delaying_proxy
+from testing.ports import free_port
+
+LARGE = random.Random(1).randbytes(2_000_000)
+
+
+async def failure_of_a_large_message(port):
+    async with connect(f"127.0.0.1:{port}") as client:
+        async with client.producer("t") as producer:
+            await producer.send(b"small")
+        with pytest.raises(MagnetarError) as caught:
+            async with client.producer("t", timeout=2) as producer:
+                await producer.send(LARGE)
+    return str(caught.value)
+
+
+@pytest.mark.slow
+async def test_a_timeout_on_a_narrow_link_does_not_blame_the_bookies(broker, monkeypatch):
+    monkeypatch.setattr(delaying_proxy, "CHUNK_BYTES", 1000)
+    monkeypatch.setattr(delaying_proxy, "CHUNKS_MAX", 1)
+    async with delaying_proxy.DelayingProxy(broker.port, 0.04) as link:
+        error = await failure_of_a_large_message(link.port)
+    assert "raise the timeout if the link is slow" in error
+    assert "bookies" not in error
+
+
+@pytest.fixture
+def nginx(broker, tmp_path):
+    port, folders = free_port(), ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    (tmp_path / "nginx.conf").write_text(f"""
+        daemon off; master_process off; pid nginx.pid; events {{}}
+        http {{
+            access_log off; {" ".join(f"{name}_temp_path {name};" for name in folders)}
+            server {{ listen 127.0.0.1:{port} http2; location / {{ grpc_pass {broker.address}; }} }}
+        }}""")
+    with subprocess.Popen(["/usr/sbin/nginx", "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr"]) as process:
+        yield port
+        process.kill()
+
+
+@pytest.mark.system
+async def test_the_size_limit_of_nginx_is_named(nginx):
+    assert "client_max_body_size" in await failure_of_a_large_message(nginx)
