@@ -94,6 +94,9 @@ bench-allocations: $(VENV)/.dev ## Measure the memory that the broker allocates 
 bench-peers: $(VENV)/.dev ## Run the benchmarks against NATS, Kafka and Pulsar, which are downloaded into MAGNETAR_PEERS_CACHE
 	$(BIN)/python tests/performance/peers/run.py $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
 
+bench-programs: $(VENV)/.dev ## Compare programs written as in the manual with those for Kafka's and Pulsar's clients; ONLY=readme selects programs, OPTIONS=--help lists them
+	set -f; $(BIN)/python tests/performance/peers/programs.py $(ONLY) --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
+
 bench-jobs: $(VENV)/.dev ## Compare the CPU time and latency of single jobs with NATS and Pulsar, which are downloaded; OPTIONS=--help lists the options
 	$(BIN)/python tests/performance/peers/jobs.py --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
 
