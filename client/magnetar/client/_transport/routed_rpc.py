@@ -49,6 +49,8 @@ class RoutedRpc(GrpcRpc):
 
     async def entry_for(self, address: str) -> str:
         """Returns a configured address through which this broker answers now, or "" if there is none."""
+        if self._credentials.certificate is not None and self._credentials.token is None:
+            return ""  # A response at the port for servers says nothing about the broker's port for clients.
         for entry in self.identities.entries():
             if await self.probe(address, Path(entry, may_relay=True), PROBE_S) is None:
                 return entry
