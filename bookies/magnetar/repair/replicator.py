@@ -414,7 +414,11 @@ class Replicator:
         """Returns why a broker that reaches other bookies may not reach this one, or "" if none is in doubt."""
         if self._reachability is None:
             return ""
-        if task.reason is CopyReason.REBALANCE and not self._reachability.has_brokers:
+        running = {bookie.bookie_id for bookie in self._bookies.registered()} - {task.target}
+        is_optional = task.reason is CopyReason.REBALANCE or (
+            task.reason is CopyReason.LOST and task.replica_slot in running
+        )
+        if is_optional and not self._reachability.has_brokers:
             return f"no broker is running to confirm that {self._bookie_id} is reachable: start one"
         others = [bookie for bookie in self._bookies.registered() if bookie.bookie_id != self._bookie_id]
         brokers = [name for name in self._reachability.unconfirmed() if any(name not in b.unreached_by for b in others)]
