@@ -10,13 +10,13 @@ import pytest
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from magnetar.bookie.admission import Conditions, ReadConditions
+from magnetar.bookie.admission import Conditions, Fence, ReadConditions
 from magnetar.bookie.group_commit import GROUP_BYTES_MAX, GroupCommit
 from magnetar.bookie.handlers import BookieHandlers
 from magnetar.bookie.local import LocalBookie
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.reads import Reads
-from magnetar.bookie.storage.entry_store import EntryStore, LedgerMark, encode_mark
+from magnetar.bookie.storage.entry_store import EntryStore, LedgerMark, StoreFull, encode_mark
 from magnetar.ledger.transport.bookie_rpc import AddStatus, EntryOutcome
 from testing.memory_entry_store import MemoryEntryStore
 
@@ -228,6 +228,20 @@ async def test_a_store_that_stalls_keeps_the_group_and_its_order(
     assert {response.status for response in responses} == {AddStatus.OK}
     assert node.registry.get_sample_value("magnetar_bookie_stalls_total", {"bookie": "b"}) == 3
     assert (await store.load([7]))[7].last_entry == 4
+
+
+async def test_a_group_without_space_is_rejected_and_leaves_no_trace(node, store, writer, monkeypatch):
+    async def refuse(writes):
+        raise StoreFull("the disk is full")
+
+    add = writer().add(0)
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "commit", refuse)
+        assert (await node.handlers.add(add)).status is AddStatus.READ_ONLY
+        assert (await node.commits.control(Fence(7, add.epoch, add.token))).rejection
+    await node.commits.wait_durable([7])
+    assert (node.commits.remembered(7), node.commits.held_bytes) == (None, 0)
+    assert (await node.handlers.add(add)).status is AddStatus.OK
 
 
 async def test_the_queue_is_limited_in_bytes_and_answers_busy_beyond(

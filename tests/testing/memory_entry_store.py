@@ -18,6 +18,7 @@ from magnetar.bookie.storage.entry_store import (
     LedgerMark,
     LedgerStatus,
     RewriteGoal,
+    Shortage,
     StoreFailed,
     StoreStalled,
     StoreUsage,
@@ -67,6 +68,7 @@ class MemoryEntryStore:
         is_damaged: Callable[[], bool] = lambda: False,
     ) -> None:
         self.incomplete = incomplete
+        self.shortage = Shortage()
         self.stalls = 0
         self.damaged: set[tuple[int, int]] = set()
         self._sync = sync

@@ -189,6 +189,12 @@ def admit(
     return _Admission(states, stored, conditions).admit(items)
 
 
+def reject_all(items: Sequence[Item], reason: str) -> AdmissionResult:
+    """Returns the result of a group for which the disk has no space."""
+    rejected = AddResult(AddStatus.READ_ONLY, reason)
+    return AdmissionResult([rejected if isinstance(item, Add | MalformedAdd) else Done(reason) for item in items])
+
+
 class _Ledger:
     """The working state of a ledger while a group is being checked, reflecting the items processed so far."""
 

@@ -50,12 +50,13 @@ from magnetar.bookie.storage.entry_store import (
     EntryStore,
     StoreDamaged,
     StoreFailed,
+    StoreFull,
     StoreUnopenable,
     may_be_of_the_disk,
 )
 from magnetar.bookie.storage.options import MEMTABLE_SHARE
 from magnetar.bookie.storage.rack import check_rack
-from magnetar.bookie.storage.rocksdb import RocksEntryStore
+from magnetar.bookie.storage.resuming import ResumingStore
 from magnetar.bookie.storage.upgrade import upgrade_if_allowed, upgrade_when_allowed
 from magnetar.bookie.storage.wal_directory import WalLost, WalUnusable, declare_lost
 from magnetar.bookie.storage.watermark import OldMetadata, Watermark, is_disk_behind
@@ -225,7 +226,7 @@ class Bookie:
         """
         stack = Stack()
         wal_dir = Path(settings.wal_dir) if settings.wal_dir else None
-        open_store = open_store or partial(RocksEntryStore.open, wal_dir=wal_dir, allows_downgrade=True)
+        open_store = open_store or partial(ResumingStore.open, wal_dir=wal_dir)
         try:
             store = await _open(settings, stack, open_store, lock, partial(is_declared_lost, metadata, keyspace))
             if replaces_lost:
@@ -258,6 +259,8 @@ class Bookie:
             if isinstance(error, StoreFailed):
                 die(str(error))
             await stack.close()
+            if isinstance(error, StoreFull):
+                raise BookieStartError(f"{error}: free some space (directory=`{settings.data_dir}`)") from None
             raise
         return bookie
 
@@ -619,7 +622,7 @@ class Bookie:
             end(f"the task `{name}` failed: error=`{error}`")
 
     def _conditions(self) -> Conditions:
-        # The disk may have filled up since the last measurement, and a write that runs out of space is fatal.
+        # The disk may have filled up since the last measurement, and a write that runs out of space suspends the store.
         held_bytes, now = self._commits.held_bytes, self._loop.time()
         self._unmeasured_bytes += held_bytes
         if self._unmeasured_bytes > GROUP_BYTES_MAX or now >= self._measured_at + MEASUREMENT_S:
@@ -638,7 +641,10 @@ class Bookie:
         )
 
     def _measure(self) -> None:
-        self._disk.update(self._gauge(), self._log_gauge())
+        usage, shortage = self._gauge(), self._store.shortage
+        if shortage.borrowed_bytes:
+            usage = replace(usage, free_bytes=max(0, usage.free_bytes - shortage.borrowed_bytes))
+        self._disk.update(usage, self._log_gauge(), is_suspended=shortage.is_suspended)
         self._measured_at = self._loop.time()
         self._unmeasured_bytes = 0
 

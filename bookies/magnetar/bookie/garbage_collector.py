@@ -60,7 +60,7 @@ from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.space import DISK_PRESSURE_AT
 from magnetar.bookie.storage.disk import DiskUsage
-from magnetar.bookie.storage.entry_store import EntryStore, LedgerMark, StoreDamaged, StoreStalled
+from magnetar.bookie.storage.entry_store import EntryStore, LedgerMark, StoreDamaged, StoreFull, StoreStalled
 from magnetar.bookie.unknown_ledgers import UnknownLedgers
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.instance import ForeignStore
@@ -185,7 +185,7 @@ class Collector:
             deletable = {i: revision for i, revision in unnamed if i >= keep_below and i not in self.displaced}
             if find_limits is not None:
                 self.kept.limits = await find_limits(self.kept.among(deletable))
-        except (MetadataError, StoreDamaged, DamagedRecord, UnknownKey) as reason:
+        except (MetadataError, StoreDamaged, StoreFull, DamagedRecord, UnknownKey) as reason:
             self._metrics.aborted.inc()
             log.warning(
                 "garbage collection was aborted and will run again later",

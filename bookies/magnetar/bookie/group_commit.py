@@ -33,7 +33,18 @@ from typing import Any, NoReturn
 
 import structlog
 
-from magnetar.bookie.admission import Add, Conditions, Control, Done, Item, MalformedAdd, admit, needed_lookups
+from magnetar.bookie.admission import (
+    Add,
+    AdmissionResult,
+    Conditions,
+    Control,
+    Done,
+    Item,
+    MalformedAdd,
+    admit,
+    needed_lookups,
+    reject_all,
+)
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.storage.entry_store import (
     ITEM_OVERHEAD_BYTES,
@@ -42,6 +53,7 @@ from magnetar.bookie.storage.entry_store import (
     GroupWrites,
     LedgerStatus,
     StoreFailed,
+    StoreFull,
     StoreStalled,
     may_be_of_the_disk,
 )
@@ -70,7 +82,7 @@ log = structlog.get_logger("magnetar.bookie")
 
 def die(message: str) -> NoReturn:
     """Exits the process immediately, because after a failed fsync the bookie cannot know what is on the disk."""
-    STDERR.msg(f"magnetar bookie: {message}; exiting, other bookies have the data")
+    STDERR.msg(f"magnetar bookie: {message}; exiting, check the disk before the next start")
     STDERR.flush()
     os._exit(70)
 
@@ -226,13 +238,11 @@ class GroupCommit:
 
     async def _commit_group(self, group: list[_Queued]) -> None:
         items = [item for queued in group for item in queued.items]
-        missing = self._not_remembered(items)
-        states = ChainMap(await self._store.load(missing), self._states) if missing else self._states
-        keys = needed_lookups(items, states)
-        stored: dict[tuple[int, int], bytes | Damaged | None] = await self._store.lookup(keys) if keys else {}
-        admission = admit(items, states, stored, self._conditions())
-        if admission.needs_sync:
-            await self._make_durable(admission.writes)
+        try:
+            admission = await self._admit_and_write(items)
+        except StoreFull as full:
+            admission = reject_all(items, str(full))
+            self._end_commit()
         for ledger_id, state in admission.states.items():
             self._remember(ledger_id, state)
         self.held_bytes -= sum([queued.size_bytes for queued in group])
@@ -243,6 +253,16 @@ class GroupCommit:
         for queued in group:
             queued.set_result(list(islice(verdicts, len(queued.items))))
         self._metrics.commits.count_group(admission, self.held_bytes)
+
+    async def _admit_and_write(self, items: Sequence[Item]) -> AdmissionResult:
+        missing = self._not_remembered(items)
+        states = ChainMap(await self._store.load(missing), self._states) if missing else self._states
+        keys = needed_lookups(items, states)
+        stored: dict[tuple[int, int], bytes | Damaged | None] = await self._store.lookup(keys) if keys else {}
+        admission = admit(items, states, stored, self._conditions())
+        if admission.needs_sync:
+            await self._make_durable(admission.writes)
+        return admission
 
     def _not_remembered(self, items: Sequence[Item]) -> list[int]:
         """Returns the ids of the items' ledgers whose states are not cached and must be loaded."""
@@ -269,6 +289,8 @@ class GroupCommit:
             try:
                 await self._store.commit(writes)
                 break
+            except StoreFull:
+                raise
             except StoreStalled:
                 # In the meantime, the queue fills up to its limit and then rejects adds.
                 self._metrics.stalls.inc()
@@ -276,6 +298,9 @@ class GroupCommit:
                 pause_s = min(pause_s * 2, STALL_PAUSE_MAX_S)
         self._metrics.commits.seconds.observe(time.perf_counter() - started)
         self._delays.add(self._began_s, self._loop.time())
+        self._end_commit()
+
+    def _end_commit(self) -> None:
         self._committing = None
         committed, self._committed = self._committed, None
         if committed is not None:

@@ -21,12 +21,13 @@ from magnetar.bookie.admission import (
     admit_read,
     all_present,
     headers_of,
+    unknown_lac,
     unknown_read,
     verified,
 )
 from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.metrics import BookieMetrics
-from magnetar.bookie.storage.entry_store import Damaged, EntryQuery, EntryRead, EntryStore, Value
+from magnetar.bookie.storage.entry_store import Damaged, EntryQuery, EntryRead, EntryStore, StoreFull, Value
 from magnetar.ledger.transport.bookie_rpc import EntryOutcome, LacQuery, LacResult, ReadGroup, ReadResult
 from magnetar.wire.envelope import count_intact
 
@@ -93,7 +94,10 @@ class Reads:
         ledger_id = query.ledger_id
         loaded = self._commits.remembered(ledger_id)
         if loaded is None:
-            loaded = (await self._store.load([ledger_id]))[ledger_id]
+            try:
+                loaded = (await self._store.load([ledger_id]))[ledger_id]
+            except StoreFull as full:
+                return unknown_lac(str(full))
             await self._commits.wait_durable((ledger_id,))
         state = self._commits.remembered(ledger_id) or loaded
         result = admit_lac_read(query.token, state, self._conditions(ledger_id))
@@ -136,7 +140,8 @@ class Reads:
                 if not future.done():
                     future.set_result(self._admit(group, conditions, read))
         except Exception as error:
-            log.exception("reading the store failed")
+            if not isinstance(error, StoreFull):
+                log.exception("reading the store failed")
             for _, future in waiting:
                 if not future.done():
                     future.set_result(unknown_read(f"the read failed: error=`{error}`"))

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from magnetar.bookie.handlers import BookieHandlers, LedgerFacts
-from magnetar.bookie.storage.entry_store import StoreDamaged
+from magnetar.bookie.storage.entry_store import StoreDamaged, StoreFull
 from magnetar.bookie.streams import AddExchange, Exchange, LacExchange, ReadExchange
 from magnetar.ledger.transport.bookie_rpc import PendingResult
 from magnetar.ledger.transport.bookie_wire import FRAME_BYTES_MAX, PROTOCOL_MAX, PROTOCOL_MIN
@@ -100,7 +100,7 @@ class BookieService:
         parse(pb.ListLedgersRequest, request)
         try:
             ledgers = await self._handlers.ledgers()
-        except StoreDamaged as damage:
+        except (StoreDamaged, StoreFull) as damage:
             raise unavailable(str(damage)) from None
         for start in range(0, len(ledgers), LEDGERS_PER_FRAME):
             frame = _ledgers_frame(ledgers[start : start + LEDGERS_PER_FRAME])
@@ -110,7 +110,7 @@ class BookieService:
         parse(pb.StatusRequest, request)
         try:
             ledgers = len(await self._handlers.ledgers())
-        except StoreDamaged as damage:
+        except (StoreDamaged, StoreFull) as damage:
             raise unavailable(str(damage)) from None
         return self._status(ledgers).SerializeToString()
 

@@ -11,7 +11,7 @@ import structlog
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.space import due_until_us, rewrite_goal
 from magnetar.bookie.storage.disk import DiskGauge
-from magnetar.bookie.storage.entry_store import EntryStore, RewriteGoal, StillOnDisk, StoreStalled
+from magnetar.bookie.storage.entry_store import EntryStore, RewriteGoal, StillOnDisk, StoreFull, StoreStalled
 from magnetar.ledger.pacing.pacer import Pacer, Work
 from magnetar.metadata.model.codec import decode_counter, encode_counter
 
@@ -72,6 +72,8 @@ class Space:
                 await self._purge_if_due()  # Under constant load, the loop may never end.
             self._after_moves = False
             await self._purge_if_due()
+        except StoreFull:
+            pass  # The bookie is read-only, and the next garbage collection tries again.
         except StoreStalled as stall:
             log.warning("cannot free space while the store is busy, trying again later", reason=str(stall))
 
@@ -84,15 +86,23 @@ class Space:
         """
         try:
             await self._timed(self._store.purge(self._goal, everything=True))
+        except StoreFull as full:
+            raise StillOnDisk(f"{full}: free some space") from None
         except StoreStalled as stall:
             raise StillOnDisk(f"the store is too busy to remove deleted entries: try again ({stall})") from None
 
     def notices(self) -> tuple[str, ...]:
         notices = [self._overdue] if self._overdue else []
-        if stuck_bytes := self._store.usage().stuck_bytes:
+        usage = self._store.usage()
+        if usage.damaged_tables:
             notices.append(
-                "a file of the store cannot be rewritten, so it keeps deleted entries: restart the bookie if its disk "
-                f"was full; otherwise the file is damaged, so drain the bookie (bytes=`{stuck_bytes}`)"
+                "a file of the store is damaged, so deleted entries may stay on the disk: drain the bookie and replace "
+                f"its disk (files=`{usage.damaged_tables}`)"
+            )
+        elif usage.stuck_bytes:
+            notices.append(
+                "a file of the store cannot be rewritten, so it keeps deleted entries: free space if the disk is "
+                f"full; otherwise the file is damaged, so drain the bookie (bytes=`{usage.stuck_bytes}`)"
             )
         return tuple(notices)
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import subprocess
+import threading
 import time
 
 import psutil
@@ -368,6 +370,58 @@ async def test_a_damaged_table_fails_one_rewrite_and_is_then_left_alone(stores, 
         await store.purge(lambda: NO_GARBAGE, everything=True)
     assert files_with(killed, tag(3)) == []
     assert [await is_whole(store, ledger_id, 100) for ledger_id in (2, 4)] == [True, True]
+
+
+@pytest.mark.parametrize(("former", "is_read"), [(False, True), (True, True), (True, False)])
+async def test_a_table_that_is_known_to_be_damaged_fails_no_deletion(stores, tmp_path, former, is_read):
+    store, folder = await stores(allows_downgrade=former), tmp_path / "store"
+    await write(store, range(1, 8), range(20))
+    await stores()
+    await stores(None)
+    [name] = (name for name in files_with(tmp_path, tag(6)) if name.endswith(".sst"))
+    flip(table := folder / "rocksdb" / name, table.read_bytes().index(entry(6, 1, 1000)))
+    store = await stores()
+    if is_read:
+        [found] = await store.read([EntryQuery(6, 0, 19, 1 << 20)])
+        assert Damaged in map(type, found.values)
+    else:
+        await commit(store, GroupWrites(deleted=[1]))
+        with pytest.raises(StoreFailed, match="Corruption"):
+            await store.reclaim([1])
+        folder = crash_copy(folder, tmp_path / "killed")
+        with pytest.raises(Exception, match="Corruption"):
+            await stores(None)
+        store = await stores(folder)
+    for ledger_id in range(2, 6):
+        assert store.usage().damaged_tables == 1
+        await commit(store, GroupWrites(deleted=[ledger_id]))
+        await store.reclaim([ledger_id])
+        with pytest.raises(StillOnDisk, match="drain the bookie"):
+            await store.purge(lambda: NO_GARBAGE, everything=True)
+        store = await stores(folder)
+    assert await is_whole(store, 7, 20)
+
+
+async def test_a_power_cut_before_the_first_group_reaches_the_side_file_is_no_loss(stores, tmp_path):
+    store, side_file = await stores(), tmp_path / "store" / "last-group"
+    created = side_file.read_bytes()
+    await write(store, [1], [0])
+    await stores(None)
+    side_file.write_bytes(created)
+    assert not (await stores()).incomplete
+
+
+async def test_an_add_to_a_new_ledger_does_not_wait_for_slow_reads(stores, monkeypatch):
+    store, disk = await stores(), threading.Event()
+    monkeypatch.setattr(store._reader, "read", lambda queries: disk.wait() and [])
+    reads = asyncio.gather(*(store.read([]) for _ in range(8)))
+    await asyncio.sleep(0)
+    try:
+        await asyncio.wait_for(store.load([1]), 20)
+    finally:
+        disk.set()
+        monkeypatch.undo()
+    await reads
 
 
 @pytest.mark.parametrize("former", [False, True])

@@ -17,8 +17,15 @@ import rocksdict
 
 from magnetar.bookie.storage.commit_times import CommitTimes
 from magnetar.bookie.storage.database import ENTRIES_NUMBER_KEY, LEDGERS_NUMBER_KEY, Database
-from magnetar.bookie.storage.entry_store import GroupWrites, StoreFailed, StoreStalled, encode_mark
-from magnetar.bookie.storage.families import NUMBER, flush, full_memtables, has_failed
+from magnetar.bookie.storage.entry_store import (
+    NO_SPACE,
+    GroupWrites,
+    StoreFailed,
+    StoreStalled,
+    encode_mark,
+    is_lack_of_space,
+)
+from magnetar.bookie.storage.families import NUMBER, STALLED, background_error, flush, full_memtables, has_failed
 from magnetar.bookie.storage.generations.entries import GenerationEntries, create_families
 from magnetar.bookie.storage.generations.index import Change
 from magnetar.bookie.storage.io_priority import FULL_MEMTABLES_MAX, Flushes
@@ -40,8 +47,6 @@ STALL_PAUSE_S = 0.02
 STALL_ATTEMPTS = 250
 """How often the store tries a write of its own, which no queue repeats."""
 
-_INCOMPLETE = "Result incomplete"
-
 
 def ledger_key(ledger_id: int) -> bytes:
     return ledger_id.to_bytes(8)
@@ -51,13 +56,13 @@ class GroupWriter:
     """Commits groups. The database stays locked for as long as this object exists.
 
     Attributes:
-        group: The number of the last durable group.
         generations: The entries in generations, or None if the store does not use that layout yet.
+        is_out_of_space: Whether writes are refused. RocksDB may resume by itself, but a rewrite would stay half done.
     """
 
     def __init__(self, database: Database, side_file: SideFile, generation_bytes: int) -> None:
         self.lock = threading.Lock()
-        self.group = database.group
+        self.is_out_of_space = False
         self.flushes = Flushes()
         self.ledger_order = LedgerOrderEntries(database.db, database.families["entries"])
         self.generations: GenerationEntries | None = None
@@ -76,6 +81,11 @@ class GroupWriter:
         if database.has_generations:
             self._use_generations()
 
+    @property
+    def group(self) -> int:
+        """The number of the last durable group."""
+        return self._database.group
+
     def start_generations(self) -> None:
         with self.lock:
             if self.generations is None:
@@ -85,6 +95,16 @@ class GroupWriter:
     def _use_generations(self) -> None:
         self.generations = GenerationEntries(self._db, self._database.options, self._generation_bytes)
         self.ledger_order.stop_adding()
+        self._database.has_generations = True
+        self._database.avoid_damage()
+
+    def check(self) -> None:
+        """Raises StoreFailed if a flush or a compaction has failed."""
+        if self.is_out_of_space or has_failed(self._db):
+            with self.lock:
+                reason = NO_SPACE if self.is_out_of_space else background_error(self._db)
+            self._database.damaged.note(reason)
+            raise StoreFailed(f"a flush failed, or a file cannot be rewritten: error=`{reason}`")
 
     def commit_if_quick(self, writes: GroupWrites) -> bool:
         """Commits the group if that takes less time than handing it to a thread. Returns whether it did."""
@@ -127,8 +147,7 @@ class GroupWriter:
                 ended = generations.ended.copy()
             # Asking RocksDB to flush and wait would also flush the beginning of the next generation.
             while not generations.has_flushed(ended):
-                if has_failed(self._db):
-                    raise StoreFailed("a flush failed: RocksDB's file LOG has the details")
+                self.check()
                 time.sleep(FLUSH_POLL_S)
         self.flush_small_families()
 
@@ -182,7 +201,7 @@ class GroupWriter:
             raise StoreFailed(f"an fsync failed: error=`{error}`") from error
         finally:
             self._commit_times.add(time.perf_counter() - started)
-        self.group = number
+        self._database.group = number
 
     def _add_records(self, batch: Any, writes: GroupWrites, number: int) -> None:
         """Adds the marks, the bookie's records and the group's number. `wal_directory.py` expects the number last."""
@@ -197,15 +216,19 @@ class GroupWriter:
         batch.put(LEDGERS_NUMBER_KEY, NUMBER.pack(number), ledgers)
 
     def _write(self, batch: Any) -> None:
+        if self.is_out_of_space:
+            raise StoreFailed(f"an earlier write failed: error=`{NO_SPACE}`")
         try:
             self._db.write(batch, self._write_options)
         except Exception as error:
-            if _INCOMPLETE in str(error):
+            if STALLED in str(error):
                 # The flush priority is normally checked only at certain group numbers, and a retried group keeps its
                 # number, so the check might never run. Check now, because the stall ends only when a flush finishes,
                 # and a flush with idle priority may never finish.
                 self._adjust_flushes(is_stalled=True)
                 raise StoreStalled(str(error)) from error
+            self.is_out_of_space |= is_lack_of_space(error)
+            self._database.damaged.note(str(error))
             raise StoreFailed(f"a write failed: error=`{error}`") from error
 
     def _adjust_flushes(self, *, is_stalled: bool = False) -> None:

@@ -39,6 +39,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+import structlog
+
 from magnetar.bookie.storage.entry_store import EntryStore, GroupWrites, LedgerMark, StoreDamaged
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.cluster.linearizable import compare_with_present
@@ -70,6 +72,8 @@ OLD_METADATA = (
     "cluster restore --from-bookies`, or below feature level 10 stop all brokers and bookies, run `magnetar cluster "
     "backup`, and restore that file into an empty store with `magnetar cluster restore`"
 )
+
+log = structlog.get_logger("magnetar.bookie")
 
 
 class BookieStartError(Exception):
@@ -135,6 +139,8 @@ async def _establish(
         meta[_INCOMPLETE_BELOW] = encode_counter(floor)
         meta[GAPS_KNOWN_BELOW] = b""
     _check_pair(local, None if rejoins else registered, pending or rejoins, bookie_id)
+    if entries.incomplete:
+        log.warning("the store may have lost entries", bookie=bookie_id, reason=entries.incomplete)
     if meta:
         await entries.commit(GroupWrites(meta=meta))
     if pending or rejoins:

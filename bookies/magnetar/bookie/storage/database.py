@@ -25,9 +25,11 @@ from typing import Any
 
 import rocksdict
 
-from magnetar.bookie.storage.entry_store import StoreDamaged, StoreUnopenable
-from magnetar.bookie.storage.families import NUMBER, flush, records
+from magnetar.bookie.storage.damaged_tables import DamagedTables
+from magnetar.bookie.storage.entry_store import StoreDamaged, StoreFailed, StoreUnopenable, is_lack_of_space
+from magnetar.bookie.storage.families import NUMBER, background_error, flush, records
 from magnetar.bookie.storage.generations import entries as generations
+from magnetar.bookie.storage.generations.keys import ENTRY_KEY, generation_of
 from magnetar.bookie.storage.generations.rewriting import Span, compact_level_0
 from magnetar.bookie.storage.options import COMPACTION_THREADS, OPEN_FILES_MAX, database_options, family_options
 from magnetar.bookie.storage.side_file import SideFile
@@ -43,22 +45,43 @@ _FIRST_FAMILIES = "entries", "ledgers", "meta"
 
 @dataclass(slots=True)
 class Database:
-    """The open database, its column families, and their contents at the time of opening.
+    """The open database, its column families, and what is known about their contents.
 
     Attributes:
         options: The options of every family that the store can have.
         group: The highest group number found in any location. The next group gets the following number.
         stuck: The generations that cannot be compacted.
+        has_postponed_rewrite: Whether some generations are stuck only because the disk had no space.
+        is_ledger_order_stuck: Whether the family `entries` cannot be compacted. One damaged table stops all of it,
+            because each table of tombstones also has the group's number, and so overlaps all lower ledgers.
     """
 
     db: Any
     families: dict[str, Any]
     options: dict[str, Any]
     stuck: list[Span]
+    damaged: DamagedTables
+    has_postponed_rewrite: bool = False
+    is_ledger_order_stuck: bool = False
     has_generations: bool = False
     group: int = 0
     incomplete: str = ""
     records: dict[str, bytes] = field(default_factory=dict)
+
+    def avoid_damage(self) -> None:
+        """Excludes the damaged tables of entries from compactions, unless their family still gets new entries."""
+        if not (names := self.damaged.existing()):
+            return
+        for table in self.db.live_files():
+            start, end = table["start_key"], table["end_key"]
+            if table["name"].lstrip("/") not in names:
+                continue
+            if len(start) == len(ENTRIES_NUMBER_KEY) <= len(end):
+                self.is_ledger_order_stuck = self.has_generations
+            elif len(start) == ENTRY_KEY.size <= len(end):
+                self.stuck.append((generation_of(start), generation_of(end)))
+        with suppress(Exception):  # The option applies even if RocksDB has no space to record it.
+            self.families["entries"].set_options({"disable_auto_compactions": str(self.is_ledger_order_stuck).lower()})
 
     def close(self) -> None:
         # RocksDB's lock is released when the last reference to a column family is dropped, not by close().
@@ -69,20 +92,30 @@ class Database:
 def open_database(path: Path, wal_dir: Path, memory_bytes: int, side_number: int | None) -> Database:
     """Opens or creates the database, and flushes what its log holds. Raises StoreDamaged or StoreUnopenable."""
     stuck: list[Span] = []
-    try:
-        while True:  # Each round that fails excludes one more table of level 0.
-            database = _open(path, wal_dir, memory_bytes, stuck)
+    database: Database | None
+    damaged, has_postponed_rewrite = DamagedTables(path), False
+    while True:  # Each round that fails excludes one more table.
+        try:
+            database = _open(path, wal_dir, memory_bytes, stuck, damaged)
             _check_numbers(database, side_number)
+            database.avoid_damage()
             if not database.has_generations or compact_level_0(database.db, database.families, stuck):
+                database.has_postponed_rewrite = has_postponed_rewrite
                 return database
+            reason = background_error(database.db)
+            damaged.note(reason)
+            has_postponed_rewrite |= is_lack_of_space(StoreFailed(reason))
             with suppress(Exception):  # This reports the failed compaction again.
                 database.close()
-    except Exception as error:
-        raise opening_error(path, error) from error
+        except Exception as error:
+            if not damaged.note(str(error)):
+                raise opening_error(path, error) from error
+            database = None  # This releases the lock.
 
 
-def _open(path: Path, wal_dir: Path, memory_bytes: int, stuck: list[Span]) -> Database:
+def _open(path: Path, wal_dir: Path, memory_bytes: int, stuck: list[Span], damaged: DamagedTables) -> Database:
     options = family_options(memory_bytes)
+    options["entries"].set_disable_auto_compactions(bool(damaged.existing()))  # `avoid_damage` decides later.
     names = {*_FIRST_FAMILIES, *_stored_families(path)} & options.keys()
     wanted = {name: options[name] for name in names}
     db = rocksdict.Rdict(str(path), database_options(path, wal_dir, memory_bytes), column_families=wanted)
@@ -94,7 +127,7 @@ def _open(path: Path, wal_dir: Path, memory_bytes: int, stuck: list[Span]) -> Da
     for family in families.values():
         family.flush(True)
     meta = {key.decode(): value for key, value in records(families["meta"].iter(), b"")}
-    return Database(db, families, options, stuck, records=meta)
+    return Database(db, families, options, stuck, damaged, records=meta)
 
 
 def _stored_families(path: Path) -> list[str]:

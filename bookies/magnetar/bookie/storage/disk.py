@@ -137,10 +137,13 @@ class DiskState:
         """The number of bytes that drains and rebalances may still use."""
         return 0 if self.state is BookieState.READ_ONLY else max(0, self.usage.free_bytes - self.move_reserve_bytes)
 
-    def update(self, usage: DiskUsage, log_usage: DiskUsage | None = None) -> None:
-        """Applies a measurement of the data disk, and one of the write-ahead log's disk if the log has its own."""
+    def update(self, usage: DiskUsage, log_usage: DiskUsage | None = None, *, is_suspended: bool = False) -> None:
+        """Applies a measurement of the data disk, and one of the write-ahead log's disk if the log has its own.
+
+        While the store is suspended (see `resuming.py`), the disk counts as full.
+        """
         share, unit = usage.used_share, self._unit_bytes
-        free = min(usage.free_bytes, (log_usage or usage).free_bytes)
+        free = -1 if is_suspended else min(usage.free_bytes, (log_usage or usage).free_bytes)
         self.full = share >= self._full_at or free < unit
         self.low = share >= self._low_at or free < LOW_UNITS * unit
         if share >= self._read_only_at or free < READ_ONLY_UNITS * unit:

@@ -12,10 +12,13 @@ The interface is implemented by `rocksdb.RocksEntryStore` and by an in-memory st
 3. A failed read returns a `Damaged` value. It never means that the entry is absent.
 4. The store counts its groups. If it finds fewer groups on opening than it had made durable, it reports the loss in
    `incomplete`.
+
+A bookie wraps the former in `resuming.ResumingStore`, whose reads and changes may also raise StoreFull.
 """
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -36,9 +39,17 @@ _MARK_VERSION = 1
 _FENCED = 1
 _STORED = 2
 
+NO_SPACE = "No space left on device"
+_LACK_OF_SPACE = re.compile(rf"{NO_SPACE}|[Qq]uota exceeded")
+_FAILED_SYNC = re.compile(r"an fsync failed|[Ww]hile \w*sync")
+
 
 class StoreStalled(Exception):
     """The store is temporarily not accepting writes. No part of the group was written, so retry the commit."""
+
+
+class StoreFull(StoreStalled):
+    """The disk has no space for the call, which may last long. No part of the group was written."""
 
 
 class StoreFailed(Exception):
@@ -57,12 +68,17 @@ class StillOnDisk(Exception):
     """Some deleted entries cannot be removed from the store's files. The message gives the cause and the remedy."""
 
 
+def is_lack_of_space(error: Exception) -> bool:
+    """Returns whether an allocation has failed. A failed fsync never counts, because it may have dropped data."""
+    return bool(_LACK_OF_SPACE.search(str(error))) and not _FAILED_SYNC.search(str(error))
+
+
 def may_be_of_the_disk(error: Exception) -> bool:
     """Returns whether an unexpected error may mean that the disk, or data confirmed by an fsync, cannot be trusted.
 
     RocksDB raises bare Exceptions. Connection errors are excluded explicitly, because they are also OSErrors.
     """
-    if isinstance(error, ConnectionError | TimeoutError):
+    if isinstance(error, ConnectionError | TimeoutError) or is_lack_of_space(error):
         return False
     return type(error) is Exception or isinstance(error, OSError | StoreFailed | StoreDamaged)
 
@@ -205,7 +221,20 @@ class StoreUsage:
     extents: int = 0
     """The number of separately rewritten parts of the store, each of which has one or two files."""
     stuck_bytes: int = 0
-    """The garbage that cannot be removed, because rewriting its file failed when the store was opened."""
+    """The garbage that cannot be removed, because its file is damaged or there was no space to rewrite it."""
+    damaged_tables: int = 0
+
+
+class Shortage(NamedTuple):
+    """What a measurement of the disk does not show (see `resuming.py`).
+
+    Attributes:
+        is_suspended: Whether the store accepts no writes, because one has run out of space.
+        borrowed_bytes: The part of the free space that is only for deletions and rewrites.
+    """
+
+    is_suspended: bool = False
+    borrowed_bytes: int = 0
 
 
 class RewriteGoal(NamedTuple):
@@ -241,6 +270,9 @@ class EntryStore(Protocol):
 
     @property
     def meta(self) -> Mapping[str, bytes]: ...
+
+    @property
+    def shortage(self) -> Shortage: ...
 
     async def commit(self, writes: GroupWrites) -> None:
         """Commits a group, even an empty one, durably. Raises StoreStalled (nothing was written) or StoreFailed."""

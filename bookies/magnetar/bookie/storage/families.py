@@ -8,7 +8,7 @@ from typing import Any
 
 import rocksdict
 
-from magnetar.bookie.storage.entry_store import Damaged, StoreFailed, Value
+from magnetar.bookie.storage.entry_store import NO_SPACE, Damaged, StoreFailed, Value
 
 BLOB_BYTES_MIN = 4096
 """Envelopes of at least this size are stored in blob files rather than in RocksDB's sorted tables (SST files).
@@ -17,6 +17,8 @@ A compaction has to read a table in order to drop it, but it drops a blob file u
 """
 NUMBER = struct.Struct(">Q")
 """The stored form of a commit group's number."""
+STALLED = "Result incomplete"
+"""The error of a write that would have to wait."""
 
 
 def get(family: Any, keys: list[bytes]) -> list[Value]:
@@ -68,6 +70,21 @@ def compact(family: Any, first: bytes, last: bytes, *, rewrites_last_level: bool
 def has_failed(db: Any) -> bool:
     """Returns whether a flush or a compaction has failed. Only the default family counts these errors."""
     return bool(db.property_int_value("rocksdb.background-errors"))
+
+
+def background_error(db: Any) -> str:
+    """Returns the reason for `has_failed`, which RocksDB reports only to a writer.
+
+    A lack of space is the only failure after which RocksDB may accept writes.
+    """
+    options = rocksdict.WriteOptions()
+    options.no_slowdown = True
+    try:
+        db.write(rocksdict.WriteBatch(raw_mode=True), options)
+    except Exception as error:
+        if STALLED not in str(error):
+            return str(error)
+    return NO_SPACE
 
 
 def full_memtables(family: Any) -> int:

@@ -122,6 +122,8 @@ def database_options(path: Path, wal_dir: Path, memory_bytes: int) -> Any:
     options.set_recycle_log_file_num(LOGS_RECYCLED_MAX)
     options.set_paranoid_checks(True)
     options.set_max_total_wal_size(WAL_ALLOWANCE * _wal_bytes(memory_bytes))
+    # The unused default family would otherwise decide how much space RocksDB allocates for the first log.
+    options.set_write_buffer_size(SMALL_FAMILY_BYTES)
     options.set_db_write_buffer_size(memory_bytes // 2)
     options.set_max_background_jobs(BACKGROUND_JOBS)
     options.set_max_open_files(OPEN_FILES_MAX)

@@ -64,7 +64,8 @@ class Reclaimer:
         return None if generations is None else Rewriter(generations, self._writer, self._database.stuck)
 
     def stuck_bytes(self) -> int:
-        return rewriter.stuck_bytes() if self._database.stuck and (rewriter := self._rewriter) else 0
+        former_bytes = self._ledger_order.garbage_bytes() if self._database.is_ledger_order_stuck else 0
+        return former_bytes + (rewriter.stuck_bytes() if self._database.stuck and (rewriter := self._rewriter) else 0)
 
     def move_tables_soon(self) -> None:
         """Starts to move flushed generations to level 1, if enough of them are waiting."""
@@ -99,14 +100,27 @@ class Reclaimer:
         if self._ledger_order.last_ledger:
             await self._run(self._ledger_order.size_files)
             for keys in self._ledger_order.deleted_ranges(ledger_ids):
-                await self._run(self._ledger_order.compact, keys)
+                await self._run(self._compact_ledger_order, keys)
+
+    def _compact_ledger_order(self, keys: KeyRange) -> None:
+        if not self._database.is_ledger_order_stuck:
+            self._ledger_order.compact(keys)
+            self._writer.check()
+
+    async def would_rewrite(self, goal: RewriteGoal) -> bool:
+        rewriter = self._rewriter
+        return self._is_oldest_due(goal) or (rewriter is not None and bool(await self._run(rewriter.plan, goal)))
+
+    def _is_oldest_due(self, goal: RewriteGoal) -> bool:
+        garbage_bytes = self._ledger_order.garbage_bytes()
+        allowed_bytes = goal.garbage_share * (file_bytes(self._ledger_order.family) - garbage_bytes)
+        return (garbage_bytes > allowed_bytes or bool(self._oldest_tables)) and not self._database.is_ledger_order_stuck
 
     async def rewrite(self, goal: RewriteGoal) -> bool:
         if await self._rewrite_extents(goal):
             return True
         garbage_bytes = self._ledger_order.garbage_bytes()
-        allowed_bytes = goal.garbage_share * (file_bytes(self._ledger_order.family) - garbage_bytes)
-        if garbage_bytes <= allowed_bytes and not self._oldest_tables:
+        if not self._is_oldest_due(goal):
             return False
         return await self._rewrite_oldest(goal) or self._ledger_order.garbage_bytes() < garbage_bytes
 
@@ -138,7 +152,7 @@ class Reclaimer:
             deadline = time.monotonic() + PLAN_LIFETIME_S
             try:
                 while tables:
-                    await self._paced(goal, former.compact, tables.popleft())
+                    await self._paced(goal, self._compact_ledger_order, tables.popleft())
                     if time.monotonic() > deadline:
                         break
             finally:
@@ -150,8 +164,11 @@ class Reclaimer:
         await self._purge_logs()
         if everything:
             await self._purge_extents(goal)
-        await self._purge_ledger_order(goal)
-        if everything and self.stuck_bytes():
+        if not self._database.is_ledger_order_stuck:
+            await self._purge_ledger_order(goal)
+        if everything and self._database.has_postponed_rewrite:
+            raise _no_room()
+        if everything and (self.stuck_bytes() or self._database.is_ledger_order_stuck):
             raise StillOnDisk("a file with deleted entries cannot be rewritten: drain the bookie and erase its disk")
 
     async def _purge_extents(self, goal: Callable[[], RewriteGoal]) -> None:
@@ -171,7 +188,7 @@ class Reclaimer:
         former = self._ledger_order
         await self._run(self._with_urgent_flushes, flush, former.family)
         for keys in await self._run(lambda: former.table_ranges(above_last_level=True)):
-            await self._paced(goal(), former.compact, keys)
+            await self._paced(goal(), self._compact_ledger_order, keys)
             await self._rewrite_extents(goal())
         before = await self._run(former.blob_files)
         for _ in range(PURGE_PASSES_MAX):

@@ -1,8 +1,9 @@
 """The RocksDB implementation of the entry store.
 
 This module decides in which thread each call runs: one thread commits groups (`commits.py`), two read (`reading.py`),
-one frees space (`reclaiming.py`), and one writes tables of copied entries. Small groups are committed on the event loop
-while the disk is fast. `database.py` lists the column families.
+one reads for the commit queue so that adds do not wait for consumers, one frees space (`reclaiming.py`), and one writes
+tables of copied entries. Small groups are committed on the event loop while the disk is fast. `database.py` lists the
+column families.
 """
 
 from __future__ import annotations
@@ -19,20 +20,23 @@ from magnetar.bookie.storage.commits import GroupWriter
 from magnetar.bookie.storage.database import Database, flushed_group, open_database, opening_error, record_gap
 from magnetar.bookie.storage.entry_store import (
     WATERMARK,
+    Damaged,
     EntryQuery,
     EntryRead,
     GroupWrites,
     LedgerMark,
     LedgerStatus,
     RewriteGoal,
+    Shortage,
     StoreFailed,
     StoreStalled,
     StoreUnopenable,
     StoreUsage,
     Table,
     Value,
+    is_lack_of_space,
 )
-from magnetar.bookie.storage.families import file_bytes, flush
+from magnetar.bookie.storage.families import file_bytes, flush, has_failed
 from magnetar.bookie.storage.reading import StoreReader
 from magnetar.bookie.storage.reclaiming import Reclaimer
 from magnetar.bookie.storage.side_file import SideFile
@@ -47,7 +51,13 @@ T = TypeVar("T")
 
 
 class RocksEntryStore:
-    """An `EntryStore` that keeps a bookie's entries, marks and identity in RocksDB. Create it with `open`."""
+    """An `EntryStore` that keeps a bookie's entries, marks and identity in RocksDB. Create it with `open`.
+
+    Attributes:
+        other_log_disk: The directory of the write-ahead log, if that is on another file system.
+    """
+
+    shortage = Shortage()
 
     def __init__(self, database: Database, side_file: SideFile, wal: WalDirectory, memory_bytes: int) -> None:
         self.incomplete = "the write-ahead log was declared lost" if wal.is_lost else database.incomplete
@@ -55,12 +65,14 @@ class RocksEntryStore:
         self._side_file = side_file
         self._wal = wal
         self._path = Path(database.db.path())
+        self.other_log_disk = None if wal.path.stat().st_dev == self._path.stat().st_dev else wal.path
         self._log_bytes = 0
         self._writer = GroupWriter(database, side_file, options.generation_bytes(memory_bytes))
         self._reader = StoreReader(self._writer, database.families["ledgers"])
         self._reclaimer = Reclaimer(database, self._writer, wal.path)
         self._committer = ThreadPoolExecutor(1, thread_name_prefix="bookie-commit")
         self._readers = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="bookie-read")
+        self._loader = ThreadPoolExecutor(1, thread_name_prefix="bookie-load")
         self._table_writer = ThreadPoolExecutor(1, thread_name_prefix="bookie-table")
 
     @classmethod
@@ -90,6 +102,8 @@ class RocksEntryStore:
                 directory.mkdir(parents=True, exist_ok=True)
                 wal = on_failure.enter_context(closing(WalDirectory(path, wal_dir)))
                 side_file = on_failure.enter_context(closing(SideFile.open(wal.side_file)))
+                if side_file.number is None and not (path / "CURRENT").exists():
+                    side_file.write(0)  # After a power cut in the first commit, an empty file would mean a loss.
                 record_gap(path, side_file)
                 wal.prepare(
                     lambda old: open_database(path, old, memory_bytes, None).close(),
@@ -110,7 +124,16 @@ class RocksEntryStore:
 
     @property
     def empty(self) -> bool:
-        return self._writer.group == 0
+        return self.group == 0
+
+    @property
+    def group(self) -> int:
+        """The number of the last durable group."""
+        return self._database.group
+
+    @property
+    def has_postponed_rewrite(self) -> bool:
+        return self._database.has_postponed_rewrite
 
     @property
     def meta(self) -> Mapping[str, bytes]:
@@ -118,7 +141,7 @@ class RocksEntryStore:
 
     @property
     def has_generations(self) -> bool:
-        return self._writer.generations is not None
+        return self._database.has_generations
 
     async def start_generations(self) -> None:
         try:
@@ -137,8 +160,37 @@ class RocksEntryStore:
             self.incomplete = ""
             self._wal.loss_recorded()
         elif self._wal.is_separate and writes.meta and writes.meta.keys() != {WATERMARK}:
-            await self._run(self._committer, flush, self._database.families["meta"])
+            await self._run(self._committer, self._flush_meta)
         self._database.records.update(writes.meta)
+
+    def _flush_meta(self) -> None:
+        """A lack of space is left to the next call, because this group is already durable."""
+        try:
+            flush(self._database.families["meta"])
+        except StoreFailed as failure:
+            if not is_lack_of_space(failure):
+                raise
+            self.stop_writing()
+
+    def stop_writing(self) -> None:
+        """Makes all further writes fail for lack of space."""
+        self._writer.is_out_of_space = True
+
+    async def check(self) -> None:
+        """Raises StoreFailed if a flush or a compaction has failed."""
+        if self._writer.is_out_of_space or has_failed(self._database.db):
+            await self._run(self._committer, self._writer.check)
+
+    def is_busy(self) -> bool:
+        """Returns whether RocksDB is writing tables."""
+        count = self._database.db.property_int_value
+        return bool(count("rocksdb.num-running-flushes") or count("rocksdb.num-running-compactions"))
+
+    def unflushed_bytes(self) -> int:
+        """Returns the size of the memtables of entries."""
+        generations = self._writer.generations
+        families = self._writer.ledger_order.family, *(generations.families if generations else ())
+        return sum(family.property_int_value("rocksdb.cur-size-all-mem-tables") for family in families)
 
     async def write_table(self, ledger_id: int, first: int, entries: Sequence[bytes]) -> Table | None:
         if (generations := self._writer.generations) is None:
@@ -150,13 +202,21 @@ class RocksEntryStore:
             await self._run(self._table_writer, generations.tables.discard)
 
     async def load(self, ledger_ids: Sequence[int]) -> dict[int, LedgerStatus]:
-        return await self._run(self._readers, self._reader.load, ledger_ids)
+        return await self._run(self._loader, self._reader.load, ledger_ids)
 
     async def lookup(self, keys: Sequence[tuple[int, int]]) -> dict[tuple[int, int], Value]:
-        return await self._run(self._readers, self._reader.lookup, keys)
+        return await self._run(self._loader, self._reader.lookup, keys)
 
     async def read(self, queries: Sequence[EntryQuery]) -> list[EntryRead]:
-        return await self._run(self._readers, self._reader.read, queries)
+        return await self._run(self._readers, self._read, queries)
+
+    def _read(self, queries: Sequence[EntryQuery]) -> list[EntryRead]:
+        reads = self._reader.read(queries)
+        for read in reads:
+            for value in read.values if Damaged in map(type, read.values) else ():
+                if isinstance(value, Damaged) and self._database.damaged.note(value.message):
+                    self._database.avoid_damage()
+        return reads
 
     async def marks(self, wanted: Callable[[LedgerMark], bool] = lambda _: True) -> list[tuple[int, LedgerMark]]:
         return await self._run(self._readers, self._reader.marks, wanted)
@@ -169,6 +229,9 @@ class RocksEntryStore:
 
     async def rewrite(self, goal: RewriteGoal) -> bool:
         return await self._complete_reclaimer().rewrite(goal)
+
+    async def would_rewrite(self, goal: RewriteGoal) -> bool:
+        return await self._reclaimer.would_rewrite(goal)
 
     async def purge(self, goal: Callable[[], RewriteGoal], *, everything: bool) -> None:
         await self._complete_reclaimer().purge(goal, everything=everything)
@@ -187,7 +250,8 @@ class RocksEntryStore:
         if stored_bytes < LOG_MEASURED_BELOW_BYTES:
             self._log_bytes = log_bytes(self._path)
         garbage_bytes = min(garbage_bytes, stored_bytes)  # Some of it may not be flushed yet.
-        return StoreUsage(stored_bytes, garbage_bytes, self._log_bytes, extents, self._reclaimer.stuck_bytes())
+        stuck_bytes, damaged_tables = self._reclaimer.stuck_bytes(), len(self._database.damaged.existing())
+        return StoreUsage(stored_bytes, garbage_bytes, self._log_bytes, extents, stuck_bytes, damaged_tables)
 
     async def close(self) -> None:
         """Waits for running calls, then closes. All committed groups are durable already."""
@@ -195,17 +259,22 @@ class RocksEntryStore:
 
     def _close(self) -> None:
         flushes = self._writer.flushes
-        for executor in (self._table_writer, self._committer, self._readers):
+        for executor in (self._table_writer, self._committer, self._readers, self._loader):
             executor.shutdown(wait=True, cancel_futures=True)
         self._reclaimer.close()
         flushes.set_urgent(True)
         with suppress(StoreFailed, StoreStalled, OSError):  # The log still has every group.
+            self._writer.check()
             self._prepare_next_start()
+        is_out_of_space = self._writer.is_out_of_space
         # RocksDB's lock is released when the last reference to a column family is dropped, not by close().
         del self._reclaimer, self._reader, self._writer
         try:
             self._database.close()
-        finally:  # RocksDB reports an earlier failure again.
+        except Exception as error:  # RocksDB reports an earlier failure again.
+            if not (is_out_of_space or is_lack_of_space(error)):
+                raise
+        finally:
             flushes.set_urgent(False)
             self._side_file.close()
             self._wal.close()

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import structlog
 
-from magnetar.bookie.storage.entry_store import EntryStore
+from magnetar.bookie.storage.entry_store import EntryStore, StoreFull
 from magnetar.metadata.cluster.feature_level import READ_INTERVAL_S, read_level
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
@@ -18,8 +18,8 @@ log = structlog.get_logger("magnetar.bookie")
 
 
 async def upgrade_if_allowed(store: EntryStore, metadata: MetadataStore, keyspace: Keyspace) -> None:
-    """Does nothing if the level cannot be read. Raises StoreFailed."""
-    with suppress(MetadataError, DamagedRecord):
+    """Does nothing if the level cannot be read or the disk is full. Raises StoreFailed."""
+    with suppress(MetadataError, DamagedRecord, StoreFull):
         if not store.has_generations and await read_level(metadata, keyspace) >= FEATURE_LEVELS[GENERATIONS]:
             await store.start_generations()
             log.info("the store now uses generations, which earlier releases cannot read")

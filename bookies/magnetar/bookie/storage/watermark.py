@@ -100,7 +100,7 @@ class Watermark:
 
     Args:
         save: Stores a record on the bookie's disk, and returns whether it did.
-        is_full: Returns whether the disk is so full that a write could fail, which would end the bookie.
+        is_full: Returns whether the disk is so full that a write could fail.
     """
 
     def __init__(

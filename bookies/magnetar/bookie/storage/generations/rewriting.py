@@ -10,7 +10,7 @@ A step of a rewrite does the following:
 After a crash before step 4, the garbage is still recorded, so a later step repeats the work. A table of tombstones that
 the crash left in level 0 is compacted when the store is opened. RocksDB accepts no writes after a failed compaction. If
 that compaction fails, for example because of a damaged table, the store is therefore opened again, and its generations
-are *stuck*: they are not rewritten until the next start.
+are *stuck*: they are not rewritten until the store is next opened.
 """
 
 from __future__ import annotations
@@ -48,6 +48,10 @@ class Commits(Protocol):
     @property
     def lock(self) -> AbstractContextManager[object]:
         """The lock that every commit holds."""
+        ...
+
+    def check(self) -> None:
+        """Raises StoreFailed if a flush or a compaction has failed."""
         ...
 
     def commit_change(self, amend: Callable[[Change], object] | None = None) -> None:
@@ -134,18 +138,20 @@ class Rewriter:
         """Runs one step. Raises StoreFailed or StoreStalled."""
         with self._commits.lock:  # The extents may have changed since the step was planned.
             step = self._index.extents.between(step[0].first, step[-1].last)
-        if not step:
+        if not step or any(map(self._is_stuck, step)):
             return
         first, last = step[0].first, step[-1].last
         number, entries = family_of(first), self._entries
         family = entries.families[number]
         self._deactivate(number)
+        self._commits.check()
         tables = level_0_tables(family)
         try:
             self._write_tombstones(step)
         finally:  # After a stall, the first tombstones would otherwise share their memtable with later entries.
             flush(family)
             entries.move(first, last)
+        self._commits.check()
         if level_0_tables(family) > tables:
             raise StoreFailed("a file cannot be rewritten: it may be damaged, and RocksDB's file LOG has the details")
         is_empty = not any(extent.live_bytes for extent in step) and last < entries.last_generations[number]

@@ -86,7 +86,10 @@ class CopiedTables:
         if table.number > self.last_generation:
             options = rocksdict.IngestExternalFileOptions()
             options.set_move_files(True)
+            sequence = self._family.latest_sequence_number()
             self._family.ingest_external_file([str(self._path)], options)
+            # RocksDB takes a gap in the sequence numbers of a recycled log for its end, and would drop later groups.
+            assert self._family.latest_sequence_number() == sequence, "an ingested table must overlap no other key"
             self.last_generation = table.number
 
     def discard(self) -> None:
