@@ -6,7 +6,7 @@ records to the metadata store.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import cached_property
 from random import Random
@@ -199,10 +199,12 @@ class LedgerClient:
         rack: str | None = None,
         *,
         policy: PlacementPolicy | None = None,
+        without: Collection[str] = (),
     ) -> LedgerRecord:
         """Returns the record of a new OPEN ledger, without committing it.
 
         A *replica slot* is a position in the ensemble. Slots for which there is no eligible bookie are left vacant.
+        The bookies in `without` are not eligible.
 
         Raises:
             NotEnoughBookies: Too few bookies are eligible to form an ack quorum.
@@ -210,7 +212,7 @@ class LedgerClient:
         wanted, registered = self.replication(policy), self._bookies.registered()
         ensemble = choose_ensemble(
             wanted.quorum,
-            registered,
+            [one for one in registered if one.bookie_id not in without] if without else registered,
             ledger_id,
             self._rng,
             rack=rack,

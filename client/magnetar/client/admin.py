@@ -238,7 +238,14 @@ class Topics(PolicyCalls, CompactionCalls, UndoCalls):
         name = full_topic(topic)
         request = admin_pb2.DeleteTopicRequest(topic=name, dry_run=dry_run)
         response = await self._call("DeleteTopic", request, admin_pb2.DeleteTopicResponse)
-        return TopicDeletion(name, response.shards, response.messages, response.bytes)
+        return TopicDeletion(
+            name,
+            response.shards,
+            response.messages,
+            response.bytes,
+            response.scheduled_messages,
+            response.evicted_bytes,
+        )
 
     async def split(
         self,

@@ -2,29 +2,60 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from magnetar.text.format import human_bytes, human_seconds
+from magnetar.runtime.policies import option_name
+from magnetar.text.format import human_bytes, human_seconds, number_of
 from magnetar.wire.names import SCHEDULE_SUBSCRIPTION, SCHEDULE_SUFFIX, restored_name
 
 if TYPE_CHECKING:
-    from magnetar.client import UndoWindow
+    from magnetar.client import TopicDeletion, UndoWindow
+    from magnetar.client._admin.undo.topics import UndoPoint
 
 
 def time_text(at: datetime) -> str:
     return at.astimezone(UTC).isoformat().replace("+00:00", "Z")
 
 
-def topic_to_restore(topic: str, subscription: str) -> str:
-    """A schedule is restored with its topic."""
-    return topic.removesuffix(SCHEDULE_SUFFIX) if subscription == SCHEDULE_SUBSCRIPTION else topic
+def deleted_messages(deletion: TopicDeletion) -> str:
+    text, scheduled = number_of(deletion.messages, "message"), deletion.scheduled_messages
+    return f"{text}, {number_of(scheduled, 'scheduled message')}" if scheduled else text
 
 
-def undo_command(topic: str, at: datetime, *, is_deleted: bool = False) -> str:
-    """Returns the command that undoes the changes since a time. Names of topics need no quotes in a shell."""
-    target = "" if is_deleted else f" --as {restored_name(topic)}"
-    return f"magnetar topics restore {topic} --at {time_text(at)}{target}"
+def topic_to_restore(topic: str, subscription: str) -> tuple[str, str]:
+    """Returns the topic and the subscription that undo a change. Cancelled messages are restored with their topic."""
+    is_schedule = subscription == SCHEDULE_SUBSCRIPTION and topic.endswith(SCHEDULE_SUFFIX)
+    return (topic.removesuffix(SCHEDULE_SUFFIX), "") if is_schedule else (topic, subscription)
+
+
+def undo_options(topic: str, subscription: str, point: UndoPoint, *, is_deleted: bool) -> tuple[str, dict[str, str]]:
+    """Returns the argument and the options of `topics restore` that undo a change. A flag has an empty value."""
+    options = {"at": time_text(point.at)}
+    if is_deleted and (point.restores_parts or not topic.endswith(SCHEDULE_SUFFIX)):
+        return topic, options
+    if not point.restores_parts:
+        topic = topic.removesuffix(SCHEDULE_SUFFIX)
+        return topic, options | {"as": restored_name(topic)}
+    if subscription:
+        return topic, options | {"subscription": subscription}
+    return topic, options | {"as": restored_name(topic), "hide-from-patterns": ""}
+
+
+def undo_command(topic: str, options: Mapping[str, str]) -> str:
+    """Names of topics and subscriptions need no quotes in a shell."""
+    words = (f"--{name} {value}".rstrip() for name, value in options.items())
+    return f"magnetar topics restore {topic} {' '.join(words)}"
+
+
+def policy_advice(topic: str, reset_settings: Mapping[str, str | None]) -> str:
+    """Says how a restored topic gets the policy of its source."""
+    command = f"magnetar topics policy {topic}"
+    for name, value in reset_settings.items():
+        command += f" --unset {option_name(name)}" if value is None else f" --{option_name(name)} {value}"
+    action = "give it its former policy" if reset_settings else "change that"
+    return f"the topic keeps all messages until you {action} with `{command}`"
 
 
 def reach_text(window: UndoWindow) -> str:

@@ -17,6 +17,7 @@ NAME_LENGTH_MAX = 249
 ESCAPED_LENGTH_MAX = 1_000
 DEFAULT_TENANT = "public"
 DEFAULT_NAMESPACE = "default"
+RESTORED_SUFFIX = "-restored"
 SCHEDULE_SUFFIX = ".later"
 SCHEDULE_SUBSCRIPTION = "schedule"
 """The only subscription of a schedule topic. It is created together with the topic."""
@@ -129,9 +130,9 @@ class TopicName:
         return f"{self.tenant}/{self.namespace}/{self.topic}"
 
 
-def restored_name(topic: str) -> str:
-    """Returns the name that commands and the console suggest for a restored copy of the topic."""
-    return f"{topic}-restored"
+def restored_name(topic: str, subscription: str = "") -> str:
+    """Returns the usual name for a restored copy of the topic, or of one subscription's lost messages."""
+    return (f"{topic}-{subscription}" if subscription else topic) + RESTORED_SUFFIX
 
 
 def schedule_of(topic: str) -> str:

@@ -51,7 +51,7 @@ from magnetar.broker.stats.rate_shares import RateShares
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker.stats.stored_lags import StoredLags
-from magnetar.broker.tier.restore_task import RestoreParts
+from magnetar.broker.tier.hidden_topic import RestoreParts
 from magnetar.broker.tier.service import TierService
 from magnetar.broker.topics.delay_limit import DelayLimit
 from magnetar.broker.topics.deletion import TopicDeletions
@@ -59,7 +59,7 @@ from magnetar.broker.topics.lookup import Resolver
 from magnetar.broker.topics.schedules import Schedules
 from magnetar.broker.topics.unused_names import UnusedNames
 from magnetar.broker.topics.watches import TopicWatches
-from magnetar.broker.undo.restore_task import UndoParts
+from magnetar.broker.undo.parts import UndoParts
 from magnetar.broker.undo.service import UndoAdmin
 from magnetar.broker_api.api import Administration, BrokerApi, ProtocolHandler
 from magnetar.broker_api.consuming import Consuming
@@ -444,7 +444,8 @@ class Broker:
         namespace = self.settings.kafka_namespace
         restore = RestoreParts(self.tier, self.topics, store, keyspace, self.ids, namespace, now_us, rng)
         self._archive_admin = ArchiveAdmin(restore, parts.ledgers, self.tasks, self.transactions.aborted)
-        self._undo_admin = UndoAdmin(UndoParts(restore, parts.ledgers, parts.settings), self.deletions, self.tasks)
+        undo = UndoParts(restore, parts.ledgers, parts.settings, self._owners, self._groups)
+        self._undo_admin = UndoAdmin(undo, self.deletions, self.tasks)
 
     def _make_placement_and_admin(
         self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, now_us: Callable[[], int], rng: random.Random

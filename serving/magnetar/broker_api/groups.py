@@ -49,6 +49,12 @@ class GroupHooks:
         """Reads or resets the offsets of a group that has no members. Raises RpcError."""
         raise operation_refused(_NO_KAFKA)
 
+    async def restore(
+        self, request: group_offsets_pb2.RestoreGroupOffsetsRequest
+    ) -> group_offsets_pb2.RestoreGroupOffsetsResponse:
+        """Carries the offsets in a shard of groups over to a topic that is being restored. Raises RpcError."""
+        raise operation_refused(_NO_KAFKA)
+
     async def offset_at(self, shard: ServedShard, timestamp_ms: int) -> int | None:
         """Returns the first offset with this timestamp or a later one, as the protocol's clients would find it."""
         raise operation_refused(_NO_KAFKA)

@@ -89,7 +89,7 @@ def topic_being_deleted(topic: str) -> RpcError:
 def topic_being_restored(topic: str) -> RpcError:
     return RpcError(
         common_pb2.ERROR_REASON_TOPIC_NOT_FOUND,
-        "the topic is being restored: wait for `magnetar tier restore`, or run it again if it was interrupted "
+        "the topic is being restored: wait for the restore, or run its command again if it was interrupted "
         f"(topic=`{topic}`)",
     )
 

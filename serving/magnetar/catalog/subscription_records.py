@@ -184,13 +184,29 @@ class SubscriptionRecords:
         """
         await self.check_free(topic)
         await check_storable(self._store, self._keyspace, name)
-        key = self._keyspace.subscription(topic, name)
         number = await self._ids.next_id(COUNTER_SUBSCRIPTION)
         marks = (mark,) if mark else ()
         record = SubscriptionRecord(
             topic, name, number, kind, start, self._now_us(), seek_marks=marks, is_local=is_local, where=where
         )
         record = replace(record, excluded_shards=excluded_shards, may_change_type=may_change_type)
+        return await self._insert(record, mark)
+
+    async def recreate(self, former: SubscriptionRecord, start: StartPosition, mark: bytes) -> SubscriptionRecord:
+        """Like `create`, with the settings of a deleted subscription. If the name is taken, returns that record."""
+        number = await self._ids.next_id(COUNTER_SUBSCRIPTION)
+        record = replace(former, subscription_id=number, start=start, created_us=self._now_us(), seek_marks=(mark,))
+        try:
+            return await self._insert(replace(record, layout_epoch=0, begun_us=0, seeks=0, used_us=0, geo=None), mark)
+        except RpcError as refused:
+            is_taken = refused.reason == common_pb2.ERROR_REASON_ALREADY_EXISTS
+            if not is_taken or (found := await self.current(former.topic, former.name)) is None:
+                raise
+            return found
+
+    async def _insert(self, record: SubscriptionRecord, mark: bytes) -> SubscriptionRecord:
+        topic, name, number, start = record.topic, record.name, record.subscription_id, record.start
+        key = self._keyspace.subscription(topic, name)
         for _ in range(CAS_ATTEMPTS):
             stored = await self._topics.read_usable(topic)
             problem = why_foreign(stored.record, dict(start.offsets)) if isinstance(start, AtOffsets) else ""

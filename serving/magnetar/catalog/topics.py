@@ -39,6 +39,7 @@ from magnetar.catalog.topic_limits import Admission, TopicLimits
 from magnetar.catalog.updates import RecordChange, result_of, update_topic
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata import listing
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import shard_creation_operations
@@ -236,6 +237,17 @@ class TopicCatalog:
         """Like `get`, but rereads the record if it is older than the given layout epoch."""
         record = await self.get(topic)
         return record if record.layout_epoch >= layout_epoch else (await self._cache.read_usable(topic)).record
+
+    async def is_restoring(self, topic: str, shard_id: int) -> bool:
+        """Returns whether a topic with this shard is being restored. True is never based on a stale read."""
+        stored = await self._cache.read(topic)
+        if stored is None or not stored.record.restoring or layout.shard_of(stored.record, shard_id) is None:
+            return False
+        return await self._cache.is_current(stored)
+
+    async def undo_period_s(self) -> int:
+        """Returns for how long a deleted topic may still be restored."""
+        return (await ClusterRecords(self._store, self._keyspace).undo()).period_s
 
     async def is_gone(self, topic: str) -> bool:
         """Returns whether the topic is missing, being deleted or being restored.

@@ -225,6 +225,11 @@ class KafkaServer(GroupHooks):
     ) -> group_offsets_pb2.CommitGroupOffsetsResponse:
         return await self._resets.commit(request)
 
+    async def restore(
+        self, request: group_offsets_pb2.RestoreGroupOffsetsRequest
+    ) -> group_offsets_pb2.RestoreGroupOffsetsResponse:
+        return await self._resets.restore(request)
+
     async def offset_at(self, shard: ServedShard, timestamp_ms: int) -> int | None:
         return await self._offset_requests.offset_at(shard, timestamp_ms)
 

@@ -61,8 +61,9 @@ def names_of(record: TopicRecord) -> list[Name]:
 
 
 def is_listed(record: TopicRecord) -> bool:
-    """Returns whether listings have the topic. They leave out schedule topics and dead letter topics."""
-    return not record.is_hidden and record.purpose is None and is_reachable(record.topic)
+    """Returns whether listings have the topic. They leave out the topics that no pattern may match."""
+    is_offered = not record.is_hidden and record.purpose is None and not record.hidden_from_patterns
+    return is_offered and is_reachable(record.topic)
 
 
 class Topics:

@@ -24,9 +24,10 @@ from magnetar.managed_log.appender import PendingBatch, TaggedBatch
 from magnetar.managed_log.errors import LogReleased
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.recovery import Inheritance
+from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.gaps import TaggedEntry
 from magnetar.metadata.model.levels import TRANSACTIONS
-from magnetar.metadata.model.records import LedgerRecord, Owner, ShardState, TopicRecord
+from magnetar.metadata.model.records import LedgerRecord, Owner, ShardRecord, ShardState, TopicRecord
 from magnetar.node.rpc import RpcError, malformed, unavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
@@ -699,27 +700,32 @@ async def _replay(shard_log: ManagedLog, table: ProducerTable) -> None:
                 for batch, tag in zip(entry.batches, entry.tags, strict=True):
                     if tag:
                         shard_log.transactions.replay(tag, batch.first_offset, batch.end_offset)
-            for batch in entry.batches:
-                if batch.selection:
-                    # A batch with a selection was appended by a broker, not by a producer, so it is not deduplicated.
-                    continue
-                header = parse_header(batch.batch, check=False)
-                if is_replicated(batch.batch):
-                    table.frontiers.add(source := source_of(batch.batch, header))
-                    if source.flags & PERIODIC and (sequence := periodic_sequence(shard_log.record.topic, batch.batch)):
-                        table.stored_elsewhere(*sequence, entry.publish_time_us)
-                    continue
-                stored = PersistedBatch(
-                    header.producer_id, header.epoch, header.first_sequence, header.last, batch.first_offset
-                )
-                if batch.first_offset >= table.covered_offset and (found := fingerprints_in(batch.batch, header)):
-                    if table.keys is None:
-                        table.keys = KeyTable(shard_log.shard_id)
-                    table.keys.remember(found, batch.first_offset, entry.publish_time_us, checksums_in(batch.batch))
-                for mark in sequence_marks(header.producer_id, extensions(batch.batch, header)):
-                    table.stored_elsewhere(*mark, entry.publish_time_us)
-                table.replay(stored, batch.first_offset + header.count, entry.publish_time_us)
-            table.covered_offset = max(table.covered_offset, entry.end_offset)
+            replay_producers(table, entry, shard_log.record)
+
+
+def replay_producers(table: ProducerTable, entry: StoredEntry, shard: ShardRecord) -> None:
+    """Applies the next entry of the shard's log to a table that is being rebuilt."""
+    for batch in entry.batches:
+        if batch.selection:
+            # A batch with a selection was appended by a broker, not by a producer, so it is not deduplicated.
+            continue
+        header = parse_header(batch.batch, check=False)
+        if is_replicated(batch.batch):
+            table.frontiers.add(source := source_of(batch.batch, header))
+            if source.flags & PERIODIC and (sequence := periodic_sequence(shard.topic, batch.batch)):
+                table.stored_elsewhere(*sequence, entry.publish_time_us)
+            continue
+        stored = PersistedBatch(
+            header.producer_id, header.epoch, header.first_sequence, header.last, batch.first_offset
+        )
+        if batch.first_offset >= table.covered_offset and (found := fingerprints_in(batch.batch, header)):
+            if table.keys is None:
+                table.keys = KeyTable(shard.shard_id)
+            table.keys.remember(found, batch.first_offset, entry.publish_time_us, checksums_in(batch.batch))
+        for mark in sequence_marks(header.producer_id, extensions(batch.batch, header)):
+            table.stored_elsewhere(*mark, entry.publish_time_us)
+        table.replay(stored, batch.first_offset + header.count, entry.publish_time_us)
+    table.covered_offset = max(table.covered_offset, entry.end_offset)
 
 
 def check_tag(tag: bytes, features: Container[str]) -> RpcError | None:

@@ -48,7 +48,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         """,
     frozenset({ADMIN, OPERATOR}): """
         CreateTopic DeleteTopic SplitShard MergeShards ConfigurePolicy AdminService.ListLedgers DeleteSubject
-        AddPartitions ShareTopic CompactTopic RestoreTopicAt EraseTopic DescribeErasure
+        AddPartitions ShareTopic CompactTopic RestoreTopicAt CancelRestore EraseTopic DescribeErasure
         EnableGeo DisableGeo ConfigureGeo SwitchPrimary FailOver ReseedTopic InspectGeo
         """,
     frozenset({REPLICATE, OPERATOR}): """
@@ -78,7 +78,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff HandOffShards ReportLoads ReportUnattended
         InspectShard ReportPorts ReportGeo MoveGroupCursor DrainGroups CommitGroupOffsets FindPartitionOffsets
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
-        TrimAncestor ListKeys InheritKeys SupersedeValues
+        TrimAncestor ListKeys InheritKeys SupersedeValues RestoreCursor RestoreGroupOffsets
         OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard
         DrainShard Heartbeat ProbeBroker ProbeBookies
         """,

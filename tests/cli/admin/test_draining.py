@@ -83,7 +83,7 @@ def test_a_subscription_is_reported_as_deleted_although_the_cluster_is_silent_af
         async def list(self, _topic: str) -> None:
             raise ClusterUnavailable("no leader is elected")
 
-        undo_time = list
+        _undo_point = list
 
     client = SimpleNamespace(admin=SimpleNamespace(subscriptions=Calls(), topics=Calls()))
     monkeypatch.setattr(subscriptions, "run_with_client", lambda _server, _timeout, body: asyncio.run(body(client)))

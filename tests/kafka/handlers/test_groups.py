@@ -234,6 +234,9 @@ async def test_offsets_in_deleted_topics_are_forgotten_while_the_group_is_used(c
     assert await client.commit(6) == ErrorCode.NONE
     groups = await broker.protocols[0]._coordinator.groups(GROUP)
     assert len(groups.groups[GROUP].offsets) == 3
+    await groups._forget_deleted()
+    assert len(groups.groups[GROUP].offsets) == 3, "the topics can still be restored"
+    groups._served_before_us += 24 * 3600 * 1_000_000
     groups._count_time()
     await eventually(lambda: len(groups.groups[GROUP].offsets) == 1)
     assert await client.committed() == 6

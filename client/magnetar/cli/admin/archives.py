@@ -27,6 +27,7 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, note, plain, printable
 from magnetar.cli.framework.progress import progress_bar
+from magnetar.text.undo import policy_advice
 
 if TYPE_CHECKING:
     from magnetar.client import ArchiveReport
@@ -143,7 +144,7 @@ def restore(
     if dry_run:
         note("the topic can be restored; nothing was changed")
     else:
-        note(f"the topic keeps all messages until you change that with `magnetar topics policy {report.topic}`")
+        note(policy_advice(report.topic, report.reset_settings))
 
 
 @contextmanager

@@ -27,7 +27,6 @@ from magnetar.cli.framework.output import emit_json, emit_table, note, number_of
 from magnetar.cli.framework.position import parse_position
 from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.message_json import described
-from magnetar.text.undo import topic_to_restore
 
 if TYPE_CHECKING:
     from magnetar.client import Client, MessageLocation, PeekedMessage
@@ -146,7 +145,7 @@ def skip(
         raise CommandFailed("select the messages with exactly one of --count, --until and --id", EXIT_USAGE)
     time = None if until is None else _parse_time(until)
 
-    undo = UndoHint(topic_to_restore(topic, subscription), dry_run)
+    undo = UndoHint(topic, dry_run, subscription)
 
     async def body(client: Client) -> int:
         from magnetar.client import MessageId

@@ -185,7 +185,7 @@ def seek(
     """Moves a subscription to a position in every shard. A message id moves it only in that message's shard."""
     position = parse_position(to, message_ids=True)
 
-    undo = UndoHint(topic, dry_run)
+    undo = UndoHint(topic, dry_run, subscription)
 
     async def body(client: Client) -> Sequence[CursorDescription]:
         await undo.prepare(client)
@@ -255,7 +255,7 @@ def set_filter(
         raise typer.BadParameter("give either --where or --remove")
     after = dict(parse_where(where)) or None
 
-    undo = UndoHint(topic, dry_run or not allow_drop)
+    undo = UndoHint(topic, dry_run or not allow_drop, subscription)
 
     async def body(client: Client) -> Mapping[str, tuple[str, ...]] | None:
         await undo.prepare(client)
@@ -288,7 +288,7 @@ def delete(
     """Deletes a subscription. Other subscriptions of the topic keep their messages."""
     from magnetar.client.errors import MagnetarError
 
-    undo = UndoHint(topic, dry_run)
+    undo = UndoHint(topic, dry_run, subscription)
 
     async def body(client: Client) -> tuple[SubscriptionDeletion, bool]:
         await undo.prepare(client)

@@ -26,6 +26,7 @@ from magnetar.cli.framework.command import (
 from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_bytes, note, plain
 from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.shards import stalled_shards
+from magnetar.text.undo import deleted_messages
 
 if TYPE_CHECKING:
     from magnetar.client import Client, PastCut, ShardDescription, TopicDeletion, TopicDescription
@@ -288,15 +289,15 @@ def delete(
     else:
         note(
             f"{deleted.topic} {'would be' if dry_run else 'is'} deleted: {_count(deleted.shards, 'shard')}, "
-            f"{_count(deleted.messages, 'message')}, {human_bytes(deleted.bytes)}"
+            f"{deleted_messages(deleted)}, {human_bytes(deleted.bytes)}"
         )
-    undo.show(is_deleted=True)
+    undo.show(is_deleted=True, size_bytes=deleted.bytes - deleted.evicted_bytes)
 
 
 def _confirm_deletion(topic: str, planned: TopicDeletion) -> None:
     """Asks the user to type the topic's name if it has messages. Raises CommandFailed for any other input."""
-    if planned.messages:
-        note(f"{planned.topic} has {_count(planned.messages, 'message')}; type the topic's name to delete it:")
+    if planned.messages or planned.scheduled_messages:
+        note(f"{planned.topic} has {deleted_messages(planned)}; type the topic's name to delete it:")
         if sys.stdin.readline().strip() not in (topic, planned.topic):
             raise CommandFailed("the name that you typed is not the topic's name, so nothing was deleted")
 
@@ -334,4 +335,5 @@ def _count(number: int, noun: str) -> str:
 
 
 app.command("restore")(restore.restore)
+app.command("cancel-restore")(restore.cancel_restore)
 app.command("erasure")(erasure.erasure)

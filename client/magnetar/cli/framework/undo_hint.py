@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from magnetar.cli.framework.output import note
-from magnetar.text.undo import undo_command
+from magnetar.text.format import human_bytes
+from magnetar.text.undo import time_text, topic_to_restore, undo_command, undo_options
 
 if TYPE_CHECKING:
-    from datetime import datetime
-
     from magnetar.client import Client
+    from magnetar.client._admin.undo.topics import UndoPoint
 
 
 class UndoHint:
@@ -19,16 +19,25 @@ class UndoHint:
     The line goes to standard error, so that it suits every output format.
     """
 
-    def __init__(self, topic: str | None, dry_run: bool) -> None:
-        self._topic = topic
+    def __init__(self, topic: str | None, dry_run: bool, subscription: str = "") -> None:
+        self._topic, self._subscription = topic_to_restore(topic or "", subscription)
         self._is_wanted = not dry_run
-        self._at: datetime | None = None
+        self._point: UndoPoint | None = None
 
     async def prepare(self, client: Client) -> None:
-        from magnetar.client._admin.undo.topics import undo_time_if_known
+        from magnetar.client._admin.undo.topics import undo_point_if_known
 
-        self._at = await undo_time_if_known(client.admin.topics, self._topic) if self._is_wanted else None
+        self._point = await undo_point_if_known(client.admin.topics, self._topic or None) if self._is_wanted else None
 
-    def show(self, *, is_deleted: bool = False) -> None:
-        if self._at is not None:
-            note(f"to undo this, run: {undo_command(self._topic or 'TOPIC', self._at, is_deleted=is_deleted)}")
+    def show(self, *, is_deleted: bool = False, size_bytes: int = 0) -> None:
+        """`size_bytes` is what the change has deleted from the bookies."""
+        if (point := self._point) is None:
+            return
+        if 0 < point.kept_bytes_max < size_bytes:
+            note(
+                f"this cannot be undone completely, because bookies keep at most {human_bytes(point.kept_bytes_max)} "
+                f"of the topic: see `magnetar cluster undo-window` (time=`{time_text(point.at)}`)"
+            )
+            return
+        arguments = undo_options(self._topic or "TOPIC", self._subscription, point, is_deleted=is_deleted)
+        note(f"to undo this, run: {undo_command(*arguments)}")

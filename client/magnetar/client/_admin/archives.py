@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from magnetar.client._compat import keep_compatible
@@ -30,6 +30,7 @@ class ArchiveReport:
         replaced_objects: The number of missing or damaged objects that a verification has replaced.
         lost_messages: The number of messages in missing or damaged objects for which there is no intact copy.
         problems: Up to 100 descriptions of damaged objects, and of messages that may be missing.
+        reset_settings: The former value of each setting that a restore has reset, or None if it was inherited.
     """
 
     topic: str
@@ -40,6 +41,7 @@ class ArchiveReport:
     replaced_objects: int
     lost_messages: int
     problems: tuple[str, ...]
+    reset_settings: Mapping[str, str | None] = field(default_factory=dict, compare=False)
 
 
 class ArchiveCalls(AdminCalls):
@@ -137,7 +139,8 @@ class ArchiveCalls(AdminCalls):
             if on_progress is not None:
                 on_progress(found.objects, found.objects_total)
         damage = found.damaged_objects, found.replaced_objects, found.lost_messages, tuple(found.problems)
-        return ArchiveReport(found.topic, found.objects, found.messages, found.size_bytes, *damage)
+        reset = {name: value or None for name, value in sorted(found.reset_settings.items())}
+        return ArchiveReport(found.topic, found.objects, found.messages, found.size_bytes, *damage, reset)
 
 
 def location_of(url: str | os.PathLike[str], region: str, endpoint: str, allow_http: bool) -> TierLocation:

@@ -162,12 +162,19 @@ class TopicDescription:
 
 @dataclass(frozen=True, slots=True)
 class TopicDeletion:
-    """What deleting a topic deleted, or would delete with `dry_run`."""
+    """What deleting a topic deleted, or would delete with `dry_run`.
+
+    Attributes:
+        scheduled_messages: The messages that waited in the topic's schedule. `messages` does not include them.
+        evicted_bytes: The part of `bytes` that only the object store had.
+    """
 
     topic: str
     shards: int
     messages: int
     bytes: int
+    scheduled_messages: int = 0
+    evicted_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from magnetar.broker.tier.hidden_topic import RestoreParts
 from magnetar.broker.tier.jobs import ArchiveJobs, Work
-from magnetar.broker.tier.restore_task import RestoreParts, TopicRestore
+from magnetar.broker.tier.restore_task import TopicRestore
 from magnetar.broker.tier.verification import AbortedOffsets, Verification
 from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.ledger.client import LedgerClient

@@ -19,7 +19,7 @@ from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.storage_reports import StorageReports
 from magnetar.broker.health.storage_risks import in_maintenance
 from magnetar.broker.health.summaries import SimilarLedgers, Summaries
-from magnetar.broker.health.undo_window import NOT_CHOSEN, undo_window
+from magnetar.broker.health.undo_window import NOT_CHOSEN, undo_window, unfinished_restores
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.compaction import is_only_requested
@@ -187,6 +187,7 @@ class HealthAdmin:
         if not versions.obstacle(UNDO) and await self._store.get(self._keyspace.undo()) is None:
             findings.of_bookies.append(NOT_CHOSEN)
         findings.of_brokers += without_kafka_port(brokers.values()) + without_pulsar_port(brokers.values())
+        findings.of_brokers += unfinished_restores(summaries.topics)
         sealed = SealedShards()
         async for shards in _in_slices(summaries.shards):
             for shard in shards:

@@ -13,6 +13,7 @@ from magnetar.broker.geo.service import GeoReplication
 from magnetar.broker.geo.unsent_ids import check_arrived
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.broker.undo.schedules import restored_id
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
 from magnetar.catalog.geo_topics import with_gap
@@ -152,6 +153,9 @@ class MessageAdmin:
             return None
         if layout.purpose is not TopicPurpose.SCHEDULE:
             return request
+        if (restored := restored_id(layout, request.shard_id, request.offset)) is not None:
+            local.shard_id, local.offset = restored
+            return local
         local.shard_id, local.offset = await self._geo().subscriptions.locate_scheduled(
             layout, (request.shard_id, request.offset), is_original=request.is_original_id
         )

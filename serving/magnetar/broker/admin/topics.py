@@ -17,13 +17,14 @@ from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.partitions import Partitions, partition_shards
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.model.records import Policy, ShardState, TopicRecord
+from magnetar.metadata.model.records import Policy, ShardState, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Caller, Resource, Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, metadata_pb2
+from magnetar.wire.names import SCHEDULE_SUBSCRIPTION, schedule_of
 from magnetar.wire.slots import SLOTS
 
 T = TypeVar("T")
@@ -178,6 +179,7 @@ class TopicAdmin:
             if stored is not None:
                 await self._topics.check_deletable(stored.record)
             shards = list((await self._description(await self._topics.get(topic))).shards)
+        scheduled = await self._scheduled_messages(topic)
         if not request.dry_run:
             await self._delete_topic(topic)
         segments = [segment for shard in shards for segment in shard.segments]
@@ -185,7 +187,25 @@ class TopicAdmin:
             shards=len(shards),
             messages=sum(shard.end_offset - shard.start_offset for shard in shards),
             bytes=sum(segment.bytes for segment in segments) + sum(shard.evicted_bytes for shard in shards),
+            scheduled_messages=scheduled,
+            evicted_bytes=sum(shard.evicted_bytes for shard in shards),
         )
+
+    async def _scheduled_messages(self, topic: str) -> int:
+        """Counts the messages that wait in the topic's schedule, in the shards whose owners respond."""
+        stored = await self._topics.find(name := schedule_of(topic))
+        if stored is None or stored.record.is_hidden or stored.record.purpose is not TopicPurpose.SCHEDULE:
+            return 0
+        requests = [
+            pb.DescribeShardRequest(topic=name, shard_id=shard.shard_id, subscriptions=[SCHEDULE_SUBSCRIPTION])
+            for shard in stored.record.shards
+            if not await self._owners.blocked(shard.shard_id)
+        ]
+        try:
+            found = await bounded_map(self._owners.describe, requests)
+        except RpcError:
+            return 0  # The schedule was deleted meanwhile, which must not stop the deletion of its topic.
+        return sum(cursor.backlog_messages for one in found if one for cursor in one.subscriptions[0].shards)
 
     async def _description(self, record: TopicRecord, *, open_only: bool = False) -> pb.TopicDescription:
         shards = await bounded_map(lambda shard: self._shard(record.topic, shard.shard_id, open_only), record.shards)

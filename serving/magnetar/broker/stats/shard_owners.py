@@ -38,7 +38,7 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
-from magnetar.v1 import common_pb2, compaction_pb2, geo_admin_pb2, geo_groups_pb2, group_offsets_pb2, tier_pb2
+from magnetar.v1 import common_pb2, compaction_pb2, geo_admin_pb2, geo_groups_pb2, group_offsets_pb2, tier_pb2, undo_pb2
 from magnetar.wire.names import is_hidden
 
 DESCRIBE_ATTEMPTS = 3
@@ -68,6 +68,8 @@ OwnerRequest = (
     | geo_groups_pb2.DrainGroupsRequest
     | group_offsets_pb2.CommitGroupOffsetsRequest
     | group_offsets_pb2.FindPartitionOffsetsRequest
+    | group_offsets_pb2.RestoreGroupOffsetsRequest
+    | undo_pb2.RestoreCursorRequest
 )
 
 

@@ -78,6 +78,15 @@ class ArchiveJobs:
 
 def add_damage(report: ArchiveReport, name: str, reason: str, objects: int, lost_messages: int) -> None:
     report.damaged_objects += max(objects, 1)
-    report.lost_messages += lost_messages
+    add_loss(report, f"{reason} (object=`{name}` lost_messages=`{lost_messages}`)", lost_messages)
+
+
+def add_loss(report: ArchiveReport, text: str, messages: int) -> None:
+    report.lost_messages += messages
     if len(report.problems) < PROBLEMS_MAX:
-        report.problems.append(f"{reason} (object=`{name}` lost_messages=`{lost_messages}`)")
+        report.problems.append(text)
+
+
+def add_notice(report: ArchiveReport, text: str) -> None:
+    if text not in report.notices:
+        report.notices.append(text)

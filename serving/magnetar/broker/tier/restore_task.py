@@ -2,9 +2,7 @@
 
 1. The source store is listed. The restore checks that the ids of the topic's schemas have no other meaning in this
    cluster.
-2. The topic's record is stored with `restoring` set, which hides the topic. If an interrupted restore left that record,
-   it is written again. Every later transaction commits only if the record is unchanged, so the newest restore fences
-   any earlier restore that is still running.
+2. The topic is stored, but hidden (see `hidden_topic.py`).
 3. For each shard, ancestors first, a record is created before any object, because the sweeper deletes the objects of
    shards without a record. Each object is verified, copied and read back. The record then gets the range of objects.
 4. The topic's description (see `descriptions.py`) is stored, and `restoring` is cleared, which makes the topic visible.
@@ -14,32 +12,31 @@ The source is only read, and two clusters never share an object. Nothing is dele
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
+from magnetar.broker.tier.hidden_topic import HiddenTopic, RestoreParts
 from magnetar.broker.tier.jobs import PROBLEMS_MAX
 from magnetar.broker.tier.object_copies import ObjectCopies
 from magnetar.broker.tier.replacements import ensure_writable
-from magnetar.broker.tier.restore import is_valid_layout, restored_shard, restoring_topic
+from magnetar.broker.tier.restore import (
+    RESET_FROM_ARCHIVE,
+    archived_policy,
+    is_valid_layout,
+    reset_settings,
+    restored_shard,
+    restoring_topic,
+)
 from magnetar.broker.tier.restored_ids import with_original_ids
 from magnetar.broker.tier.restored_schemas import RestoredSchemas, with_new_subjects
-from magnetar.broker.tier.service import TierService
 from magnetar.catalog.errors import already_exists, operation_refused
 from magnetar.catalog.geo_topics import topic_origin
 from magnetar.catalog.policy import policy_of
-from magnetar.catalog.shard_history import PLAIN_IDS_END, shard_ids
 from magnetar.catalog.topic_cache import StoredTopic
-from magnetar.catalog.topics import TopicCatalog
-from magnetar.metadata.cluster.feature_level import feature_blocker
-from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.model.codec import decode_policy, decode_topic, encode_policy, encode_shard, encode_topic
-from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
 from magnetar.metadata.model.levels import IDENTITY
 from magnetar.metadata.model.records import ShardRecord, TopicLink, TopicRecord
-from magnetar.metadata.store import MetadataStore, MetadataUnavailable, Put, unchanged
+from magnetar.metadata.store import Put
 from magnetar.schema_registry.store import SchemaStore
 from magnetar.tier.descriptions import encode_description
 from magnetar.tier.discovery import DescribedTopic, described, find_folder, retained_shards
@@ -52,20 +49,6 @@ from magnetar.v1.archive_pb2 import ArchiveReport, RestoreTopicRequest
 from magnetar.v1.tier_pb2 import ArchiveDescription
 
 
-@dataclass(frozen=True, slots=True)
-class RestoreParts:
-    """The parts of a broker that a restore uses. Schema subjects in `kafka_namespace` have no namespace prefix."""
-
-    tier: TierService
-    topics: TopicCatalog
-    metadata: MetadataStore
-    keyspace: Keyspace
-    ids: IdBlocks
-    kafka_namespace: str
-    now_us: Callable[[], int]
-    rng: random.Random
-
-
 class TopicRestore:
     """One attempt to restore a topic."""
 
@@ -74,14 +57,13 @@ class TopicRestore:
         self._target = parts.tier.access
         self._request = request
         self._report = report
-        self._key = parts.keyspace.topic(request.topic)
-        self._revision = 0
+        self._hidden = HiddenTopic(parts, request.topic)
         self._copies = ObjectCopies(self._target, parts.rng, report, accepts_loss=request.accept_loss)
 
     async def run(self) -> None:
         parts, request = self._parts, self._request
         self._report.topic = request.topic
-        store, begun = open_store(request.source), await parts.topics.find(request.topic)
+        store, begun = open_store(request.source), await self._hidden.find(request.topic)
         source = await self._source(store, begun)
         old = decode_topic(source.description.topic.SerializeToString())
         if not is_valid_layout(old):
@@ -92,6 +74,7 @@ class TopicRestore:
         shards = await retained_shards(store, source)
         self._report.objects_total = sum(span.next - span.first for _, span in shards)
         self._note_short_parents(old, {shard.shard_id: span for shard, span in shards})
+        self._report.reset_settings.update(reset_settings(old.policy, RESET_FROM_ARCHIVE))
         await parts.tier.ensure_store(dry_run=request.dry_run)
         if request.dry_run:
             for shard, span in shards:
@@ -157,41 +140,23 @@ class TopicRestore:
 
     async def _begin(self, old: TopicRecord, source: DescribedTopic, begun: StoredTopic | None) -> TopicRecord:
         if begun is None:
-            # New messages must not get the original ids of restored messages.
-            lowest = max((one for one in shard_ids(old) if one < PLAIN_IDS_END), default=0) + 1
-            ids = [await self._parts.ids.next_id(COUNTER_SHARD, at_least=lowest) for _ in old.shards]
-            policy = decode_policy(source.description.policy.SerializeToString())
+            ids = await self._hidden.new_shard_ids(old)
+            policy = archived_policy(old.policy, decode_policy(source.description.policy.SerializeToString()))
             name = source.folder.description(source.number)
             topic = restoring_topic(old, policy, self._request.topic, ids, self._parts.now_us(), name)
-            if not await feature_blocker(self._parts.metadata, self._parts.keyspace, IDENTITY):
+            if await self._parts.has_feature(IDENTITY):
                 topic = replace(topic, geo=TopicLink(archived_us=old.geo.archived_us or old.created_us))
         else:
-            topic, self._revision = begun.record, begun.mod_revision
-        self._revision = await self._commit(Put(self._key, encode_topic(topic)))
+            topic = begun.record
+        topic = await self._hidden.with_sources(topic, old)
+        await self._hidden.store([topic])
         return topic
 
     async def _store_shard(self, record: ShardRecord) -> None:
-        """Stores a shard's record. No broker opens the shards of a hidden topic, so there is no other writer."""
-        await self._commit(Put(self._parts.keyspace.shard(record.shard_id), encode_shard(record)))
-
-    async def _commit(self, put: Put) -> int:
-        result = await self._parts.metadata.txn([unchanged(self._key, self._revision)], [put])
-        if not result.succeeded:
-            raise operation_refused(
-                f"another request has created, deleted or restored the topic meanwhile (topic=`{self._request.topic}`)"
-            )
-        return result.revision
+        await self._hidden.commit([Put(self._parts.keyspace.shard(record.shard_id), encode_shard(record))])
 
     async def _finish(self, topic: TopicRecord, folder: TopicFolder, description: ArchiveDescription) -> None:
         description.topic.ParseFromString(encode_topic(topic))
         description.policy.ParseFromString(encode_policy(policy_of(topic, {})))
         await self._copies.create(folder.description(1), encode_description(description))
-        try:
-            self._parts.topics.written(StoredTopic(topic, await self._commit(Put(self._key, encode_topic(topic)))))
-        except MetadataUnavailable:
-            # Check whether the transaction took effect. If it did and this call failed anyway, the client's second
-            # attempt would report that the topic already exists.
-            with suppress(MetadataUnavailable):
-                if (stored := await self._parts.topics.find(topic.topic)) is not None and stored.record == topic:
-                    return
-            raise
+        await self._hidden.reveal([topic])

@@ -158,7 +158,7 @@ def _is_offered(record: TopicRecord) -> bool:
 
     Pattern consumers would otherwise receive their own dead letters, and messages that are not due yet.
     """
-    return record.purpose is None and not record.is_hidden
+    return record.purpose is None and not record.is_hidden and not record.hidden_from_patterns
 
 
 def _patterns(request: broker_pb2.WatchTopicsRequest) -> TopicPatterns:

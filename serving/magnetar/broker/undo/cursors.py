@@ -5,7 +5,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum, auto
 
@@ -16,8 +16,10 @@ from magnetar.managed_log.cursors.cursor import (
     Cursor,
     CursorAcked,
     CursorChange,
+    CursorCreated,
     CursorPiece,
     CursorReplay,
+    CursorSeeked,
     CursorTable,
     SnapshotPart,
 )
@@ -69,6 +71,8 @@ class LaterChanges(CursorReplay):
         self._aborted = BitMap64()
         self._committed = BitMap64()
         self._outgoing = BitMap64()
+        self._starts: dict[str, tuple[tuple[int, int], int]] = {}
+        """The id and the number of moves of each cursor, and its first known floor since one of them changed."""
 
     def changed(self, changes: Sequence[CursorChange]) -> None:
         super().changed(changes)
@@ -79,6 +83,8 @@ class LaterChanges(CursorReplay):
                 offsets |= BitMap64.deserialize(change.offsets)
             elif isinstance(change, CursorAcked) and change.outgoing is not None:
                 self._outgoing.update(change.outgoing.offsets)
+            elif isinstance(change, CursorCreated | CursorSeeked) and change.subscription in self.table.cursors:
+                self._note_start(self.table.cursors[change.subscription])
 
     def snapshot_part(self, part: SnapshotPart) -> None:
         before = self.table
@@ -87,6 +93,16 @@ class LaterChanges(CursorReplay):
             self._aborted |= self.table.transactions.aborted
             for cursor in self.table.cursors.values():
                 self._outgoing.update(cursor.outgoing.offsets)
+                self._note_start(cursor)
+
+    def _note_start(self, cursor: Cursor) -> None:
+        version = cursor.subscription_id, cursor.positions
+        if cursor.name not in self._starts or self._starts[cursor.name][0] != version:
+            self._starts[cursor.name] = version, cursor.floor
+
+    def starting_point(self, subscription: str) -> int:
+        """Returns the offset at which a present cursor was created or last moved, or a later offset."""
+        return self._starts[subscription][1]
 
     def outcome(self, offset: int) -> Outcome:
         if offset in self._aborted:
@@ -107,7 +123,7 @@ def restored_cursors(
     old: CursorTable | None,
     then: ShardRecord,
     shard: LayoutShard,
-    subscriptions: Iterable[tuple[SubscriptionRecord, SubscriptionRecord]],
+    subscriptions: Iterable[SubscriptionRecord],
     start_offset: int,
     published: BitMap64 | None = None,
 ) -> CursorTable:
@@ -115,35 +131,53 @@ def restored_cursors(
 
     Args:
         old: The cursors at the restored time. If they are lost, all subscriptions start at the first message.
-        subscriptions: The old and the new record of each subscription.
         published: For a schedule, the messages that it has published since. The restored topic has them already.
     """
     table = CursorTable()
-    for before, after in subscriptions:
-        if shard.shard_id in before.excluded_shards:
+    for record in subscriptions:
+        if shard.shard_id in record.excluded_shards:
             continue
-        cursor = None if old is None else old.cursors.get(before.name)
-        if cursor is not None and cursor.subscription_id == before.subscription_id and cursor.seeks >= before.seeks:
-            for piece in _pieces(cursor, after, is_schedule=published is not None):
+        cursor = None if old is None else old.cursors.get(record.name)
+        # United schedules share one record, and the subscription of a schedule is never replaced.
+        is_own = cursor is not None and (cursor.subscription_id == record.subscription_id or published is not None)
+        if cursor is not None and is_own and cursor.seeks >= record.seeks:
+            for piece in _pieces(cursor, is_schedule=published is not None):
                 table.unite(piece)
-        elif old is None or is_born_later(shard, before) or published is not None:
-            table.create(after.name, after.subscription_id, after.type, start_offset, after.seeks)
-        elif before.start is Anchor.LATEST:
+        elif old is None or is_born_later(shard, record) or published is not None:
+            table.create(record.name, record.subscription_id, record.type, start_offset, record.seeks)
+        elif record.start is Anchor.LATEST:
             # The shard had not applied the record yet. Its owner would now start after the messages received since.
             floor = then.segments[-1].end_offset if then.segments else then.start_offset
-            table.create(after.name, after.subscription_id, after.type, floor, after.seeks)
+            table.create(record.name, record.subscription_id, record.type, floor, record.seeks)
         else:
             continue  # The shard's owner finds the start position.
-        table.ack(after.name, start_offset, [(offset, offset + 1) for offset in published or ()])
+        table.ack(record.name, start_offset, [(offset, offset + 1) for offset in published or ()])
     return table
 
 
-def _pieces(cursor: Cursor, record: SubscriptionRecord, *, is_schedule: bool) -> Iterable[CursorPiece]:
+def _pieces(cursor: Cursor, *, is_schedule: bool) -> Iterable[CursorPiece]:
     """A schedule keeps no delays, so that its scheduler reads the due time of each waiting message again."""
     for piece in cursor.pieces(with_returned=not is_schedule):
-        yield replace(piece, subscription_id=record.subscription_id, outgoing=None, holds=())
+        yield replace(piece, outgoing=None, holds=())
 
 
-def encoded_state(table: CursorTable, end_offset: int) -> list[bytes]:
-    """Returns a snapshot without producers. It covers the whole log, so that no owner replays the old producers."""
-    return [encode_part(part) for part in table.snapshot(1, [], end_offset)]
+def shifted_cursors(table: CursorTable, shift: int) -> CursorTable:
+    """Returns the cursors of a schedule whose offsets are higher by `shift`."""
+    if not shift:
+        return table
+    shifted = CursorTable()
+    for one in table.cursors.values():
+        acked = BitMap64(offset + shift for offset in one.acked).serialize()
+        shifted.unite(CursorPiece(one.name, one.subscription_id, one.type, one.floor + shift, acked))
+    return shifted
+
+
+def encoded_state(
+    table: CursorTable, subscription_ids: Mapping[str, int], producers: Sequence[bytes], end_offset: int
+) -> list[bytes]:
+    """Returns a snapshot with the new ids. It covers the whole log, so that no owner replays further producers."""
+    parts = []
+    for part in table.snapshot(1, producers, end_offset):
+        cursors = tuple(replace(one, subscription_id=subscription_ids[one.subscription]) for one in part.cursors)
+        parts.append(encode_part(replace(part, cursors=cursors)))
+    return parts

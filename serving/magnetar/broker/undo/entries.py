@@ -45,6 +45,21 @@ def clipped(payload: bytes, first: int, end: int) -> bytes | None:
     return encode_compacted(low, high, later[0] if later else info.publish_time_us, batches)
 
 
+def shifted(payload: bytes, shift: int) -> bytes:
+    """Adds `shift` to the offsets of an entry that has no tags."""
+    if not shift:
+        return payload
+    info = peek_entry(payload)
+    first, end, time_us = info.first_offset + shift, info.end_offset + shift, info.publish_time_us
+    if info.kind is EntryKind.LOST:
+        return encode_lost(first, end, time_us)
+    if info.kind is EntryKind.COMPACTED:
+        timed = [(one._replace(first_offset=one.first_offset + shift), at) for one, at in split_compacted(payload)]
+        return encode_compacted(first, end, time_us, timed)
+    _, batches = split_entry(payload)
+    return encode_entry(first, time_us, [(bytes(one.batch), one.selection, one.count) for one in batches])
+
+
 def removed_offsets(payload: bytes) -> int:
     """Returns the number of the entry's offsets whose messages compaction has removed."""
     return sum(end - first for first, end in gaps_in(stored_entries(payload)))

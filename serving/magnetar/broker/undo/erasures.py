@@ -8,57 +8,50 @@ client asks for the state, and otherwise by the periodic sweep.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 
-from magnetar.broker.tier.service import TierService
+from magnetar.broker.undo.copies import Copies, Copy
+from magnetar.broker.undo.parts import UndoParts
 from magnetar.catalog.errors import operation_refused, too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
-from magnetar.catalog.topics import TopicCatalog
+from magnetar.ledger.transport.copy_rpc import CopyUnavailable
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.linearizable import read_present
 from magnetar.metadata.model.codec import DamagedRecord
-from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.model.undo import Erasure, Fate, decode_erasure, encode_erasure
-from magnetar.metadata.store import Delete, MetadataError, MetadataStore, Put, unchanged
+from magnetar.metadata.store import Delete, MetadataError, Put, unchanged
+from magnetar.node.rpc import RpcError
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.tier.store import StoreError
 from magnetar.v1.undo_pb2 import DescribeErasureResponse
-from magnetar.wire.names import restored_name
 
 REMEMBERED_US = 7 * 24 * 3600 * 1_000_000
 """A finished erasure is forgotten after this time, when the next one is requested."""
 FORGET_PAUSE_S = 3600.0
 SWEEP_WAIT_S = 1.0
 SWEEPS_MAX = 16
-COPIES_MAX = 20
+COPIES_MAX = 1_000
 
 
 class Erasures:
     """The methods raise RpcError or MetadataUnavailable."""
 
-    def __init__(
-        self,
-        store: MetadataStore,
-        keyspace: Keyspace,
-        topics: TopicCatalog,
-        tier: TierService,
-        background: Supervisor,
-        now_us: Callable[[], int],
-    ) -> None:
-        self._store = store
-        self._keyspace = keyspace
-        self._records = ClusterRecords(store, keyspace)
-        self._topics = topics
-        self._tier = tier
+    def __init__(self, parts: UndoParts, background: Supervisor) -> None:
+        common = parts.common
+        self._store, self._keyspace, self._topics = common.metadata, common.keyspace, common.topics
+        self._records = ClusterRecords(self._store, self._keyspace)
+        self._history = parts.history
+        self._tier = common.tier
         self._background = background
-        self._now_us = now_us
+        self._now_us = common.now_us
         self._sweeps: dict[str, asyncio.Future[str]] = {}
         self._forget_at_s = 0.0
 
     async def follow_policy(self, marked: TopicRecord) -> None:
         """Requests the erasure of a topic that is being deleted, if its policy asks for that."""
+        if marked.restoring:
+            return  # The erasure would cover the source of the cancelled restore, if that has the same name.
         if marked.purpose is not TopicPurpose.SCHEDULE and await self._records.fate(marked) is Fate.ERASE:
             await self.request(marked.topic, marked)
 
@@ -120,12 +113,30 @@ class Erasures:
         if was_replicated or self._topics.geo.of_topic(topic) is not None:
             peers = ", ".join(peer.name for peer in await self._topics.geo.read_peers()) or "a former peer"
             found.append(f"the topic may have been replicated to {peers}: erase it there too")
-        async for other in self._topics.all():
-            if other.purpose is TopicPurpose.DEAD_LETTERS and other.source == topic and len(found) < COPIES_MAX:
-                found.append(f"{other.topic} has the topic's dead letters: erase it too")
-            elif other.topic == restored_name(topic):
-                found.append(f"{other.topic} may be a restored copy of the topic: erase it too")
-        return found
+        copies = Copies()
+        async for record in self._topics.all():
+            copies.add(record)
+        try:
+            async for record in (await self._history(None)).all_topics():
+                copies.add(record)
+        except (RpcError, CopyUnavailable, DamagedRecord):
+            found.append("deleted copies cannot be listed, because no bookie provides its history: ask again later")
+        named = [text for one in copies.of(topic) if (text := await self._describe_copy(one))]
+        if more := len(named[COPIES_MAX:]):
+            named[COPIES_MAX:] = [f"{more} more topics have copies: ask again after you have erased the others"]
+        return found + named
+
+    async def _describe_copy(self, copy: Copy) -> str:
+        """Returns "" if the copy was erased."""
+        what = "has the topic's dead letters" if copy.has_dead_letters else "may be a restored copy of the topic"
+        stored, erasure = await self._topics.find(copy.topic), await self._records.erasure(copy.topic)
+        present = None if stored is None or stored.record.deleting else stored.record
+        if present is not None and present.created_us == copy.created_us:
+            return f"{copy.topic} {what}: erase it too"
+        if erasure is not None and copy.created_us <= erasure.until_us:
+            return ""
+        warning = "" if present is None else ", which also deletes the newer topic with that name"
+        return f"{copy.topic} {what}, and is deleted but not erased: erase it too{warning}"
 
     async def _bookies(self) -> set[str]:
         return {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TypeVar
@@ -20,7 +20,7 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import LedgerRecord, SubscriptionRecord, TopicRecord
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.rpc import RpcError, unavailable
-from magnetar.v1.bookie_pb2 import CopyHeader
+from magnetar.v1.bookie_pb2 import CopyHeader, ReadCopyRequest
 from magnetar.v1.common_pb2 import ERROR_REASON_TOPIC_NOT_FOUND
 
 DESCRIBE_S = 3.0
@@ -44,13 +44,18 @@ class History:
         self._keyspace = keyspace
 
     @classmethod
-    async def open(cls, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, at_us: int) -> History:
-        """Chooses a bookie whose history reaches from the time until now, with as few interruptions as possible."""
+    async def open(cls, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, at_us: int | None) -> History:
+        """Chooses a bookie whose history reaches from the time until now, with as few interruptions as possible.
+
+        Without a time, it chooses the longest history.
+        """
         present = (await compare_with_present(store, keyspace)).revision
         names = [bookie.bookie_id for bookie in bookies.registered()]
         found = await asyncio.gather(*(_header(bookies, name) for name in names))
         headers = {name: header for name, header in zip(names, found, strict=True) if header is not None}
-        if headers and (oldest_us := min(header.history_from_us for header in headers.values())) > at_us:
+        oldest_us = min((header.history_from_us for header in headers.values()), default=0)
+        at_us = oldest_us if at_us is None else at_us
+        if oldest_us > at_us:
             raise operation_refused(
                 "no running bookie has the history of that time: choose a later time, or start the other bookies "
                 f"(earliest=`{shown_time(oldest_us + 1000)}`)"
@@ -67,6 +72,16 @@ class History:
 
     async def topic(self, topic: str) -> list[Timed[TopicRecord]]:
         return await self._of_key(self._keyspace.topic(topic), EVER_US, decode_topic)
+
+    async def all_topics(self) -> AsyncIterator[TopicRecord]:
+        """Yields every version of the record of every topic."""
+        prefix = self._keyspace.topics_prefix()
+        async for version in read_versions(self._copy, prefix, at_us=EVER_US, all_versions=True):
+            yield decode_topic(version.value)
+
+    async def has_named_producers(self, topic: str, at_us: int) -> bool:
+        request = ReadCopyRequest(prefix=self._keyspace.producers_prefix(topic), at_us=at_us, all_versions=True)
+        return bool((await self._copy.read(request)).versions)
 
     async def life(self, topic: str, at_us: int) -> Life:
         """Returns the topic that had the name at the time."""

@@ -13,14 +13,14 @@ from magnetar.broker.undo.old_ledgers import OldLedgers
 from magnetar.broker.undo.restore import OffsetRange, ShardPast, Source, offset_ranges
 from magnetar.ledger.client import ReadError
 from magnetar.managed_log.cursors.codec import replay_entry
-from magnetar.managed_log.cursors.cursor import CursorTable
+from magnetar.managed_log.cursors.cursor import CursorReplay, CursorTable
 from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.model.records import Segment
 from magnetar.tier.names import TopicFolder
 from magnetar.tier.objects import DamagedObject
 from magnetar.tier.survey import ShardObjects, Span
 from magnetar.wire import envelope
-from magnetar.wire.entry import peek_entry
+from magnetar.wire.entry import EntryKind, peek_entry
 
 
 class Found(NamedTuple):
@@ -32,7 +32,7 @@ class Found(NamedTuple):
 
 
 class OldShard:
-    """One shard of the source topic. Call `survey` first.
+    """One shard of the source topic. Call `locate` first, and then `select`.
 
     Attributes:
         archived: The objects that are copied as objects, because they held the oldest messages at the restored time.
@@ -54,50 +54,78 @@ class OldShard:
         self._folder = folder
         self._ledgers = ledgers
         self._tier = tier
+        self._sources: list[Source] = []
         self._objects: ShardObjects | None = None
         self._later: LaterChanges | None = None
 
-    async def survey(self, at_us: int, *, needs_cursors: bool) -> None:
-        """Fixes the end of the log, and finds what is missing. It reads only the ends of the ledgers that remain."""
-        first = await self._survey_archive()
-        sources = [*self.past.closed, *await self._open_segments()]
-        self.end_offset = max([first, self.past.closed_end, *(source.segment.end_offset for source in sources)])
-        self.ranges = offset_ranges(sources, first, self.end_offset)
-        for part in self.ranges:
-            if not await self._is_intact(part) and (count := sum([one.missing async for one in self.entries(part)])):
-                self.missing[part.first] = count
-                self._lose(f"messages are gone from the offsets {part.first} to {part.end - 1}", count)
+    async def locate(self, at_us: int, *, needs_cursors: bool) -> None:
+        """Fixes the end of the log, and reads the cursors."""
+        self._sources = [*self.past.closed, *await self._open_segments()]
+        ends = (source.segment.end_offset for source in self._sources)
+        self.end_offset = max([self.start_offset, self.past.closed_end, *ends])
         try:
             self.cursors = await self._cursors_at(at_us) if needs_cursors else CursorTable()
         except ReadError:
             self._lose("the positions of the subscriptions are gone, so they would start at the first message", 0)
+
+    async def select(self, first: int = 0, end: int | None = None) -> None:
+        """Limits the copy to the entries and objects with these offsets, and finds what is missing among them."""
+        self.start_offset = max(self.start_offset, first)
+        await self._select_objects()
+        if self.archived is None:
+            self.start_offset = first = (await self._entry_around(self.start_offset))[0]
+        else:
+            first = self.archived.end_offset
+        self.end_offset = max(first, self.end_offset if end is None else (await self._entry_around(end))[1])
+        self.ranges = offset_ranges(self._sources, first, self.end_offset)
+        for part in self.ranges:
+            if not await self._is_intact(part) and (count := sum([one.missing async for one in self.entries(part)])):
+                self.missing[part.first] = count
+                self._lose(f"messages are gone from the offsets {part.first} to {part.end - 1}", count)
+
+    async def _entry_around(self, offset: int) -> tuple[int, int]:
+        """Returns the nearest boundaries of entries at or below the offset, and at or above it."""
+        first = self.past.then.log_start if self.archived is None else self.archived.end_offset
+        for part in offset_ranges(self._sources, first, self.end_offset):
+            if part.first < offset < part.end:
+                async with aclosing(self.entries(part)) as entries:
+                    async for found in entries:
+                        info = peek_entry(found.payload)
+                        if info.first_offset < offset < info.end_offset and info.kind is not EntryKind.LOST:
+                            return info.first_offset, info.end_offset
+                        if info.end_offset >= offset:
+                            break
+        return offset, offset
 
     def _lose(self, text: str, messages: int) -> None:
         self.losses.append((f"{text} (topic=`{self._folder.topic}` shard=`{self.shard_id}`)", messages))
 
     @property
     def archived_bytes(self) -> int:
-        return self.past.then.archive.size_bytes if self.archived else 0
+        archive, span = self.past.then.archive, self.archived
+        return 0 if span is None else archive.size_bytes * (span.next - span.first) // (archive.next - archive.first)
 
     async def objects(self) -> ShardObjects:
         self._objects = self._objects or await ShardObjects.listed(self._tier, self._folder, self.shard_id)
         return self._objects
 
-    async def _survey_archive(self) -> int:
-        """Chooses the objects to copy, and returns the offset that follows them. The sweep deletes the oldest first."""
-        if not (archive := self.past.then.archive):
-            return self.start_offset
+    async def _select_objects(self) -> None:
+        """Chooses the objects to copy. The sweep deletes the oldest first."""
+        if not (archive := self.past.then.archive) or self.start_offset >= archive.end_offset:
+            return
         objects = await self.objects()
         listed, first = set(objects.between(archive.first, archive.next)), archive.next
         while first - 1 in listed:
             first -= 1
+        if self.start_offset > archive.start_offset:
+            header = await objects.last_where(first, lambda one: one.first_offset <= self.start_offset)
+            first = first if header is None else header.number
         if first == archive.next or (head := await objects.head(first)) is None:
-            return self.start_offset
+            return
         self.archived = Span(first, archive.next, head.header.first_offset, archive.end_offset)
         if (count := head.header.first_offset - self.start_offset) > 0:
             self._lose(f"the archived offsets {self.start_offset} to {head.header.first_offset - 1} are gone", count)
         self.start_offset = head.header.first_offset
-        return archive.end_offset
 
     async def _open_segments(self) -> list[Source]:
         """Returns the ledgers that were never closed. As in a takeover, each must begin where the log ends."""
@@ -124,7 +152,7 @@ class OldShard:
                 )
         return False
 
-    async def entries(self, part: OffsetRange) -> AsyncIterator[Found]:
+    async def entries(self, part: OffsetRange) -> AsyncGenerator[Found, None]:
         """Yields entries that cover the range. Where a source fails, the next continues, and placeholders come last."""
         offset = part.first
         time_us = max([self.past.then.created_us, *(source.segment.first_time_us for source in part.sources[:1])])
@@ -180,8 +208,16 @@ class OldShard:
                     break
         return until.replay.table
 
+    async def last_state(self) -> CursorReplay:
+        """Returns what the shard's next owner would have read from its cursor state. Raises ReadError."""
+        replay, last = CursorReplay(), self.past.last
+        if state := last.cursor_ledger or last.inline_cursors:
+            async for payload in self._states(state):
+                replay_entry(payload, replay)
+        return replay
+
     async def later_changes(self) -> LaterChanges:
-        """Reads all cursor states since the restored time, which only transactions and schedules need."""
+        """Reads all cursor states since the restored time, which transactions, schedules and backlogs need."""
         if self._later is None:
             self._later = LaterChanges()
             for state in self.past.cursors:

@@ -22,7 +22,6 @@ from magnetar.broker.tier.restore import restoring_topic
 from magnetar.metadata.model.records import (
     AtOffsets,
     Exchange,
-    Policy,
     Segment,
     ShardRecord,
     ShardState,
@@ -30,7 +29,7 @@ from magnetar.metadata.model.records import (
     TopicPurpose,
     TopicRecord,
 )
-from magnetar.wire.names import is_hidden
+from magnetar.wire.names import SCHEDULE_SUFFIX, is_hidden
 
 RecordT = TypeVar("RecordT")
 
@@ -70,6 +69,11 @@ class OffsetRange(NamedTuple):
     first: int
     end: int
     sources: Sequence[Source]
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate, which assumes that the messages of a segment have equal sizes."""
+        return sum(one.segment.bytes * (self.end - self.first) // one.segment.messages for one in self.sources[:1])
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +143,7 @@ def _united(records: Sequence[TopicRecord]) -> TopicRecord:
         partitions=last.partitions,
         used_by_pulsar=last.used_by_pulsar,
         is_partitioned=last.is_partitioned,
+        has_pulsar_keys=last.has_pulsar_keys,
     )
 
 
@@ -206,22 +211,11 @@ def offset_ranges(sources: Sequence[Source], first: int, end: int) -> list[Offse
 
 
 def hidden_topic(old: TopicRecord, name: str, shard_ids: Sequence[int], now_us: int, mark: str) -> TopicRecord:
-    """Returns the record of the new topic. Nothing in its policy deletes or compacts the restored messages."""
+    """Returns the record of a new topic or schedule. Nothing in its policy deletes or compacts the messages."""
     record = restoring_topic(old, old.policy, name, shard_ids, now_us, mark)
-    keeping = replace(record.policy.keeping, erase_deleted=old.policy.keeping.erase_deleted)
-    return replace(
-        record,
-        policy=replace(record.policy, keeping=keeping, placement=old.policy.placement),
-        kafka_settings=tuple(pair for pair in record.kafka_settings if pair[0] != "cleanup.policy"),
-        purpose=old.purpose,
-        source=old.source,
-    )
-
-
-def hidden_schedule(old: TopicRecord, name: str, shard_ids: Sequence[int], target: TopicRecord) -> TopicRecord:
-    """Returns the record of the new topic's schedule."""
-    record = restoring_topic(old, old.policy, name, shard_ids, target.created_us, target.restoring)
-    return replace(record, policy=Policy(), purpose=TopicPurpose.SCHEDULE, source=target.topic)
+    if old.purpose is TopicPurpose.SCHEDULE:
+        return replace(record, policy=old.policy, purpose=old.purpose, source=name.removesuffix(SCHEDULE_SUFFIX))
+    return replace(record, purpose=old.purpose, source=old.source)
 
 
 def has_same_shards(old: TopicRecord, new: TopicRecord) -> bool:

@@ -1,90 +1,71 @@
 """Restores a topic to an earlier time, by copying its old ledgers into a new topic. `restore.py` says what is copied.
 
-1. The history of the metadata, which bookies keep, gives the source's shards, subscriptions and ledgers. A survey finds
-   the messages that bookies have given up. A dry run ends here, and so does a loss that was not accepted.
-2. The new topic's record is stored with `restoring` set, which hides the topic. If an interrupted attempt left that
-   record, it is written again, which fences that attempt. The subscriptions follow.
-3. Each shard gets its archived objects, then its entries with their offsets and times, and last its cursors.
-4. One transaction makes the topic and its schedule visible.
-
-A scheduled message that was published since the restored time is in the new topic, and not in its schedule. While the
-source is in use, the schedule is therefore read and written first. A message that becomes due in between is then
-published twice, whereas the opposite order would lose it.
-
-The source is only read. Linking its ledgers instead of copying them would race with the bookies' garbage collectors.
+1. `survey.py` finds the source's shards, subscriptions and ledgers, and the messages that bookies have given up. A dry
+   run ends here, and so does a loss that was not accepted.
+2. The new topic is stored, but hidden (see `tier/hidden_topic.py`). Bookies keep the source that its record names.
+3. Each shard gets its messages. The copy waits while the disks are too full, and stops if its source is erased.
+4. Each shard gets its cursors. Under its former name, the topic also gets the offsets of Kafka groups and the state of
+   its producers. That state is dropped if any message is missing, because a resend would count as a duplicate.
+5. One transaction makes the topic and its schedule visible.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import partial
 
 from magnetar.broker.tier.descriptions import add_schemas
-from magnetar.broker.tier.jobs import PROBLEMS_MAX
-from magnetar.broker.tier.object_copies import ObjectCopies
-from magnetar.broker.tier.restore_task import RestoreParts
+from magnetar.broker.tier.hidden_topic import HiddenTopic
+from magnetar.broker.tier.jobs import add_loss, add_notice
+from magnetar.broker.tier.restore import reset_settings
 from magnetar.broker.tier.restored_schemas import RestoredSchemas, with_new_subjects
-from magnetar.broker.undo.cursors import Outcome, encoded_state, restored_cursors
-from magnetar.broker.undo.entries import only_committed
-from magnetar.broker.undo.history import History
+from magnetar.broker.undo import space
+from magnetar.broker.undo.cursors import encoded_state
+from magnetar.broker.undo.groups import GroupOffsets
 from magnetar.broker.undo.new_shard import NewShard, Writing
-from magnetar.broker.undo.old_ledgers import OldLedgers
-from magnetar.broker.undo.old_shard import OldShard
-from magnetar.broker.undo.restore import (
-    Life,
-    OffsetRange,
-    has_same_shards,
-    hidden_schedule,
-    hidden_topic,
-    next_life,
-    restored_subscription,
-)
+from magnetar.broker.undo.parts import UndoParts
+from magnetar.broker.undo.producers import restored_producers
+from magnetar.broker.undo.restore import has_same_shards, hidden_topic, restored_subscription
+from magnetar.broker.undo.schedules import former_shards
+from magnetar.broker.undo.shard_copy import ShardCopier
+from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted
 from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.policy import policy_of
-from magnetar.catalog.shard_history import PLAIN_IDS_END, shard_ids
-from magnetar.catalog.topic_cache import StoredTopic
 from magnetar.catalog.topic_limits import TopicLimits
-from magnetar.ledger.client import LedgerClient
 from magnetar.managed_log.errors import UploadBlocked
-from magnetar.managed_log.settings import LogSettings
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.model.codec import decode_subscription, encode_subscription, encode_topic
-from magnetar.metadata.model.keyspace import COUNTER_SHARD, COUNTER_SUBSCRIPTION
-from magnetar.metadata.model.records import LayoutShard, ShardRecord, SubscriptionRecord, TopicPurpose, TopicRecord
-from magnetar.metadata.store import MetadataError, MetadataUnavailable, Put, absent, unchanged
+from magnetar.metadata.model.codec import decode_subscription, encode_subscription
+from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION
+from magnetar.metadata.model.levels import RESTORED_TOPICS
+from magnetar.metadata.model.records import (
+    FormerShard,
+    LayoutShard,
+    PlacementPolicy,
+    ShardRecord,
+    TopicPurpose,
+    TopicRecord,
+)
+from magnetar.metadata.store import MetadataError, Put, unchanged
 from magnetar.node.authorization import Caller
-from magnetar.node.rpc import RpcError, invalid_argument
+from magnetar.node.rpc import RpcError
 from magnetar.schema_registry.store import SchemaStore
-from magnetar.tier.names import TopicFolder
 from magnetar.tier.store import StoreError
-from magnetar.tier.survey import ShardObjects
 from magnetar.v1.archive_pb2 import ArchiveReport
 from magnetar.v1.common_pb2 import ERROR_REASON_ALREADY_EXISTS
 from magnetar.v1.tier_pb2 import ArchiveDescription
 from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
-from magnetar.wire.entry import EntryKind
 from magnetar.wire.names import restored_name, schedule_of
 
-SubscriptionPairs = Sequence[tuple[SubscriptionRecord, SubscriptionRecord]]
-
-
-@dataclass(frozen=True, slots=True)
-class UndoParts:
-    """The parts of a broker that a restore uses."""
-
-    common: RestoreParts
-    ledgers: LedgerClient
-    settings: LogSettings
-
-
-@dataclass(frozen=True, slots=True)
-class _OldTopic:
-    record: TopicRecord
-    subscriptions: Sequence[SubscriptionRecord]
-    shards: Sequence[OldShard]
+CHECK_S = 1.0
+"""How often a copy checks whether it was cancelled, or its source was erased."""
+WITH_GAPS = "!"
+"""Ends the mark of a copy that lacks messages. A later attempt does not read the copied part again."""
+_NO_PRODUCERS = "named producers and idempotency keys start afresh, so a message that is sent again is stored again"
 
 
 class TopicRestoreAt:
@@ -95,111 +76,82 @@ class TopicRestoreAt:
         self._request = request
         self._caller = caller
         self._report = report
-        self._mark = f"{request.source_topic}@{request.at_us}"
+        self._mark = f"{request.source_topic}@{request.at_us}#{request.subscription}".removesuffix("#")
+        self._has_former_name = request.topic == request.source_topic
         self._limits = TopicLimits(parts.common.metadata, parts.common.keyspace, parts.common.topics.limits)
+        self._hidden = HiddenTopic(parts.common, request.topic)
+        self._news: list[TopicRecord] = []
+        """The stored records of the new topic and its schedule."""
+        self._check_at_s = 0.0
 
     async def run(self) -> None:
-        request, parts = self._request, self._parts
-        self._report.topic = request.topic
-        begun = await self._check_target(request.topic)
-        olds = await self._survey()
-        begun_schedule = await self._check_target(topic_name(schedule_of(request.topic))) if olds[1:] else None
+        request, report = self._request, self._report
+        await self.check_target()
+        olds = await Survey(self._undo, request.at_us).topic(request.source_topic, request.topic)
+        for old in olds:
+            is_schedule = old.record.purpose is TopicPurpose.SCHEDULE
+            report.subscriptions.extend(() if is_schedule else [record.name for record in old.subscriptions])
+            for plan in old.shards:
+                source, cursors = plan.source, plan.cursors.cursors.values()
+                if is_schedule:
+                    report.scheduled_messages += sum(one.backlog(source.end_offset + plan.shift) for one in cursors)
+                else:
+                    report.messages += source.end_offset - source.start_offset - sum(source.missing.values())
+        await self.copy(olds)
+
+    async def copy(self, olds: Sequence[OldTopic]) -> None:
+        """Copies a topic, and its schedule if that follows. Call `check_target` first."""
+        request, parts, report = self._request, self._parts, self._report
+        report.topic = request.topic
+        if olds[1:]:
+            self._news += await self._begun(topic_name(schedule_of(request.topic)))
+        policies = await parts.topics.policies.over(request.topic)
+        placement = policy_of(replace(olds[0].record, topic=request.topic), policies).placement
         schemas = await self._schemas()
         await schemas.check()
+        self.note_losses(olds)
+        self._note_space(olds, placement)
+        groups = GroupOffsets(self._undo, olds[0], report, accepts_loss=request.accept_loss)
+        if not request.subscription:
+            await self._note_differences(olds, groups)
         if request.dry_run:
-            async with self._limits.admit(request.topic, self._caller):
+            async with self._limits.admit(request.topic, self._creator(olds[0])):
                 return
-        if self._report.problems:
-            self._check_accepted(self._report.problems[0])
+        if report.problems:
+            check_accepted(request, report.problems[0])
         await schemas.store()
-        news, revision = await self._begin(olds, begun, begun_schedule)
-        placement = policy_of(news[0], await parts.topics.policies.over(request.topic)).placement
-        fence = unchanged(parts.keyspace.topic(request.topic), revision)
-        undo = self._undo
-        writing = Writing(parts.metadata, parts.keyspace, parts.ids, undo.ledgers, undo.settings, placement, fence)
-        archived: list[ShardRecord] = []
-        for old, new in reversed(list(zip(olds, news, strict=True))):
-            archived += [record for record in await self._write_topic(writing, old, new) if record.archive][:1]
-        await self._finish(writing, [replace(new, restoring="") for new in news])
-        for record in archived:
-            with suppress(UploadBlocked, StoreError, MetadataError):  # The next upload also stores the description.
-                await parts.tier.parts.prepare(record)
-        self._report.size_bytes = self._report.size_bytes_total
+        await self._begin(olds)
+        if report.problems:
+            await self._note_gap()
+        if self._has_former_name:
+            await groups.restore(self._news[0], is_final=False)
+        writing = Writing(self._undo, self._hidden, placement, partial(self._checkpoint, olds[0].record))
+        shards = await self._write(writing, olds)
+        if self._has_former_name:
+            await groups.restore(self._news[0], is_final=True)
+        await self._reveal(olds, shards)
+        report.size_bytes = report.size_bytes_total
 
     # --- step 1 ---
 
-    async def _check_target(self, topic: str) -> StoredTopic | None:
-        """Returns the record that an interrupted attempt has left, if there is one."""
+    async def check_target(self) -> None:
+        """Raises RpcError unless the new name is free, or has an interrupted attempt of this restore."""
+        self._news = await self._begun(topic_name(self._request.topic))
+
+    async def _begun(self, topic: str) -> list[TopicRecord]:
         await self._parts.topics.geo.read(namespace_of(topic))
         if self._parts.topics.geo.of_topic(topic) is not None:
             raise operation_refused(
                 "a topic cannot be restored into a replicated namespace: choose a name in another namespace with --as "
                 f"(topic=`{topic}`)"
             )
-        stored = await self._parts.topics.find(topic)
-        if stored is not None and (stored.record.deleting or not stored.record.restoring):
-            raise RpcError(
-                ERROR_REASON_ALREADY_EXISTS,
-                "the topic exists, and running clients may have created it again: choose a new name, such as "
-                f"--as {restored_name(topic)} (topic=`{topic}`)",
-            )
-        if stored is not None and stored.record.restoring != self._mark:
+        if (stored := await self._hidden.find(topic)) is None:
+            return []
+        if stored.record.deleting or not stored.record.restoring:
+            raise _name_in_use(stored.record, self._request)
+        if stored.record.restoring.removesuffix(WITH_GAPS) != self._mark:
             raise _other_attempt(topic)
-        return stored
-
-    async def _survey(self) -> list[_OldTopic]:
-        """Returns the source, followed by its schedule if it had one, and fills in the report."""
-        source, at_us, report = self._request.source_topic, self._request.at_us, self._report
-        history = await self._open_history()
-        life = await history.life(source, at_us)
-        if life.record.purpose is TopicPurpose.SCHEDULE:
-            raise invalid_argument(f"a schedule is restored with its topic: restore {life.record.source} instead")
-        scheduling = next_life(await history.topic(schedule_of(source)), life.at_us, life.end_us)
-        olds = []
-        if scheduling is not None and scheduling.record.purpose is TopicPurpose.SCHEDULE:
-            olds.append(await self._survey_topic(history, scheduling))
-            for shard in olds[0].shards:
-                report.scheduled_messages += await self._waiting(olds[0], shard)
-            history = await self._open_history()
-            life = await history.life(source, at_us)
-        olds.insert(0, await self._survey_topic(history, life))
-        report.subscriptions.extend(record.name for record in olds[0].subscriptions)
-        for shard in olds[0].shards:
-            report.messages += shard.end_offset - shard.start_offset - sum(shard.missing.values())
-        for shard in (shard for old in olds for shard in old.shards):
-            report.size_bytes_total += shard.archived_bytes + sum(map(_size_bytes, shard.ranges))
-            for text, messages in shard.losses:
-                self._note_loss(text, messages)
-        return olds
-
-    async def _open_history(self) -> History:
-        return await History.open(
-            self._parts.metadata, self._parts.keyspace, self._undo.ledgers.bookies, self._request.at_us
-        )
-
-    async def _survey_topic(self, history: History, life: Life) -> _OldTopic:
-        parts, record = self._parts, life.record
-        records = ClusterRecords(parts.metadata, parts.keyspace)
-        ledgers = OldLedgers(self._undo.ledgers, records, history)
-        subscriptions = await history.subscriptions(record.topic, life.at_us)
-        pasts = [await history.shard(shard.shard_id, life.at_us) for shard in record.shards]
-        if any(past.last.archive.next for past in pasts):
-            await parts.tier.access.refresh()
-        folder = TopicFolder(parts.tier.access.record.store_id, record.topic, record.created_us)
-        shards = [OldShard(past, folder, ledgers, parts.tier.access) for past in pasts]
-        for shard in shards:
-            await shard.survey(life.at_us, needs_cursors=bool(subscriptions))
-        return _OldTopic(record, subscriptions, shards)
-
-    async def _waiting(self, schedule: _OldTopic, shard: OldShard) -> int:
-        """Returns the number of scheduled messages that wait in a shard of the restored schedule."""
-        layout, published = (
-            schedule.record.shards[schedule.shards.index(shard)],
-            (await shard.later_changes()).published(),
-        )
-        pairs = [(record, record) for record in schedule.subscriptions]
-        table = restored_cursors(shard.cursors, shard.past.then, layout, pairs, shard.start_offset, published)
-        return sum(cursor.backlog(shard.end_offset) for cursor in table.cursors.values())
+        return [stored.record]
 
     async def _schemas(self) -> RestoredSchemas:
         """Subjects outlive their topic, so the present ones are copied to the new name."""
@@ -208,147 +160,158 @@ class TopicRestoreAt:
         renamed = with_new_subjects(description, source, self._request.topic, parts.kafka_namespace)
         return RestoredSchemas(SchemaStore(parts.metadata, parts.keyspace), renamed)
 
-    def _note_loss(self, text: str, messages: int) -> None:
-        self._report.lost_messages += messages
-        if len(self._report.problems) < PROBLEMS_MAX:
-            self._report.problems.append(text)
+    def note_losses(self, olds: Sequence[OldTopic]) -> None:
+        for plan in (plan for old in olds for plan in old.shards):
+            for text, messages in plan.source.losses:
+                add_loss(self._report, text, messages)
 
-    def _check_accepted(self, problem: str) -> None:
-        if not self._request.accept_loss:
-            raise operation_refused(
-                "not everything can be restored, because bookies are down or have given up deleted data: start them, "
-                f"choose a later time, or restore the rest with --accept-loss; --dry-run lists the losses: {problem}"
+    def _note_space(self, olds: Sequence[OldTopic], placement: PlacementPolicy) -> None:
+        report, ledgers = self._report, self._undo.ledgers
+        sources = [plan.source for old in olds for plan in old.shards]
+        size_bytes = sum(part.size_bytes for source in sources for part in source.ranges)
+        bookies, replicas = ledgers.bookies.registered(), ledgers.replication(placement).replicas.write_quorum
+        report.size_bytes_total = size_bytes + sum(source.archived_bytes for source in sources)
+        report.needed_disk_bytes = size_bytes * replicas
+        if (free_bytes := space.free_bytes(bookies)) is not None:
+            report.free_disk_bytes = free_bytes
+        if self._request.dry_run and not space.fits(bookies, size_bytes, replicas):
+            add_notice(report, "the copy does not fit on the disks now, so it would wait: add bookies, or delete data")
+
+    async def _note_differences(self, olds: Sequence[OldTopic], groups: GroupOffsets) -> None:
+        """Reports in what the new topic differs from its source, apart from lost messages."""
+        request, report, old = self._request, self._report, olds[0].record
+        if old.purpose is not TopicPurpose.SCHEDULE:
+            report.reset_settings.update(reset_settings(old.policy))
+        if request.dry_run or not self._has_former_name:
+            await groups.preview(will_restore=self._has_former_name)
+        if any(one.has_named_producers for one in olds) and (report.problems or not self._has_former_name):
+            add_notice(report, _NO_PRODUCERS)
+        if old.exclusivity.is_exclusive:
+            add_notice(report, "the topic accepts every producer, until one claims exclusive access again")
+        if report.scheduled_messages and not await self._parts.has_feature(RESTORED_TOPICS):
+            add_notice(report, "former ids do not cancel the scheduled messages, because the feature level is too low")
+        if not (self._has_former_name or self._hides_from_patterns(old) or old.purpose):
+            add_notice(
+                report,
+                f"a consumer whose topic pattern matches {request.topic} receives its messages too, which "
+                "--hide-from-patterns prevents",
             )
+
+    def _hides_from_patterns(self, old: TopicRecord) -> bool:
+        was_hidden = self._has_former_name and old.hidden_from_patterns
+        return self._request.hide_from_patterns or bool(self._request.subscription) or was_hidden
 
     # --- step 2 ---
 
-    async def _begin(
-        self, olds: Sequence[_OldTopic], begun: StoredTopic | None, begun_schedule: StoredTopic | None
-    ) -> tuple[list[TopicRecord], int]:
-        """Stores the hidden records, and returns them with their revision."""
-        parts, name = self._parts, self._request.topic
-        async with self._limits.admit(name, self._caller if begun is None else None) as admission:
-            old, now_us = olds[0].record, parts.now_us()
-            topic = begun.record if begun else hidden_topic(old, name, await self._shard_ids(old), now_us, self._mark)
-            news = [replace(topic, created_by=admission.created_by or topic.created_by)]
-            compares = [unchanged(parts.keyspace.topic(name), begun.mod_revision if begun else 0), *admission.compares]
-            if begun_schedule is not None:
-                news.append(begun_schedule.record)
-            elif olds[1:] and begun is None:
-                old = olds[1].record
-                news.append(hidden_schedule(old, schedule_of(name), await self._shard_ids(old), topic))
-                compares.append(absent(parts.keyspace.topic(schedule_of(name))))
+    def _creator(self, old: OldTopic) -> Caller | None:
+        """Returns the caller if the restore adds a topic that counts toward the limits."""
+        return None if self._news or old.record.purpose is TopicPurpose.SCHEDULE else self._caller
+
+    async def _begin(self, olds: Sequence[OldTopic]) -> None:
+        parts, name, first = self._parts, self._request.topic, olds[0].record
+        async with self._limits.admit(name, self._creator(olds[0])) as admission:
+            news, compares, now_us = list(self._news), list(admission.compares), parts.now_us()
+            for old, topic in () if news else zip(olds, (name, schedule_of(name)), strict=False):
+                ids = await self._hidden.new_shard_ids(old.record)
+                news.append(hidden_topic(old.record, topic, ids, now_us, self._mark))
             if len(news) < len(olds) or not all(map(has_same_shards, (old.record for old in olds), news)):
                 raise _other_attempt(name)
-            puts = [Put(parts.keyspace.topic(new.topic), encode_topic(new)) for new in news]
-            result = await parts.metadata.txn(compares, [*puts, *admission.operations])
-        if not result.succeeded:
-            raise operation_refused(
-                f"another request has created or deleted a topic meanwhile: try again (topic=`{name}`)"
-            )
-        return news, result.revision
+            created_by = admission.created_by or news[0].created_by
+            news[0] = await self._hidden.with_sources(replace(news[0], created_by=created_by), first)
+            if first.purpose is TopicPurpose.SCHEDULE:  # A deletion of its topic must find the schedule.
+                stored = await parts.topics.read(first.source)
+                compares.append(unchanged(parts.keyspace.topic(first.source), stored.mod_revision))
+            await self._hidden.store(news, compares, admission.operations)
+        self._news = news
 
-    async def _shard_ids(self, old: TopicRecord) -> list[int]:
-        # Copies from a peer or an archive keep their original ids, which new messages must not get.
-        lowest = max((one for one in shard_ids(old) if one < PLAIN_IDS_END), default=0) + 1
-        return [await self._parts.ids.next_id(COUNTER_SHARD, at_least=lowest) for _ in old.shards]
+    # --- steps 3 and 4 ---
 
-    async def _write_subscriptions(self, writing: Writing, old: _OldTopic, new: TopicRecord) -> SubscriptionPairs:
-        keyspace, pairs = writing.keyspace, []
-        items = listing.items(writing.store, keyspace.subscriptions_prefix(new.topic), at_least=writing.fence.revision)
-        stored = {record.name: record async for item in items if (record := decode_subscription(item.value))}
-        ids = {before.shard_id: after.shard_id for before, after in zip(old.record.shards, new.shards, strict=True)}
-        for before in old.subscriptions:
-            if (after := stored.get(before.name)) is None:
-                after = restored_subscription(before, new.topic, await writing.ids.next_id(COUNTER_SUBSCRIPTION), ids)
-                await writing.commit([Put(keyspace.subscription(new.topic, after.name), encode_subscription(after))])
-            pairs.append((before, after))
-        return pairs
-
-    # --- step 3 ---
-
-    async def _write_topic(self, writing: Writing, old: _OldTopic, new: TopicRecord) -> list[ShardRecord]:
-        pairs, records = await self._write_subscriptions(writing, old, new), []
-        for source, before, after in zip(old.shards, old.record.shards, new.shards, strict=True):
-            shard = await NewShard.open(writing, _empty_shard(new, after, source))
-            try:
+    async def _write(self, writing: Writing, olds: Sequence[OldTopic]) -> list[list[NewShard]]:
+        pairs = list(zip(olds, self._news, strict=True))
+        shards = [await self._write_messages(writing, old, new) for old, new in pairs]
+        # If the topic were finished first, a later attempt would drop what the schedule has published in between.
+        for (old, new), written in reversed(list(zip(pairs, shards, strict=True))):
+            ids = await self._write_subscriptions(old, new)
+            for plan, shard in zip(old.shards, written, strict=True):
                 if not shard.is_finished:
-                    await self._copy_messages(source, shard, new)
-                    is_schedule = new.purpose is TopicPurpose.SCHEDULE
-                    published = (await source.later_changes()).published() if is_schedule else None
-                    table = restored_cursors(
-                        source.cursors, source.past.then, before, pairs, source.start_offset, published
-                    )
-                    await shard.finish(encoded_state(table, source.end_offset))
-            finally:
-                await shard.abandon()
-            records.append(shard.record)
-        return records
+                    state = encoded_state(plan.cursors, ids, await self._producers(plan), shard.end_offset)
+                    async with shard:
+                        await shard.finish(state)
+        return shards
 
-    async def _copy_messages(self, source: OldShard, shard: NewShard, topic: TopicRecord) -> None:
-        if source.archived is not None and not shard.record.archive:
-            await self._copy_objects(source, shard, topic)
-        resumed_at = shard.end_offset
-        for part in source.ranges:
-            if part.end <= resumed_at:
-                self._report.size_bytes += _size_bytes(part)
-            else:
-                await self._copy_range(source, part._replace(first=max(part.first, resumed_at)), shard)
-                await shard.roll_if_full()
+    async def _write_messages(self, writing: Writing, old: OldTopic, new: TopicRecord) -> list[NewShard]:
+        copier, shards = ShardCopier(self._parts, self._request, self._report, self._note_gap), []
+        for plan, layout in zip(old.shards, new.shards, strict=True):
+            async with await NewShard.open(writing, _empty_shard(new, layout, plan)) as shard:
+                if not shard.is_finished:
+                    if not plan.source.start_offset <= shard.end_offset - plan.shift <= plan.source.end_offset:
+                        raise _other_attempt(self._request.topic)
+                    await copier.copy(plan, shard, new)
+            shards.append(shard)
+        return shards
 
-    async def _copy_objects(self, source: OldShard, shard: NewShard, topic: TopicRecord) -> None:
-        assert source.archived is not None
-        tier, report, shard_id = self._parts.tier.access, self._report, shard.record.shard_id
-        folder, messages, lost = (
-            TopicFolder(tier.record.store_id, topic.topic, topic.created_us),
-            report.messages,
-            report.lost_messages,
-        )
-        copies = ObjectCopies(tier, self._parts.rng, report, accepts_loss=self._request.accept_loss)
-        target = await ShardObjects.listed(tier, folder, shard_id)
-        archive = await copies.copy(await source.objects(), source.archived, target, None)
-        report.messages = messages - (report.lost_messages - lost)  # The survey has counted the others.
-        if archive.first:  # Readers of the store would otherwise report the earlier objects as missing.
-            await copies.create(folder.below_marker(shard_id, archive.first, archive.start_offset), b"")
-        await shard.set_archive(archive)
+    async def _checkpoint(self, source: TopicRecord, waiting_for: str) -> None:
+        self._report.waiting = waiting_for
+        if (now_s := asyncio.get_running_loop().time()) >= self._check_at_s:
+            self._check_at_s = now_s + CHECK_S
+            await self._hidden.check()
+            await self._check_not_erased(source)
 
-    async def _copy_range(self, source: OldShard, part: OffsetRange, shard: NewShard) -> None:
-        report, surveyed, missing = self._report, source.missing.get(part.first, 0), 0
-        problem = f"messages are gone from the offsets {part.first} to {part.end - 1} (shard=`{source.shard_id}`)"
-        async for payload, gone, is_rewritten in source.entries(part):
-            missing += gone
-            if payload[0] == EntryKind.TAGGED:
-                payload, counts = only_committed(payload, (await source.later_changes()).outcome)
-                missing += counts[Outcome.UNKNOWN]
-                report.unsettled_messages += counts[Outcome.UNSETTLED]
-                report.messages -= min(report.messages, counts[Outcome.ABORTED] + counts[Outcome.UNSETTLED])
-            if missing > surveyed:
-                self._check_accepted(problem)
-            await shard.append(payload, is_rewritten=is_rewritten)
-            report.size_bytes += len(payload)
-        if missing > surveyed:
-            self._note_loss(problem, missing - surveyed)
-            report.messages -= min(report.messages, missing - surveyed)
+    async def _check_not_erased(self, source: TopicRecord) -> None:
+        erasure = await ClusterRecords(self._parts.metadata, self._parts.keyspace).erasure(source.topic)
+        if erasure is not None and source.created_us <= erasure.until_us:
+            stored = await self._parts.topics.find(source.topic)
+            if stored is None or stored.record.is_hidden or stored.record.created_us != source.created_us:
+                raise operation_refused(
+                    "the topic was erased during the restore: erase the unfinished copy with `magnetar topics delete "
+                    f"{self._request.topic} --erase`"
+                )
 
-    # --- step 4 ---
+    async def _note_gap(self) -> None:
+        if self._has_former_name and not self._news[0].restoring.endswith(WITH_GAPS):
+            self._news[0] = replace(self._news[0], restoring=self._mark + WITH_GAPS)
+            await self._hidden.store(self._news[:1])
 
-    async def _finish(self, writing: Writing, topics: Sequence[TopicRecord]) -> None:
-        catalog = self._parts.topics
-        try:
-            revision = await writing.commit(
-                [Put(writing.keyspace.topic(one.topic), encode_topic(one)) for one in topics]
-            )
-        except MetadataUnavailable:
-            # If the transaction took effect, the client's second attempt would report that the topic already exists.
-            with suppress(MetadataUnavailable):
-                if (stored := await catalog.find(topics[0].topic)) is not None and stored.record == topics[0]:
-                    return
-            raise
-        for topic in topics:
-            catalog.written(StoredTopic(topic, revision))
+    async def _write_subscriptions(self, old: OldTopic, new: TopicRecord) -> dict[str, int]:
+        """Returns the id of each subscription."""
+        parts, prefix = self._parts, self._parts.keyspace.subscriptions_prefix(new.topic)
+        items = listing.items(parts.metadata, prefix, at_least=self._hidden.revision)
+        ids = {one.name: one.subscription_id async for item in items if (one := decode_subscription(item.value))}
+        shards = {before.shard_id: after.shard_id for before, after in zip(old.record.shards, new.shards, strict=True)}
+        for before in [record for record in old.subscriptions if record.name not in ids]:
+            ids[before.name] = await parts.ids.next_id(COUNTER_SUBSCRIPTION)
+            value = encode_subscription(restored_subscription(before, new.topic, ids[before.name], shards))
+            await self._hidden.commit([Put(parts.keyspace.subscription(new.topic, before.name), value)])
+        return ids
+
+    async def _producers(self, plan: ShardPlan) -> list[bytes]:
+        if not self._has_former_name:
+            return []  # The id of a named producer is derived from the name of its topic.
+        chunks = None if self._news[0].restoring.endswith(WITH_GAPS) else await restored_producers(plan)
+        if chunks is None:
+            add_notice(self._report, _NO_PRODUCERS)
+        return chunks or []
+
+    # --- step 5 ---
+
+    async def _reveal(self, olds: Sequence[OldTopic], shards: Sequence[Sequence[NewShard]]) -> None:
+        news, last = list(self._news), olds[-1]
+        news[0] = replace(news[0], hidden_from_patterns=self._hides_from_patterns(olds[0].record))
+        if last.record.purpose is TopicPurpose.SCHEDULE and await self._parts.has_feature(RESTORED_TOPICS):
+            copied = [
+                FormerShard(plan.source.shard_id, shard.end_offset - plan.shift, shard.record.shard_id, plan.shift)
+                for plan, shard in zip(last.shards, shards[-1], strict=True)
+            ]
+            news[-1] = replace(news[-1], former_shards=former_shards(last.record.former_shards, copied))
+        await self._check_not_erased(olds[0].record)
+        await self._hidden.reveal(news)
+        for shard in [shard for shard in shards[0] if shard.record.archive][:1]:
+            with suppress(UploadBlocked, StoreError, MetadataError):  # The next upload also stores the description.
+                await self._parts.tier.parts.prepare(shard.record)
 
 
-def _empty_shard(topic: TopicRecord, shard: LayoutShard, source: OldShard) -> ShardRecord:
+def _empty_shard(topic: TopicRecord, shard: LayoutShard, plan: ShardPlan) -> ShardRecord:
+    source = plan.source
     return ShardRecord(
         shard.shard_id,
         topic.topic,
@@ -358,7 +321,7 @@ def _empty_shard(topic: TopicRecord, shard: LayoutShard, source: OldShard) -> Sh
         shard.first_slot,
         shard.last_slot,
         parents=shard.parents,
-        start_offset=source.start_offset,
+        start_offset=source.start_offset + plan.shift,
         created_us=topic.created_us,
         floor_time_us=max(source.past.last.floor_time_us, source.past.then.archive.end_time_us),
         kept_from=min(source.past.then.kept_from, source.end_offset),
@@ -367,12 +330,18 @@ def _empty_shard(topic: TopicRecord, shard: LayoutShard, source: OldShard) -> Sh
     )
 
 
-def _size_bytes(part: OffsetRange) -> int:
-    return sum(one.segment.bytes * (part.end - part.first) // one.segment.messages for one in part.sources[:1])
+def _name_in_use(record: TopicRecord, request: RestoreTopicAtRequest) -> RpcError:
+    cause = "the topic exists, and running clients may have created it again"
+    remedy = f"choose a new name, such as --as {restored_name(record.topic)}"
+    if request.subscription:
+        cause = "the subscription's lost messages have to be copied, but a topic has the name of the copy"
+    elif record.purpose is TopicPurpose.SCHEDULE and record.topic == request.source_topic:
+        remedy = "delete this schedule too and repeat the command, which restores the messages of both"
+    return RpcError(ERROR_REASON_ALREADY_EXISTS, f"{cause}: {remedy} (topic=`{record.topic}`)")
 
 
-def _other_attempt(topic: str) -> Exception:
+def _other_attempt(topic: str) -> RpcError:
     return operation_refused(
-        "an unfinished restore with another source, time or layout has this name: delete the topic, or choose another "
-        f"name (topic=`{topic}`)"
+        "an unfinished restore with another source, time or layout has this name: run `magnetar topics cancel-restore "
+        f"{topic}`, or choose another name"
     )

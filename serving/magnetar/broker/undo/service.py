@@ -5,10 +5,15 @@ from __future__ import annotations
 from magnetar.broker.health.undo_window import undo_window
 from magnetar.broker.tier.jobs import ArchiveJobs
 from magnetar.broker.topics.deletion import TopicDeletions
+from magnetar.broker.undo.backlog_task import SubscriptionRestore, restore_cursor
 from magnetar.broker.undo.erasures import Erasures
-from magnetar.broker.undo.restore_task import TopicRestoreAt, UndoParts
-from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused, topic_name
-from magnetar.catalog.updates import RecordUpdater
+from magnetar.broker.undo.parts import UndoParts
+from magnetar.broker.undo.restore_task import TopicRestoreAt
+from magnetar.broker.undo.space import kept_bytes_max
+from magnetar.catalog import layout
+from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
+from magnetar.catalog.policy import policy_of
+from magnetar.catalog.updates import RecordUpdater, update_topic
 from magnetar.ledger.errors import LedgerError
 from magnetar.ledger.transport.copy_rpc import CopyUnavailable
 from magnetar.managed_log.cursors.codec import DamagedCursorEntry
@@ -16,8 +21,8 @@ from magnetar.managed_log.errors import UploadBlocked
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import DamagedRecord, decode_bookie
-from magnetar.metadata.model.levels import UNDO
-from magnetar.metadata.model.records import BookieRegistration
+from magnetar.metadata.model.levels import RESTORED_TOPICS, UNDO
+from magnetar.metadata.model.records import BookieRegistration, TopicRecord
 from magnetar.metadata.model.undo import (
     DISK_SHARE_MAX,
     NO_UNDO_US,
@@ -33,10 +38,12 @@ from magnetar.node.declarations import Changes, rpc, sets_more_than
 from magnetar.node.rpc import Context, invalid_argument, unavailable
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.schema_registry.errors import SchemaProblem
+from magnetar.shard.producers.snapshot import DamagedProducerTable
 from magnetar.tier.objects import DamagedObject
 from magnetar.tier.store import StoreError
 from magnetar.v1 import undo_pb2 as pb
 from magnetar.v1.archive_pb2 import ArchiveReport
+from magnetar.v1.group_offsets_pb2 import RestoreGroupOffsetsRequest, RestoreGroupOffsetsResponse
 from magnetar.wire.entry import MalformedEntry
 
 MARGIN_US = 1_000_000
@@ -54,21 +61,32 @@ class UndoAdmin:
         self._records = ClusterRecords(self._store, self._keyspace)
         self._deletions = deletions
         self._jobs = ArchiveJobs(background)
-        self._erasures = Erasures(self._store, self._keyspace, self._topics, common.tier, background, self._now_us)
+        self._erasures = Erasures(parts, background)
         deletions.before_end = self._erasures.follow_policy
 
     @rpc("RestoreTopicAt", needs=Rule.ADMIN, changes=Changes.REPORTED)
     async def restore(self, request: pb.RestoreTopicAtRequest, context: Context) -> pb.RestoreTopicAtResponse:
         """The job is audited once, when it starts, because it can make changes and then fail or lose its client."""
         request.topic, request.source_topic = topic_name(request.topic), topic_name(request.source_topic)
-        context.check(Rule.ADMIN, Resource(request.source_topic))
+
+        def check_admin(topic: str) -> None:
+            context.check(Rule.ADMIN, Resource(topic))
+
+        check_admin(request.source_topic)
+        if request.subscription:
+            checked_name("subscription", request.subscription)
         if not 0 < request.at_us <= self._now_us() + FUTURE_US_MAX or len(request.job_id) > JOB_ID_BYTES_MAX:
             raise invalid_argument("the time to restore must be in the recent past: check its time zone")
 
         async def work(report: ArchiveReport) -> None:
             await self._check_level("topics cannot be restored to an earlier time")
+            if request.subscription or request.hide_from_patterns:
+                await self._check_level("--subscription and --hide-from-patterns cannot be used", RESTORED_TOPICS)
             context.audit(request)
-            await TopicRestoreAt(self._parts, request, context.caller, report).run()
+            if request.subscription:
+                await SubscriptionRestore(self._parts, request, context.caller, report, check_admin).run()
+            else:
+                await TopicRestoreAt(self._parts, request, context.caller, report).run()
 
         try:
             return pb.RestoreTopicAtResponse(report=await self._jobs.poll(request.SerializeToString(), work))
@@ -83,23 +101,59 @@ class UndoAdmin:
             raise operation_refused(f"the topic's archive cannot be copied: {error}") from None
         except (SchemaProblem, UploadBlocked) as error:
             raise operation_refused(f"a schema of the topic cannot be restored: {error}") from None
-        except (DamagedRecord, DamagedCursorEntry, MalformedEntry) as error:
+        except (DamagedRecord, DamagedCursorEntry, DamagedProducerTable, MalformedEntry) as error:
             raise operation_refused(f"the topic's old data is damaged: {error}") from None
+
+    @rpc("CancelRestore", needs=Rule.ADMIN, changes=Changes.AUDITED)
+    async def cancel(self, request: pb.CancelRestoreRequest, _context: Context) -> pb.CancelRestoreResponse:
+        """Unlike a deletion, this cannot hit a topic whose restore has finished a moment before."""
+        topic = topic_name(request.topic)
+
+        def mark(record: TopicRecord) -> TopicRecord:
+            if not record.restoring:
+                raise operation_refused(f"the topic is not being restored, so nothing was changed (topic=`{topic}`)")
+            return record if record.deleting or request.dry_run else layout.deleting(record)
+
+        await update_topic(self._store, self._keyspace, topic, mark, only_usable=False)
+        if not request.dry_run:
+            await self._deletions.finish(topic)
+        return pb.CancelRestoreResponse()
+
+    @rpc("RestoreCursor", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def restore_cursor(self, request: pb.RestoreCursorRequest, _context: Context) -> pb.RestoreCursorResponse:
+        shard = await self._parts.owners.find_here(topic_name(request.topic), request.shard_id)
+        try:
+            return await restore_cursor(request, shard)
+        except DamagedCursorEntry as error:
+            raise invalid_argument(f"the cursor cannot be parsed: {error}") from None
+
+    @rpc("RestoreGroupOffsets", needs=Rule.BROKERS, changes=Changes.ROUTINE)
+    async def restore_group_offsets(
+        self, request: RestoreGroupOffsetsRequest, _context: Context
+    ) -> RestoreGroupOffsetsResponse:
+        if not request.partitions or not request.former.topic:
+            raise invalid_argument("the request must have the former topic and its partitions")
+        return await self._parts.groups.restore(request)
 
     @rpc("DescribeUndo", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
     async def describe_undo(self, request: pb.DescribeUndoRequest, _context: Context) -> pb.DescribeUndoResponse:
         """The time is no earlier than the creation of the topic and its subscriptions, which would else be missing."""
-        can_keep = any(one.history_from_us and one.undo_from_us != NO_UNDO_US for one in await self._bookies())
-        if not can_keep or not (await self._records.undo()).period_s:
+        bookies, settings = await self._bookies(), await self._records.undo()
+        can_keep = any(one.history_from_us and one.undo_from_us != NO_UNDO_US for one in bookies)
+        if not can_keep or not settings.period_s:
             return pb.DescribeUndoResponse()
-        times = [self._now_us() - MARGIN_US]
+        times, size_bytes_max = [self._now_us() - MARGIN_US], 0
         if request.topic:
             record = await self._topics.get(topic_name(request.topic))
             if await self._records.fate(record) is not Fate.UNDO:
                 return pb.DescribeUndoResponse()
             times.append(record.created_us)
             times += [one.created_us for one in await self._topics.subscriptions.all(record.topic)]
-        return pb.DescribeUndoResponse(at_us=max(times))
+            placement = policy_of(record, await self._topics.policies.over(record.topic)).placement
+            replicas = self._parts.ledgers.replication(placement).replicas.write_quorum
+            size_bytes_max = kept_bytes_max(bookies, settings.disk_share, replicas)
+        has_parts = await self._parts.common.has_feature(RESTORED_TOPICS)
+        return pb.DescribeUndoResponse(at_us=max(times), restores_parts=has_parts, kept_bytes_max=size_bytes_max)
 
     @rpc("ConfigureUndo", needs=Rule.VIEW, changes=sets_more_than(), to_change=Rule.OPERATE)
     async def configure(self, request: pb.ConfigureUndoRequest, _context: Context) -> pb.ConfigureUndoResponse:
@@ -149,6 +203,6 @@ class UndoAdmin:
     async def _bookies(self) -> list[BookieRegistration]:
         return [decode_bookie(item.value) async for item in self._records.under(self._keyspace.bookies_prefix())]
 
-    async def _check_level(self, what: str) -> None:
-        if blocker := await feature_blocker(self._store, self._keyspace, UNDO):
+    async def _check_level(self, what: str, feature: str = UNDO) -> None:
+        if blocker := await feature_blocker(self._store, self._keyspace, feature):
             raise operation_refused(f"{what} yet: {blocker}")

@@ -13,15 +13,14 @@ from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, number, short, subscription_path, topic_path
 from magnetar.text.format import number_of
 from magnetar.text.position import HINT, message_id, parse_position, parse_time
-from magnetar.text.undo import topic_to_restore
 from magnetar.wire.filters import covers, filter_of, filter_text, parse_filter
 
 _FILTER = [FormField("where", "new filter", kind="lines", hint="one NAME=VALUE on each line, or nothing for no filter")]
 
 
 def subscription_changes(client: Client, topic: str, name: str) -> Changes:
-    source, changes = topic_to_restore(topic, name), _changes(client, topic, name)
-    return {path: replace(change, run=undoable(client, source, change.run)) for path, change in changes.items()}
+    changes = _changes(client, topic, name)
+    return {path: replace(change, run=undoable(client, topic, change.run, name)) for path, change in changes.items()}
 
 
 def _changes(client: Client, topic: str, name: str) -> Changes:

@@ -14,6 +14,7 @@ from magnetar.console.actions.undo import undoable
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, number, short, topic_path
 from magnetar.text.format import human_bytes, number_of
+from magnetar.text.undo import deleted_messages
 
 REDRIVEN_MAX = 10_000
 """Maximum number of dead letters that are republished while the page waits."""
@@ -129,7 +130,7 @@ class _TopicActions:
 
     async def delete(self, _values: Values, dry_run: bool) -> Outcome:
         deleted = await self._topics.delete(self._topic, dry_run=dry_run)
-        what = f"{number_of(deleted.messages, 'message')} ({human_bytes(deleted.bytes)}) and all its subscriptions"
+        what = f"{deleted_messages(deleted)} ({human_bytes(deleted.bytes)}) and all its subscriptions"
         text = f"{self._name} {'would be' if dry_run else 'was'} deleted, along with {what}"
         link = None if dry_run else ("All topics", "/topics")
         return Outcome(text, "Delete topic", command=command("topics", "delete", self._name), link=link)

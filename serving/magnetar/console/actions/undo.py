@@ -5,18 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
-from datetime import datetime
+from functools import partial
 from urllib.parse import urlencode
 
 from magnetar.client import Client, MagnetarError, RestoredTopic
-from magnetar.client._admin.undo.topics import undo_time_if_known
+from magnetar.client._admin.undo.topics import undo_point_if_known
 from magnetar.console.actions.action import Changes, Outcome, PageChange, Run, notes
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, change_path, command, remark, short, topic_path
 from magnetar.text.format import human_bytes, number_of
 from magnetar.text.position import parse_time
-from magnetar.text.undo import time_text
-from magnetar.wire.names import restored_name
+from magnetar.text.undo import policy_advice, time_text, topic_to_restore, undo_options
 
 WAIT_S = 5.0
 """How long the page waits for a restore. The restore then continues for as long as the console runs."""
@@ -25,23 +24,19 @@ _BACK = "All topics", "/topics"
 _PROGRESS = "Progress of restores", change_path("/topics", "restores")
 
 
-def _restore_path(topic: str, at: datetime, *, is_deleted: bool) -> str:
-    """Returns the URL of the form that restores a topic."""
-    values = {"topic": short(topic), "at": time_text(at), "as": None if is_deleted else restored_name(short(topic))}
-    return f"{change_path('/topics', 'restore')}?{urlencode({name: value for name, value in values.items() if value})}"
-
-
-def undoable(client: Client, topic: str, run: Run, *, is_deleted: bool = False) -> Run:
+def undoable(client: Client, topic: str, run: Run, subscription: str = "", *, is_deleted: bool = False) -> Run:
     """Adds a link to the outcome of a destructive change, which leads to the restore that undoes it."""
+    topic, subscription = topic_to_restore(topic, subscription)
 
     async def with_link(values: Values, dry_run: bool) -> Outcome:
-        at = None if dry_run else await undo_time_if_known(client.admin.topics, topic)
+        point = None if dry_run else await undo_point_if_known(client.admin.topics, topic)
         outcome = await run(values, dry_run)
-        if at is None:
+        if point is None:
             return outcome
-        link = replace(
-            remark("", f"To undo this, restore {short(topic)}"), href=_restore_path(topic, at, is_deleted=is_deleted)
-        )
+        source, options = undo_options(short(topic), subscription, point, is_deleted=is_deleted)
+        query = urlencode({"topic": source, **{name: value or "yes" for name, value in options.items()}})
+        text = f"To undo this, restore {options.get('subscription', source)}"
+        link = replace(remark("", text), href=f"{change_path('/topics', 'restore')}?{query}")
         return replace(outcome, remarks=[*outcome.remarks, link])
 
     return with_link
@@ -52,9 +47,14 @@ class _Restore:
     task: asyncio.Task[RestoredTopic | str] | None = None
     done_bytes: int = 0
     total_bytes: int = 0
+    waiting: str = ""
 
     def advance(self, done_bytes: int, total_bytes: int) -> None:
+        self.waiting = self.waiting if done_bytes == self.done_bytes else ""
         self.done_bytes, self.total_bytes = done_bytes, total_bytes
+
+    def wait(self, reason: str) -> None:
+        self.waiting = f"; {reason}"
 
     @property
     def is_running(self) -> bool:
@@ -62,9 +62,11 @@ class _Restore:
 
     def state(self) -> str:
         if self.task is None or not self.task.done():
-            return f"{human_bytes(self.done_bytes)} of {human_bytes(self.total_bytes)} copied"
+            return f"{human_bytes(self.done_bytes)} of {human_bytes(self.total_bytes)} copied{self.waiting}"
         result = "it was interrupted" if self.task.cancelled() else self.task.result()
-        return f"failed: {result}" if isinstance(result, str) else f"restored {number_of(result.messages, 'message')}"
+        if isinstance(result, str):
+            return f"failed: {result}"
+        return "; ".join([f"restored {number_of(result.messages, 'message')}", *_remarks(result)])
 
 
 class Restores:
@@ -79,6 +81,8 @@ class Restores:
             FormField("topic", "topic", hint="it may have been deleted"),
             FormField("at", "time", hint="in UTC, such as 2026-12-20 13:00"),
             FormField("as", "name of the new topic", hint="default: the old name, if it is free"),
+            FormField("subscription", "subscription", hint="restores only this one, in place if possible"),
+            FormField("hide-from-patterns", "hide the new topic from patterns", kind="select", choices=("", "yes")),
         ]
         return {
             "restore": PageChange("Restore a topic to an earlier time", self._restore, _BACK, fields),
@@ -90,32 +94,33 @@ class Restores:
         if at is None:
             raise ValueError(f"{values.get('at', '')!r} is not a time: use one such as 2026-12-20 13:00")
         name = values.get("as", "").strip() or topic
+        subscription, hides = values.get("subscription", "").strip() or None, bool(values.get("hide-from-patterns"))
+        run = partial(
+            self._topics.restore, topic, at, as_topic=name, subscription=subscription, hide_from_patterns=hides
+        )
         if dry_run:
-            found = await self._topics.restore(topic, at, as_topic=name, dry_run=True)
+            found = await run(dry_run=True)
             accept = ["--accept-loss"] if found.problems else []
+            options = ["--subscription", subscription] if subscription else ["--hide-from-patterns"] * hides
             return Outcome(
-                f"{short(found.topic)} would be created with {_contents(found)}",
-                "Restore what is left" if accept else "Restore topic",
-                remarks=notes(found.problems),
-                command=command("topics", "restore", topic, "--at", time_text(at), "--as", name, *accept),
+                _summary(found, "would be"),
+                "Restore what is left" if accept else f"Restore {'subscription' if subscription else 'topic'}",
+                remarks=notes([*found.problems, *found.notices]),
+                command=command("topics", "restore", topic, "--at", time_text(at), "--as", name, *options, *accept),
                 chosen={"accept": "".join(accept)},
             )
         accept_loss = bool(values.get("accept"))
-        task = self._start(
-            name, lambda on: self._topics.restore(topic, at, as_topic=name, accept_loss=accept_loss, on_progress=on)
-        )
+        task = self._start(name, lambda one: run(accept_loss=accept_loss, on_progress=one.advance, on_wait=one.wait))
         await asyncio.wait([task], timeout=WAIT_S)
         if not task.done():
             return Outcome(f"{name} is being restored: {self._restores[name].state()}", link=_PROGRESS)
         if isinstance(result := task.result(), str):
             raise ValueError(result)
         link = f"Topic {short(result.topic)}", topic_path(result.topic)
-        return Outcome(
-            f"{short(result.topic)} was created with {_contents(result)}", remarks=notes(result.problems), link=link
-        )
+        return Outcome(_summary(result, "was"), remarks=notes(_remarks(result)), link=link)
 
     def _start(
-        self, name: str, run: Callable[[Callable[[int, int], None]], Awaitable[RestoredTopic]]
+        self, name: str, run: Callable[[_Restore], Awaitable[RestoredTopic]]
     ) -> asyncio.Task[RestoredTopic | str]:
         if name in self._restores and self._restores[name].is_running:
             raise ValueError(f"{name} is already being restored: {self._restores[name].state()}")
@@ -125,7 +130,7 @@ class Restores:
 
         async def result() -> RestoredTopic | str:
             try:
-                return await run(restore.advance)
+                return await run(restore)
             except MagnetarError as error:
                 return str(error)
 
@@ -136,6 +141,18 @@ class Restores:
         rows = [(Cell(name), Cell(restore.state())) for name, restore in self._restores.items()]
         section = Section("", ("new topic", "state"), rows, "You have started no restore in this console.")
         return Outcome("Reload this page to follow the restores", sections=[section])
+
+
+def _remarks(found: RestoredTopic) -> list[str]:
+    advice = [policy_advice(short(found.topic), found.reset_settings)] if found.reset_settings else []
+    return [*found.problems, *found.notices, *advice]
+
+
+def _summary(found: RestoredTopic, verb: str) -> str:
+    if found.in_place:
+        messages = number_of(found.messages, "message")
+        return f"{found.subscriptions[0]} {verb} restored in {short(found.topic)}, with {messages}"
+    return f"{short(found.topic)} {verb} created with {_contents(found)}"
 
 
 def _contents(found: RestoredTopic) -> str:

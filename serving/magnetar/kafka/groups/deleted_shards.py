@@ -1,4 +1,4 @@
-"""Finds shards that have been deleted. The offsets that consumer groups committed for them are obsolete."""
+"""Finds shards that have been deleted. Their offsets are obsolete once the deletion cannot be undone anymore."""
 
 from __future__ import annotations
 
@@ -8,6 +8,18 @@ from collections.abc import Set as AbstractSet
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import TopicRecord
+
+
+class DeletionTimes:
+    """Remembers since when shards are known to be deleted. A new coordinator starts again, which only delays expiry."""
+
+    def __init__(self) -> None:
+        self._since_us: dict[int, int] = {}
+
+    def expired(self, deleted: AbstractSet[int], now_us: int, period_s: int) -> set[int]:
+        """Given all deleted shards in which groups have offsets, returns those whose undo period is over."""
+        self._since_us = {shard_id: self._since_us.get(shard_id, now_us) for shard_id in deleted}
+        return {shard_id for shard_id, since_us in self._since_us.items() if now_us - since_us >= period_s * 1_000_000}
 
 
 async def deleted_shards(topics: TopicCatalog, named: Mapping[str, AbstractSet[int]]) -> set[int]:

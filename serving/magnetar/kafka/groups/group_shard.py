@@ -12,8 +12,8 @@ time accumulates across owners: each owner starts from the stored value and adva
 wall clock is not used, because an owner whose clock is a week ahead would delete the offsets of every group without
 members.
 
-Offsets in deleted topics are removed too. Otherwise they would accumulate in a group that keeps being reused for new
-topics, because a group in use never expires.
+Offsets in deleted topics are removed too, after the undo period or when the table is half full. Otherwise they would
+accumulate in a group that keeps being reused for new topics, because a group in use never expires.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from magnetar.kafka.groups.codec import (
     with_epochs,
 )
 from magnetar.kafka.groups.consumer_protocol import consumed_topics
-from magnetar.kafka.groups.deleted_shards import deleted_shards
+from magnetar.kafka.groups.deleted_shards import DeletionTimes, deleted_shards
 from magnetar.kafka.groups.events import GroupOffset, GroupRecord, JoinRequest, JoinResult, StoreGroup, SyncResult
 from magnetar.kafka.groups.group import ConsumerGroup
 from magnetar.kafka.groups.incremental.codec import decode_header, decode_member, encode_header, encode_member
@@ -69,7 +69,7 @@ from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
 from magnetar.runtime.shielding import shield
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.state_table import StateLog
+from magnetar.shard.state_table import KEYS_MAX, StateLog
 
 KEEP_US = 7 * 24 * 3600 * 1_000_000
 FORGET_INTERVAL_S = 600.0
@@ -148,6 +148,7 @@ class GroupShard:
         self._pending = self.participant.pending
         self.on_offset: Callable[[str, int, str], None] | None = None
         """Called with the group, the shard id and the topic when an offset has been stored or is being deleted."""
+        self._deletions = DeletionTimes()
         self._last_caller = 0
         self._late: asyncio.Future[None] | None = None
         """The last commit that was not durable after COMMIT_S."""
@@ -636,6 +637,9 @@ class GroupShard:
                 named[offset.topic].add(shard_id)
         with suppress(RpcError, MetadataError):  # The next pass will retry.
             deleted = await deleted_shards(self._topics, named)
+            may_keep = deleted and len(self._state.table) < KEYS_MAX // 2
+            period_s = await self._topics.undo_period_s() if may_keep else 0
+            deleted = self._deletions.expired(deleted, self._now_us(), period_s)
             async for name in in_slices(list(self.groups) if deleted else (), LOADED_AT_ONCE):
                 known = self.groups.get(name)
                 if known is not None and (found := deleted & known.offsets.keys()):

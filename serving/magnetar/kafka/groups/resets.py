@@ -15,6 +15,7 @@ from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.failover import GroupFailover
 from magnetar.kafka.groups.group_shard import GroupShard
 from magnetar.kafka.groups.leftovers import adopt_leftovers, may_have_leftovers
+from magnetar.kafka.groups.restored_offsets import restore_offsets
 from magnetar.kafka.groups.reused_offsets import resumed, stamped
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.records import TopicRecord
@@ -43,6 +44,9 @@ class GroupResets:
                 if await groups.commit(group, "", None, -1, offsets) is not ErrorCode.NONE:
                     raise unavailable("the offsets may not have been stored: try again", retry_after_ms=RETRY_AFTER_MS)
         return pb.CommitGroupOffsetsResponse(offsets=before)
+
+    async def restore(self, request: pb.RestoreGroupOffsetsRequest) -> pb.RestoreGroupOffsetsResponse:
+        return await restore_offsets(self._broker.topics, await self._coordinator.opened(request.shard_id), request)
 
     async def _offsets(self, groups: GroupShard, group: str, topic: TopicRecord) -> dict[int, int]:
         """Returns the offset at which the group would resume in each partition.

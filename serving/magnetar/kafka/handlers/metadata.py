@@ -121,7 +121,10 @@ class MetadataHandler:
         asked = request.body["topics"]
         if asked is None or (not asked and request.version == 0):
             async with aclosing(self.visible(request)) as records:
-                topics = [await self._topic(request, record, nodes) async for record in records]
+                # Kafka's clients match their patterns against this listing.
+                topics = [
+                    await self._topic(request, one, nodes) async for one in records if not one.hidden_from_patterns
+                ]
         else:
             topics = [
                 await (self._asked(request, key, nodes) if isinstance(key, str) else self._by_id(request, key, nodes))

@@ -34,7 +34,7 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
-from magnetar.shard.producers.dedup import NO_OFFSET, NO_SEQUENCE, ProducerTable, Verdict
+from magnetar.shard.producers.dedup import KAFKA_ID_PREFIX, NO_OFFSET, NO_SEQUENCE, ProducerTable, Verdict
 
 SEQUENCES = 1 << 31
 """Kafka's sequence numbers start at 0 and wrap around to 0 at this value."""
@@ -44,17 +44,16 @@ GAP_S = 10.0
 
 _EPOCH_SHIFT = 47
 _N = (1 << _EPOCH_SHIFT) - 1
-_ID_PREFIX = b"kafka\0\0\0"
 
 
 def table_id(producer_id: int) -> bytes:
     """Converts a Kafka producer id to the id that the shard's producer table uses."""
-    return _ID_PREFIX + producer_id.to_bytes(8, "big")
+    return KAFKA_ID_PREFIX + producer_id.to_bytes(8, "big")
 
 
 def kafka_producer_id(in_table: bytes) -> int | None:
     """Reverses `table_id`. Returns None for the id of any other kind of producer."""
-    return int.from_bytes(in_table[len(_ID_PREFIX) :], "big") if in_table.startswith(_ID_PREFIX) else None
+    return int.from_bytes(in_table[len(KAFKA_ID_PREFIX) :], "big") if in_table.startswith(KAFKA_ID_PREFIX) else None
 
 
 class KafkaSequences(NamedTuple):

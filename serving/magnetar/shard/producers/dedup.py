@@ -43,6 +43,8 @@ from magnetar.shard.producers.idempotency import KeyTable
 NO_SEQUENCE = -1
 NO_OFFSET = -1
 PRODUCER_ID_BYTES = 16
+KAFKA_ID_PREFIX = b"kafka\0\0\0"
+"""Begins the id of a Kafka client's producer."""
 
 BATCHES_REMEMBERED = 16
 """The number of most recent batches per producer whose offsets the table remembers."""

@@ -1,4 +1,4 @@
-"""`magnetar topics restore` and `cluster undo-window`."""
+"""`magnetar topics restore`, `topics cancel-restore` and `cluster undo-window`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ from magnetar.cli.framework.output import Size, emit_facts, emit_json, human_sec
 from magnetar.cli.framework.position import parse_time
 from magnetar.cli.framework.progress import progress_bar
 from magnetar.cli.framework.quantities import parse_period
-from magnetar.text.undo import reach_text
+from magnetar.text.undo import policy_advice, reach_text
+from magnetar.wire.names import SCHEDULE_SUFFIX
 
 if TYPE_CHECKING:
     from magnetar.client import Client, RestoredTopic
@@ -42,6 +43,12 @@ def restore(
     as_topic: Annotated[
         str | None, typer.Option("--as", metavar="TOPIC", help="The name of the new topic, if the old name is in use.")
     ] = None,
+    subscription: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Restore only this subscription, in place if possible.")
+    ] = None,
+    hide_from_patterns: Annotated[
+        bool, typer.Option("--hide-from-patterns", help="Let consumers find the new topic only by its name.")
+    ] = False,
     accept_loss: Annotated[
         bool, typer.Option("--accept-loss", help="Restore what is left if some data is gone.")
     ] = False,
@@ -65,6 +72,9 @@ def restore(
                 accept_loss=accept_loss,
                 dry_run=dry_run,
                 on_progress=None if dry_run else show,
+                subscription=subscription,
+                hide_from_patterns=hide_from_patterns,
+                on_wait=note,
             )
 
         found = run_with_client(server, timeout, body)
@@ -72,25 +82,47 @@ def restore(
         if output is Output.json:
             emit_json({**plain(found), "dry_run": dry_run})
             return
-        counts = (
-            ("scheduled", found.scheduled_messages),
-            ("unsettled", found.unsettled_messages),
-            ("lost", found.lost_messages),
-        )
-        emit_facts(
-            [
-                ("topic", found.topic),
-                ("messages", found.messages),
-                ("size", Size(found.size_bytes)),
-                ("subscriptions", ", ".join(found.subscriptions) or "none"),
-                *((f"{kind} messages", count) for kind, count in counts if count),
-                *(("problem", problem) for problem in found.problems),
-            ]
-        )
+        emit_facts(list(_facts(found, dry_run=dry_run)))
         if dry_run:
-            note(f"{'a part of the' if found.problems else 'the'} topic can be restored; nothing was changed")
-        else:
-            note(f"the topic keeps all messages until you change that with `magnetar topics policy {found.topic}`")
+            what = "subscription" if subscription else "topic"
+            note(f"{'a part of the' if found.problems else 'the'} {what} can be restored; nothing was changed")
+        elif found.in_place:
+            note(f"subscription {subscription} has its backlog in {found.topic}; nothing was copied")
+        elif subscription:
+            note(f"delete the copy with `magnetar topics delete {found.topic}` when it has been consumed")
+        elif not found.topic.endswith(SCHEDULE_SUFFIX):
+            note(policy_advice(found.topic, found.reset_settings))
+
+
+def _facts(found: RestoredTopic, *, dry_run: bool) -> Iterator[tuple[str, object]]:
+    yield "topic", found.topic
+    yield "messages", found.messages
+    yield "size", "nothing to copy" if found.in_place else Size(found.size_bytes)
+    if dry_run and found.needed_disk_bytes:
+        free = "" if found.free_disk_bytes is None else f", and {Size(found.free_disk_bytes)} is available"
+        yield "disk space", f"{Size(found.needed_disk_bytes)} is needed{free}"
+    yield "subscriptions", ", ".join(found.subscriptions) or "none"
+    if found.groups:
+        yield "Kafka groups", ", ".join(found.groups)
+    counts = {"scheduled": found.scheduled_messages, "unsettled": found.unsettled_messages, "lost": found.lost_messages}
+    yield from ((f"{kind} messages", count) for kind, count in counts.items() if count)
+    yield from (("problem", problem) for problem in found.problems)
+    yield from (("notice", notice) for notice in found.notices)
+
+
+def cancel_restore(
+    topic: TopicArgument,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Stops the unfinished restore of a new topic, and deletes what it has copied."""
+    run_with_client(server, timeout, lambda client: client.admin.topics.cancel_restore(topic, dry_run=dry_run))
+    if output is Output.json:
+        emit_json({"topic": topic, "dry_run": dry_run})
+    else:
+        note(f"the restore of {topic} {'would be' if dry_run else 'is'} cancelled")
 
 
 @contextmanager

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
 
 from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
+from magnetar.client._transport.features import check_feature
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.v1 import undo_pb2 as pb
 from magnetar.v1.archive_pb2 import ArchiveReport
 
 ERASURE_POLL_S = 0.5
 UNDO_TIME_S = 5.0
+RESTORED_TOPICS = "restored-topics"
+"""The feature without which a broker would ignore `subscription` and `hide_from_patterns`."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 
@@ -27,7 +31,7 @@ class RestoredTopic:
     """The result of restoring a topic to an earlier time.
 
     Attributes:
-        topic: The full name of the new topic.
+        topic: The full name of the new topic, or with `in_place` that of the original.
         messages: The number of restored messages. It includes those that compaction had removed before the time.
         size_bytes: The stored size of the messages.
         subscriptions: The names of the restored subscriptions.
@@ -36,6 +40,12 @@ class RestoredTopic:
             not count them, and includes them and aborted messages in `messages`.
         lost_messages: The number of messages that are known to be gone.
         problems: Up to 100 descriptions of what is gone. The restore is complete if there are none.
+        in_place: Whether a subscription was restored in its own topic, without a copy.
+        groups: The Kafka groups whose offsets were restored, up to 1,000.
+        needed_disk_bytes: The disk space that all replicas of the copy need.
+        free_disk_bytes: The disk space that restores could use when this one began, or None if it is not known.
+        notices: What else could not be restored, and what is left to do.
+        reset_settings: The former value of each setting of the policy that was reset, or None if it was inherited.
     """
 
     topic: str
@@ -46,6 +56,20 @@ class RestoredTopic:
     unsettled_messages: int
     lost_messages: int
     problems: tuple[str, ...]
+    in_place: bool = False
+    groups: tuple[str, ...] = ()
+    needed_disk_bytes: int = field(default=0, compare=False)
+    free_disk_bytes: int | None = field(default=None, compare=False)
+    notices: tuple[str, ...] = field(default=(), compare=False)
+    reset_settings: Mapping[str, str | None] = field(default_factory=dict, compare=False)
+
+
+class UndoPoint(NamedTuple):
+    """What a destructive command needs in order to say how it is undone. See DescribeUndoResponse."""
+
+    at: datetime
+    restores_parts: bool
+    kept_bytes_max: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,25 +105,36 @@ class UndoCalls(AdminCalls):
         accept_loss: bool = False,
         dry_run: bool = False,
         on_progress: Callable[[int, int], object] | None = None,
+        subscription: str | None = None,
+        hide_from_patterns: bool = False,
+        on_wait: Callable[[str], object] | None = None,
     ) -> RestoredTopic:
         """Creates a topic with every message that `topic` held at a time or has received since.
 
         The new topic has the subscriptions and the scheduled messages of that time, and keeps all messages until its
-        policy is changed. It appears when it is complete. If the call is interrupted, repeat it to continue.
+        policy is changed. It appears when it is complete. If the call is interrupted, repeat it to continue. Under
+        its former name, it also has the offsets of Kafka groups and the sequences of named producers.
+
+        The call waits while the disks are too full for the copy. `cancel_restore` ends it.
 
         Args:
-            topic: The topic, which may have been deleted. It is not changed.
+            topic: The topic, which may have been deleted. Its messages are not changed.
             at: The time, with a time zone. `undo_time` returns one for a change that is about to be made.
             as_topic: The name of the new topic. By default it is the old name, which must then be free.
             accept_loss: Restores what is left if bookies have given up some of the deleted data.
             dry_run: Reports what can be restored and what is lost, and creates nothing.
             on_progress: Called with the bytes copied and their total. It must not block.
+            subscription: Restores only this subscription, in `topic` itself. The messages that it cannot get there
+                anymore are copied to `as_topic` or `TOPIC-SUBSCRIPTION-restored`, which is hidden from patterns.
+            hide_from_patterns: Lets consumers find the new topic only by its name.
+            on_wait: Called with the reason whenever the copy begins to wait. It must not block.
 
         Returns:
             What was restored, and what was lost.
 
         Raises:
             TopicNotFound: No topic had this name at that time.
+            SubscriptionNotFound: The topic did not have the subscription at that time.
             AlreadyExists: A topic has the new name.
             OrderRefused: The time is too long ago, data is lost, or the new name is in a replicated namespace.
         """
@@ -107,6 +142,11 @@ class UndoCalls(AdminCalls):
             raise InvalidArgument(
                 f"at must be a datetime with a time zone, such as datetime.now(UTC) (at=`{at!r:.60}`)"
             )
+        if subscription is not None and not (isinstance(subscription, str) and subscription):
+            raise InvalidArgument(f"subscription must be a name or None (subscription=`{subscription!r:.60}`)")
+        if subscription or hide_from_patterns:
+            self._lifetime.check()
+            await check_feature(self._brokers(), RESTORED_TOPICS, "only whole, visible topics can be restored")
         request = pb.RestoreTopicAtRequest(
             job_id=os.urandom(16),
             topic=full_topic(topic if as_topic is None else as_topic),
@@ -114,22 +154,42 @@ class UndoCalls(AdminCalls):
             at_us=(at - _EPOCH) // _MICROSECOND,
             accept_loss=accept_loss,
             dry_run=dry_run,
+            subscription=subscription,
+            hide_from_patterns=hide_from_patterns,
         )
+        return _restored(await self._poll_restore(request, on_progress, on_wait))
+
+    async def _poll_restore(
+        self,
+        request: pb.RestoreTopicAtRequest,
+        on_progress: Callable[[int, int], object] | None,
+        on_wait: Callable[[str], object] | None,
+    ) -> ArchiveReport:
         found = ArchiveReport()
         while not found.done:  # The broker delays each response, so no pause is needed.
-            found = (await self._call("RestoreTopicAt", request, pb.RestoreTopicAtResponse)).report
+            before, found = found, (await self._call("RestoreTopicAt", request, pb.RestoreTopicAtResponse)).report
             if on_progress is not None:
                 on_progress(min(found.size_bytes, found.size_bytes_total), found.size_bytes_total)
-        return RestoredTopic(
-            found.topic,
-            found.messages,
-            found.size_bytes_total,
-            tuple(found.subscriptions),
-            found.scheduled_messages,
-            found.unsettled_messages,
-            found.lost_messages,
-            tuple(found.problems),
-        )
+            if on_wait is not None and found.waiting and found.waiting != before.waiting:
+                on_wait(
+                    f"waiting for {found.waiting}: add bookies, delete data, or run `magnetar topics cancel-restore "
+                    f"{found.topic}`"
+                )
+        return found
+
+    async def cancel_restore(self, topic: str, *, dry_run: bool = False) -> None:
+        """Stops an unfinished restore, also one from an archive, and deletes what it has copied.
+
+        Args:
+            topic: The name of the new topic.
+            dry_run: Only checks that the topic is being restored.
+
+        Raises:
+            TopicNotFound: No topic has this name.
+            OrderRefused: The topic is not being restored, for example because its restore has finished.
+        """
+        request = pb.CancelRestoreRequest(topic=full_topic(topic), dry_run=dry_run)
+        await self._call("CancelRestore", request, pb.CancelRestoreResponse)
 
     async def undo_time(self, topic: str | None = None) -> datetime | None:
         """Returns the time to pass to `restore` in order to undo the changes that follow this call.
@@ -139,9 +199,13 @@ class UndoCalls(AdminCalls):
         Raises:
             TopicNotFound: The topic does not exist.
         """
+        return None if (point := await self._undo_point(topic)) is None else point.at
+
+    async def _undo_point(self, topic: str | None) -> UndoPoint | None:
         request = pb.DescribeUndoRequest(topic=None if topic is None else full_topic(topic))
-        at_us = (await self._ask("DescribeUndo", request, pb.DescribeUndoResponse)).at_us
-        return _EPOCH + at_us * _MICROSECOND if at_us else None
+        found = await self._ask("DescribeUndo", request, pb.DescribeUndoResponse)
+        at = _EPOCH + found.at_us * _MICROSECOND
+        return UndoPoint(at, found.restores_parts, found.kept_bytes_max) if found.at_us else None
 
     async def erase(
         self,
@@ -193,11 +257,30 @@ class UndoCalls(AdminCalls):
             await asyncio.sleep(ERASURE_POLL_S)
 
 
-async def undo_time_if_known(topics: UndoCalls, topic: str | None) -> datetime | None:
+def _restored(found: ArchiveReport) -> RestoredTopic:
+    return RestoredTopic(
+        found.topic,
+        found.messages,
+        found.size_bytes_total,
+        tuple(found.subscriptions),
+        found.scheduled_messages,
+        found.unsettled_messages,
+        found.lost_messages,
+        tuple(found.problems),
+        in_place=found.in_place,
+        groups=tuple(found.groups),
+        needed_disk_bytes=found.needed_disk_bytes,
+        free_disk_bytes=found.free_disk_bytes if found.HasField("free_disk_bytes") else None,
+        notices=tuple(found.notices),
+        reset_settings={name: value or None for name, value in sorted(found.reset_settings.items())},
+    )
+
+
+async def undo_point_if_known(topics: UndoCalls, topic: str | None) -> UndoPoint | None:
     """Like `undo_time`, but never fails. A change may work on an older broker, or while the metadata store is down."""
     with suppress(MagnetarError, TimeoutError):
         async with asyncio.timeout(UNDO_TIME_S):
-            return await topics.undo_time(topic)
+            return await topics._undo_point(topic)
     return None
 
 

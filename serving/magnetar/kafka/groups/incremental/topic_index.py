@@ -81,8 +81,9 @@ class TopicIndex:
             return None
         found = {}
         async for name in in_slices({*subscription.names, *matched}):
-            record = records.get(name)
-            if record is not None and (name in subscription.names or may_consume(record.topic)):
+            if (record := records.get(name)) is None:
+                continue
+            if name in subscription.names or (not record.hidden_from_patterns and may_consume(record.topic)):
                 if name not in self._described:  # `id_of` does not suspend, because the listing got the cluster id.
                     self._described[name] = await self._ids.id_of(record), Topic(name, len(partition_shards(record)))
                 topic_id, topic = self._described[name]

@@ -1,0 +1,193 @@
+"""Restores one subscription to an earlier time, and changes nothing for the others.
+
+1. A deleted subscription is created again. It starts at its former position if the topic still has its whole backlog,
+   and otherwise at the end of the topic, so that no message falls between the topic and the copy of step 3.
+2. The owner of each shard adds the former acknowledgements to the cursor. That also undoes a seek backwards.
+3. The history shows which messages the subscription still lacks (see `backlog.py`). If there are any, they are copied
+   to a topic that no pattern matches.
+
+Step 3 follows the creation of the cursors, so it also finds the messages that were trimmed during step 1. Every step
+can be repeated. A subscription that somebody else has created with the same name is never changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from copy import copy
+from dataclasses import replace
+from functools import partial
+from itertools import chain, islice
+
+from pyroaring import BitMap64
+
+from magnetar.broker.undo import backlog
+from magnetar.broker.undo.old_shard import OldShard
+from magnetar.broker.undo.parts import UndoParts
+from magnetar.broker.undo.restore_task import TopicRestoreAt
+from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted
+from magnetar.catalog.errors import operation_refused
+from magnetar.managed_log.cursors.codec import encode_part, replay_entry
+from magnetar.managed_log.cursors.cursor import RANGES_PER_CHANGE, Cursor, CursorReplay, CursorTable
+from magnetar.metadata.model.records import AtOffsets, SubscriptionRecord
+from magnetar.node.authorization import Caller
+from magnetar.runtime.bounded import bounded_map
+from magnetar.runtime.shielding import shield
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import undo_pb2 as pb
+from magnetar.v1.archive_pb2 import ArchiveReport
+from magnetar.wire.filters import filter_text
+from magnetar.wire.names import restored_name
+
+
+class SubscriptionRestore:
+    """One attempt to restore a subscription. `check_admin` raises RpcError unless the caller may create a topic."""
+
+    def __init__(
+        self,
+        parts: UndoParts,
+        request: pb.RestoreTopicAtRequest,
+        caller: Caller,
+        report: ArchiveReport,
+        check_admin: Callable[[str], None],
+    ) -> None:
+        self._owners, self._topics = parts.owners, parts.common.topics
+        self._topic, self._name = request.source_topic, request.subscription
+        self._request = copy(request)
+        if request.topic == self._topic:
+            self._request.topic = restored_name(self._topic, self._name)
+        self._report = report
+        self._check_admin = check_admin
+        self._survey = Survey(parts, request.at_us)
+        self._copy = TopicRestoreAt(parts, self._request, caller, report)
+        self._mark = b"restored at %d" % request.at_us
+
+    async def run(self) -> None:
+        report, old = self._report, await self._survey.subscription(self._topic, self._name)
+        report.topic = self._topic
+        report.subscriptions.append(self._name)
+        now = await self._present(old)
+        is_retained = now is None and not old.is_deleted and await self._is_retained(old)
+        if not self._request.dry_run and not old.is_deleted:
+            for problem, _ in (loss for plan in old.shards for loss in plan.source.losses):
+                check_accepted(self._request, problem)
+            if now is None and not is_retained:
+                await self._check_copy()
+            await self._restore_cursors(old, now or await self._create(old, is_retained=is_retained))
+            old, is_retained = await self._survey.subscription(self._topic, self._name), False
+            now = await self._present(old)
+        lost = [BitMap64() if is_retained else await self._lost(old, plan, now) for plan in old.shards]
+        if now is not None and now.where != old.subscriptions[0].where:
+            former = filter_text(old.subscriptions[0].where)[:500]
+            report.notices.append(f"{self._name} keeps its present filter in {self._topic} (former=`{former}`)")
+        if any(lost) or old.is_deleted:
+            await self._copy_lost(old, lost)
+        else:
+            self._report_in_place(old)
+
+    async def _present(self, old: OldTopic) -> SubscriptionRecord | None:
+        return None if old.is_deleted else await self._topics.subscriptions.current(self._topic, self._name)
+
+    def _cursors(self, old: OldTopic) -> list[tuple[OldShard, Cursor]]:
+        return [(plan.source, cursor) for plan in old.shards if (cursor := plan.cursors.cursors.get(self._name))]
+
+    async def _present_shards(self, old: OldTopic) -> set[int]:
+        record = (await self._topics.read(self._topic)).record
+        if record.created_us != old.record.created_us:
+            raise operation_refused(f"the topic was replaced meanwhile: try again (topic=`{self._topic}`)")
+        return {shard.shard_id for shard in record.shards}
+
+    # --- step 1 ---
+
+    async def _is_retained(self, old: OldTopic) -> bool:
+        present = await self._present_shards(old)
+        return all(
+            backlog.is_retained(cursor, shard.past, shard.end_offset)
+            if shard.shard_id in present
+            else not cursor.backlog(shard.end_offset)
+            for shard, cursor in self._cursors(old)
+        )
+
+    async def _create(self, old: OldTopic, *, is_retained: bool) -> SubscriptionRecord:
+        present = await self._present_shards(old)
+        offsets = tuple(
+            (shard.shard_id, cursor.floor if is_retained else shard.end_offset)
+            for shard, cursor in self._cursors(old)
+            if shard.shard_id in present
+        )
+        return await self._topics.subscriptions.recreate(old.subscriptions[0], AtOffsets(offsets), self._mark)
+
+    # --- step 2 ---
+
+    async def _restore_cursors(self, old: OldTopic, now: SubscriptionRecord) -> None:
+        is_same = now.subscription_id == old.subscriptions[0].subscription_id
+        is_own = is_same or (self._mark in now.seek_marks and not now.seeks)
+        cursors = {shard.shard_id: cursor for shard, cursor in self._cursors(old)} if is_own else {}
+
+        async def restore(shard_id: int) -> None:
+            await self._owners.update_cursor_in_time(self._topic, shard_id, self._name)
+            for part in backlog.snapshots_for(cursors[shard_id], now) if shard_id in cursors else ():
+                request = pb.RestoreCursorRequest(topic=self._topic, snapshot=encode_part(part))
+                here = partial(restore_cursor, request)
+                await self._owners.ask_owner(shard_id, "RestoreCursor", request, here, pb.RestoreCursorResponse)
+
+        await bounded_map(restore, sorted(await self._present_shards(old)))
+
+    def _report_in_place(self, old: OldTopic) -> None:
+        report, cursors = self._report, self._cursors(old)
+        report.in_place = True
+        report.messages = sum(cursor.backlog(shard.end_offset) for shard, cursor in cursors)
+        self._copy.note_losses([old])
+        if any(backlog.has_many_redeliveries(cursor) for _, cursor in cursors):
+            report.notices.append("some delays and delivery counts are not restored, because there are too many")
+
+    # --- step 3 ---
+
+    async def _lost(self, old: OldTopic, plan: ShardPlan, now: SubscriptionRecord | None) -> BitMap64:
+        shard, then = plan.source, plan.cursors.cursors.get(self._name)
+        if then is None:
+            return BitMap64()
+        if now is None or now.where not in ((), old.subscriptions[0].where):
+            return backlog.waiting(then, shard.end_offset)
+        return backlog.lost_offsets(then, shard.past, shard.end_offset, now, await shard.later_changes())
+
+    async def _check_copy(self) -> None:
+        self._check_admin(self._request.topic)
+        await self._copy.check_target()
+
+    async def _copy_lost(self, old: OldTopic, lost: list[BitMap64]) -> None:
+        await self._check_copy()
+        plans = []
+        for plan, wanted in zip(old.shards, lost, strict=True):
+            shard, then = plan.source, plan.cursors.cursors.get(self._name)
+            await shard.select(*((wanted.min(), wanted.max() + 1) if wanted else (shard.end_offset, shard.end_offset)))
+            wanted.remove_range(0, shard.start_offset)
+            self._report.messages += max(0, len(wanted) - sum(shard.missing.values()))
+            cursors = CursorTable() if then is None else backlog.cursor_for(then, wanted, shard.end_offset)
+            plans.append(ShardPlan(shard, cursors))
+        rest = "" if old.is_deleted else f"; it gets all other messages from {self._topic}"
+        self._report.notices.append(f"{self._name} has to consume its lost messages from {self._request.topic}{rest}")
+        await self._copy.copy([replace(old, shards=plans)])
+
+
+async def restore_cursor(request: pb.RestoreCursorRequest, shard: ServedShard) -> pb.RestoreCursorResponse:
+    """Carries out step 2 at the owner of a shard. The changes are durable on return."""
+    replay = CursorReplay()
+    replay_entry(request.snapshot, replay)
+    for name, former in replay.table.cursors.items():
+        cursor = shard.log.cursors.get(name)
+        if cursor is None or (cursor.subscription_id, cursor.seeks) != (former.subscription_id, former.seeks):
+            continue
+        if (refused := shard.consumer_refusal(name)) is not None:
+            raise refused
+        # Consumers may hold the messages of an open subscription, and a repeated request must not count twice.
+        if name not in shard.subscriptions and not cursor.returned:
+            for change in former.returned.changes():
+                shard.log.redeliver(name, change)
+        ranges, positions = chain([(cursor.floor, former.floor)], backlog.acked_ranges(former)), cursor.positions
+        while some := list(islice(ranges, RANGES_PER_CHANGE)):
+            if shard.log.cursors.get(name) is not cursor or cursor.positions != positions:
+                break
+            await shield(shard.acknowledge(name, some))
+            await asyncio.sleep(0)
+    return pb.RestoreCursorResponse()

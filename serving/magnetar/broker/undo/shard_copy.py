@@ -1,0 +1,89 @@
+"""Copies the archived objects and then the entries of one shard, with their offsets and times.
+
+The source is only read. Linking its ledgers instead of copying them would race with the bookies' garbage collectors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from magnetar.broker.tier.hidden_topic import RestoreParts
+from magnetar.broker.tier.jobs import add_loss
+from magnetar.broker.tier.object_copies import ObjectCopies
+from magnetar.broker.undo.cursors import Outcome
+from magnetar.broker.undo.entries import only_committed, shifted
+from magnetar.broker.undo.new_shard import NewShard
+from magnetar.broker.undo.old_shard import OldShard
+from magnetar.broker.undo.restore import OffsetRange
+from magnetar.broker.undo.survey import ShardPlan, check_accepted
+from magnetar.metadata.model.records import TopicRecord
+from magnetar.tier.names import TopicFolder
+from magnetar.tier.survey import ShardObjects
+from magnetar.v1.archive_pb2 import ArchiveReport
+from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
+from magnetar.wire.entry import EntryKind
+
+
+class ShardCopier:
+    """`before_gap` is awaited before the copy leaves out a message that was not aborted."""
+
+    def __init__(
+        self,
+        parts: RestoreParts,
+        request: RestoreTopicAtRequest,
+        report: ArchiveReport,
+        before_gap: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._parts = parts
+        self._request = request
+        self._report = report
+        self._before_gap = before_gap
+
+    async def copy(self, plan: ShardPlan, shard: NewShard, topic: TopicRecord) -> None:
+        """Continues after the last segment that an interrupted attempt has closed, and closes the last one."""
+        if plan.source.archived is not None and not shard.record.archive:
+            await self._copy_objects(plan.source, shard, topic)
+        resumed_at = shard.end_offset - plan.shift
+        for part in plan.source.ranges:
+            if part.end <= resumed_at:
+                self._report.size_bytes += part.size_bytes
+            else:
+                await self._copy_range(plan, part._replace(first=max(part.first, resumed_at)), shard)
+                await shard.roll_if_full()
+        await shard.end_segment()
+
+    async def _copy_objects(self, source: OldShard, shard: NewShard, topic: TopicRecord) -> None:
+        assert source.archived is not None
+        tier, report, shard_id = self._parts.tier.access, self._report, shard.record.shard_id
+        folder = TopicFolder(tier.record.store_id, topic.topic, topic.created_us)
+        messages, lost = report.messages, report.lost_messages
+        copies = ObjectCopies(tier, self._parts.rng, report, accepts_loss=self._request.accept_loss)
+        target = await ShardObjects.listed(tier, folder, shard_id)
+        archive = await copies.copy(await source.objects(), source.archived, target, None)
+        report.messages = max(0, messages - (report.lost_messages - lost))  # The survey has counted the others.
+        if report.lost_messages > lost:
+            await self._before_gap()
+        if archive.first:  # Readers of the store would otherwise report the earlier objects as missing.
+            await copies.create(folder.below_marker(shard_id, archive.first, archive.start_offset), b"")
+        await shard.set_archive(archive)
+
+    async def _copy_range(self, plan: ShardPlan, part: OffsetRange, shard: NewShard) -> None:
+        report, source = self._report, plan.source
+        surveyed, missing = source.missing.get(part.first, 0), 0
+        problem = f"messages are gone from the offsets {part.first} to {part.end - 1} (shard=`{source.shard_id}`)"
+        async for payload, gone, is_rewritten in source.entries(part):
+            missing += gone
+            if payload[0] == EntryKind.TAGGED:
+                payload, counts = only_committed(payload, (await source.later_changes()).outcome)
+                missing += counts[Outcome.UNKNOWN]
+                report.unsettled_messages += counts[Outcome.UNSETTLED]
+                report.messages -= min(report.messages, counts[Outcome.ABORTED] + counts[Outcome.UNSETTLED])
+            if missing > surveyed:
+                check_accepted(self._request, problem)
+            if missing or report.unsettled_messages:
+                await self._before_gap()
+            await shard.append(shifted(payload, plan.shift), is_rewritten=is_rewritten)
+            report.size_bytes += len(payload)
+        if missing > surveyed:
+            add_loss(report, problem, missing - surveyed)
+            report.messages -= min(report.messages, missing - surveyed)

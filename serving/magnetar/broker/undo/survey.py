@@ -1,0 +1,159 @@
+"""Finds in the history of the metadata what a restore has to copy, and which of it bookies have given up.
+
+A scheduled message that was published since the restored time is in the new topic, and not in its schedule. While the
+source is in use, the schedule is therefore read first. A message that becomes due in between is then published twice,
+whereas the opposite order would lose it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import reduce
+
+from magnetar.broker.undo.cursors import restored_cursors, shifted_cursors
+from magnetar.broker.undo.history import History
+from magnetar.broker.undo.old_ledgers import OldLedgers
+from magnetar.broker.undo.old_shard import OldShard
+from magnetar.broker.undo.parts import UndoParts
+from magnetar.broker.undo.restore import Life
+from magnetar.broker.undo.schedules import followed_by, schedule_lives
+from magnetar.catalog.errors import operation_refused
+from magnetar.catalog.layout import SEALED_SHARDS_MAX
+from magnetar.managed_log.cursors.cursor import CursorTable
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.model.levels import RESTORED_TOPICS
+from magnetar.metadata.model.records import AtOffsets, SubscriptionRecord, TopicPurpose, TopicRecord
+from magnetar.node.rpc import RpcError, invalid_argument
+from magnetar.tier.names import TopicFolder
+from magnetar.v1.common_pb2 import ERROR_REASON_SUBSCRIPTION_NOT_FOUND
+from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
+from magnetar.wire.names import restored_name, schedule_of
+
+
+@dataclass(frozen=True, slots=True)
+class ShardPlan:
+    """A shard to copy, and the cursors of its copy. `shift` is added to the offsets of its messages."""
+
+    source: OldShard
+    cursors: CursorTable
+    shift: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class OldTopic:
+    """A topic or a schedule to copy. `shards` is in the order of the record's shards."""
+
+    record: TopicRecord
+    subscriptions: Sequence[SubscriptionRecord]
+    shards: Sequence[ShardPlan]
+    is_deleted: bool
+    has_named_producers: bool = False
+
+
+class Survey:
+    """The methods raise RpcError, MetadataError, CopyUnavailable, StoreError, or an error for damaged data."""
+
+    def __init__(self, parts: UndoParts, at_us: int) -> None:
+        self._undo, self._parts = parts, parts.common
+        self._at_us = at_us
+
+    async def topic(self, source: str, target: str) -> list[OldTopic]:
+        """Returns the source, followed by its schedule if it had one."""
+        history = await self._undo.history(self._at_us)
+        life = await history.life(source, self._at_us)
+        if life.record.purpose is TopicPurpose.SCHEDULE:
+            return [await self._schedule_alone(history, life.record, target)]
+        schedules = []
+        if lives := schedule_lives(await history.topic(schedule_of(source)), life.at_us, life.end_us):
+            schedules.append(await self._schedules(history, lives))
+            history = await self._undo.history(self._at_us)
+            life = await history.life(source, self._at_us)
+        subscriptions, plans = await history.subscriptions(source, life.at_us), []
+        for layout, shard in zip(life.record.shards, await self._shards(history, life, subscriptions), strict=True):
+            await shard.select()
+            cursors = restored_cursors(shard.cursors, shard.past.then, layout, subscriptions, shard.start_offset)
+            plans.append(ShardPlan(shard, cursors))
+        has_producers = await history.has_named_producers(source, life.at_us)
+        return [OldTopic(life.record, subscriptions, plans, life.end_us is not None, has_producers), *schedules]
+
+    async def subscription(self, source: str, name: str) -> OldTopic:
+        """Returns the source with one subscription. The caller has to `select` the messages of each shard."""
+        history = await self._undo.history(self._at_us)
+        life = await history.life(source, self._at_us)
+        if life.record.purpose is TopicPurpose.SCHEDULE:
+            raise _restored_with_topic(life.record)
+        found = {one.name: one for one in await history.subscriptions(source, life.at_us)}
+        if (record := found.get(name)) is None:
+            raise RpcError(
+                ERROR_REASON_SUBSCRIPTION_NOT_FOUND,
+                "the topic had no such subscription at that time: check the name and the time "
+                f"(subscription=`{name}` subscriptions=`{', '.join(found)[:500]}`)",
+            )
+        plans, starts = [], dict(record.start.offsets) if isinstance(record.start, AtOffsets) else {}
+        for layout, shard in zip(life.record.shards, await self._shards(history, life, [record]), strict=True):
+            cursors = restored_cursors(shard.cursors, shard.past.then, layout, [record], shard.start_offset)
+            if not cursors.cursors and shard.shard_id not in record.excluded_shards:
+                floor = min(max(shard.start_offset, starts.get(shard.shard_id, 0)), shard.end_offset)
+                cursors.create(name, record.subscription_id, record.type, floor, record.seeks)
+            plans.append(ShardPlan(shard, cursors))
+        return OldTopic(life.record, [record], plans, life.end_us is not None)
+
+    async def _schedule_alone(self, history: History, record: TopicRecord, target: str) -> OldTopic:
+        """Surveys a deleted schedule whose topic still exists."""
+        is_possible = target == record.topic and await self._parts.has_feature(RESTORED_TOPICS)
+        if not is_possible or (await history.life(record.source, self._at_us)).end_us is not None:
+            raise _restored_with_topic(record)
+        lives = schedule_lives(await history.topic(record.topic), self._at_us, None)
+        return await self._schedules(history, lives, keeps_cancellations=True)
+
+    async def _schedules(
+        self, history: History, lives: Sequence[Life], *, keeps_cancellations: bool = False
+    ) -> OldTopic:
+        """With `keeps_cancellations`, what was cancelled in a schedule that is newer than the time stays cancelled."""
+        record = reduce(followed_by, (life.record for life in lives))
+        if lives[1:] and len(record.shards) > SEALED_SHARDS_MAX:
+            raise operation_refused("the topic has had too many schedules since that time: choose a later time")
+        subscriptions = await history.subscriptions(record.topic, max(lives[0].at_us, record.created_us))
+        plans: list[ShardPlan] = []
+        for life in lives:
+            shift = max((plan.source.end_offset + plan.shift for plan in plans), default=0)
+            for layout, shard in zip(life.record.shards, await self._shards(history, life, subscriptions), strict=True):
+                await shard.select()
+                later = await shard.later_changes()
+                then = later.table if keeps_cancellations and life.record.created_us > self._at_us else shard.cursors
+                cursors = restored_cursors(
+                    then, shard.past.then, layout, subscriptions, shard.start_offset, later.published()
+                )
+                plans.append(ShardPlan(shard, shifted_cursors(cursors, shift), shift))
+        has_producers = await history.has_named_producers(record.topic, lives[0].at_us)
+        return OldTopic(record, subscriptions, plans, lives[-1].end_us is not None, has_producers)
+
+    async def _shards(
+        self, history: History, life: Life, subscriptions: Sequence[SubscriptionRecord]
+    ) -> list[OldShard]:
+        parts, record = self._parts, life.record
+        ledgers = OldLedgers(self._undo.ledgers, ClusterRecords(parts.metadata, parts.keyspace), history)
+        pasts = [await history.shard(shard.shard_id, life.at_us) for shard in record.shards]
+        if any(past.last.archive.next for past in pasts):
+            await parts.tier.access.refresh()
+        folder = TopicFolder(parts.tier.access.record.store_id, record.topic, record.created_us)
+        shards = [OldShard(past, folder, ledgers, parts.tier.access) for past in pasts]
+        for shard in shards:
+            await shard.locate(life.at_us, needs_cursors=bool(subscriptions))
+        return shards
+
+
+def _restored_with_topic(schedule: TopicRecord) -> RpcError:
+    return invalid_argument(
+        f"this schedule can only be restored with its topic: restore {schedule.source} instead, with --as "
+        f"{restored_name(schedule.source)} if it still exists"
+    )
+
+
+def check_accepted(request: RestoreTopicAtRequest, problem: str) -> None:
+    if not request.accept_loss:
+        raise operation_refused(
+            "not everything can be restored, because bookies are down or have given up deleted data: start them, "
+            f"choose a later time, or restore the rest with --accept-loss; --dry-run lists the losses: {problem}"
+        )
