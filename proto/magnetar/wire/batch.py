@@ -100,6 +100,7 @@ __all__ = [
     "extension_of",
     "extensions",
     "kafka_records_of",
+    "may_have_event_times",
     "may_have_tombstones",
     "only_subscription",
     "overwritten",
@@ -455,6 +456,15 @@ def only_subscription(data: bytes | memoryview, count: int) -> str:
     if body_offset == HEADER_SIZE + (count * _SLOT_SIZE if flags & KEYED else 0) or kafka_records_of(data) is not None:
         return ""
     return extension_of(data, FOR_SUBSCRIPTION).decode(errors="replace")
+
+
+def may_have_event_times(data: bytes | memoryview) -> bool:
+    """Decides from the first bytes of a validated native batch's body. A compressed batch may always have them."""
+    _, codec, _, _, _, _, body_at = _SINGLE_HEADER.unpack_from(data)
+    if codec or body_at + _BODY_START.size > len(data):
+        return True
+    start = _BODY_START.unpack_from(data, body_at)
+    return bool(start[0] != 1 or start[-1] & columnar.EVENT_TIMES)
 
 
 def may_have_tombstones(data: bytes | memoryview) -> bool:

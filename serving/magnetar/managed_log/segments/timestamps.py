@@ -15,7 +15,14 @@ from contextlib import suppress
 
 from magnetar.metadata.model.records import TimestampBounds
 from magnetar.wire import selection
-from magnetar.wire.batch import BODY_BYTES_MAX, BatchBody, MalformedBatch, kafka_records_of, parse_header
+from magnetar.wire.batch import (
+    BODY_BYTES_MAX,
+    BatchBody,
+    MalformedBatch,
+    kafka_records_of,
+    may_have_event_times,
+    parse_header,
+)
 from magnetar.wire.entry import EntryBatch, split_entry
 from magnetar.wire.kafka_compression import decompress_records
 from magnetar.wire.kafka_records import NO_TIMESTAMP, RECORDS_HEADER_SIZE, MalformedRecords, parse_records_header
@@ -57,6 +64,8 @@ class TimestampTracker:
 
 
 def _largest_native_ms(batch: bytes, publish_time_ms: int) -> int:
+    if not may_have_event_times(batch):
+        return publish_time_ms
     times = BatchBody(batch, parse_header(batch, check=False), max_body_bytes=DECODED_BYTES_MAX).event_times
     return max([publish_time_ms if time_us is None else time_us // 1000 for time_us in times or [None]])
 
