@@ -30,6 +30,7 @@ from magnetar.wire.batch import (
     UnknownExtension,
     decode_batch,
     encode_batch,
+    may_have_event_times,
     parse_header,
     restamp,
     to_arrow,
@@ -501,3 +502,13 @@ def test_a_batch_may_be_for_one_subscription(slots: list[int] | None) -> None:
     for extensions, expected in [([], ""), ([(7, b"")], ""), ([(7, b"x"), (FOR_SUBSCRIPTION, b"mailer")], "mailer")]:
         data = encode(GOLDEN_COLUMNS, slots=slots, extensions=extensions)
         assert batch.only_subscription(data, 3) == expected
+
+
+def test_only_an_uncompressed_batch_without_event_times_rules_them_out() -> None:
+    def may_have(times: list[int | None], codec: Codec) -> bool:
+        columns = Columns([b"a", b"b"], [b"k", None], [{"p": "q"}, None], times)
+        data = encode_batch(columns, producer_id=bytes(16), epoch=0, previous=-1, last=1, codec=codec)
+        return may_have_event_times(data)
+
+    assert not may_have([None, None], Codec.NONE)
+    assert all(may_have([None, 7], codec) for codec in Codec)

@@ -295,3 +295,15 @@ async def test_a_client_of_another_protocol_is_refused_with_both_ranges(
             assert error.reason == common_pb2.ERROR_REASON_UNSUPPORTED_VERSION
             assert "this broker is too old for the client" in error.message
             assert "client=`7-9` broker=`2-2`" in error.message
+
+
+async def test_a_client_connects_to_its_other_brokers_during_its_first_lookup(broker: Broker) -> None:
+    accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+    async with await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", 0) as silent:
+        servers = f"{broker.address},127.0.0.1:{silent.sockets[0].getsockname()[1]}"
+        async with asyncio.timeout(PATIENCE_S), connect(servers) as client, client.producer(TOPIC) as producer:
+            connection = await accepted.get()
+            await producer.send(b"a silent broker delays nothing")
+        connection.close()
+        while not accepted.empty():
+            accepted.get_nowait().close()

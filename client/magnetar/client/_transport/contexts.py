@@ -8,7 +8,6 @@ another cluster.
 from __future__ import annotations
 
 import os
-import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
@@ -73,6 +72,8 @@ def _of_variable(name: str) -> NamedFile | None:
 
 def read_context(file: NamedFile) -> ClientContext:
     """Parses a context file. Raises InvalidArgument if it is unreadable or invalid."""
+    import tomllib
+
     try:
         with file.path.open("rb") as opened:
             values = tomllib.loads(opened.read(CONTEXT_BYTES_MAX).decode())

@@ -9,8 +9,19 @@ from typing import Any, TypeVar
 from magnetar.client._transport.broker_error import BrokerError, ClientEnded, unavailable, wrong_server
 from magnetar.client._transport.credentials import Credentials
 from magnetar.client._transport.routes import DIRECT, PROBE_S, Path, Route
-from magnetar.client._transport.rpc import CHANNELS_MAX, NO_ANSWER, START_ONE, GrpcRpc, GrpcStream, RpcStream
+from magnetar.client._transport.rpc import (
+    BROKER_SERVICE,
+    CHANNELS_MAX,
+    NO_ANSWER,
+    START_ONE,
+    GrpcRpc,
+    GrpcStream,
+    RpcStream,
+)
 from magnetar.rpc.addressing import OWNER_METHODS, PROBE_METHOD, RELAYED_METHODS
+
+CONNECT_AHEAD_MAX = 3
+"""How many configured addresses the client connects to while it looks up its first topic."""
 
 T = TypeVar("T")
 
@@ -21,8 +32,15 @@ class RoutedRpc(GrpcRpc):
     def __init__(self, credentials: Credentials = Credentials()) -> None:
         super().__init__(credentials)
         self._routes: dict[str, Route] = {}
+        self._has_looked_up = False
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
+        if not self._has_looked_up and method == BROKER_SERVICE + "Resolve":
+            self._has_looked_up = True
+            # One of these brokers may own the shard, and connecting only afterwards would take two more round trips.
+            for other in self.identities.entries()[:CONNECT_AHEAD_MAX]:
+                if other != address:
+                    self._begin_connecting(other)
         if (route := self._route(address, method)) is None:
             return await super().call(self._any_broker(address), method, request, timeout_s)
         path, deadline = route.path, asyncio.get_running_loop().time() + timeout_s

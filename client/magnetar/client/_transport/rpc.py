@@ -270,6 +270,10 @@ class GrpcRpc:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
+    def _begin_connecting(self, address: str) -> None:
+        if isinstance(channel := self._channel(address), grpc.aio.Channel):
+            channel.get_state(try_to_connect=True)
+
     def _channel(self, address: str) -> Channel:
         if self.is_closed:
             raise ClientEnded
