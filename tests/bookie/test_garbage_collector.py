@@ -285,7 +285,9 @@ class Collection:
             self.metadata,
             keyspace,
             metrics,
-            lambda: 1_000_000,  # type: ignore[arg-type]
+            lambda: 1_000_000,
+            check_watermark=bookie.collector.check_watermark,
+            check_copy=bookie.collector.check_copy,
         )
         bookie.collector.collecting = self.collector.collecting
 

@@ -116,6 +116,7 @@ class Bookie:
 
     copy_follower: CopyFollower | None = None
     metadata_copy: CopyService | None = None
+    _watermark: Watermark | None = None
 
     def __init__(
         self,
@@ -175,10 +176,7 @@ class Bookie:
         self.priority = Priority(self._metrics.background_wait.inc)
         self.handlers = BookieHandlers(store, self._commits, reads, self._is_incomplete, now_us, self.priority)
         self._tables = TableAdds(store, self._commits, settings.memory_bytes, lambda: self.room_bytes() > 0)
-        instance_id = identity.cookie.instance_id
-        self.collector = Collector(
-            settings.id, instance_id, store, self._commits, metadata, keyspace, self._metrics, now_us
-        )
+        self.collector = self._new_collector(now_us)
         self.space = Space(store, gauge, self._save, self._metrics, now_us, settings.purge_deleted_s, self.pacer)
         self.deleted = DeletedData(
             settings, self.collector, store, metadata, keyspace, self._disk, self._measure, self._save, now_us
@@ -470,6 +468,19 @@ class Bookie:
         task = asyncio.create_task(self._run_task(name, work), name=f"bookie {self.id} {name}")
         self._stack.push(name, partial(_cancel, task))
 
+    def _new_collector(self, now_us: Callable[[], int]) -> Collector:
+        async def check_watermark() -> None:
+            if self._watermark is not None:
+                await self._watermark.check()
+
+        async def check_copy() -> None:
+            if self.copy_follower is not None:
+                await self.copy_follower.check_current()
+
+        parts = self._store, self._commits, self._metadata, self._keyspace, self._metrics, now_us
+        instance_id = self.identity.cookie.instance_id
+        return Collector(self.id, instance_id, *parts, check_watermark=check_watermark, check_copy=check_copy)
+
     async def _keep_watermark(self) -> None:
         watermark = Watermark(
             self._store, self._metadata, self._keyspace, self.identity.cookie, self._save, self._is_full
@@ -481,7 +492,7 @@ class Bookie:
         except DamagedRecord as damage:
             raise BookieStartError(f"the watermark is damaged: {damage}; restore the metadata store") from None
         self._commits.on_marks = watermark.increase_soon
-        self.collector.check_watermark = watermark.check
+        self._watermark = watermark
         self._stack.push("last watermark", watermark.close)
         self._spawn("watermark", partial(watermark.run, self._crash))
 
@@ -499,7 +510,7 @@ class Bookie:
         await follower.prepare()
         self.copy_follower, self.metadata_copy = follower, CopyService(self.id, copy, follower.follows_store)
         await relink_merged(self.metadata_copy, self._metadata, self._keyspace, instance_id)
-        self.handlers.wait_for_copy, self.collector.check_copy = follower.respond_to_probe, follower.check_current
+        self.handlers.wait_for_copy = follower.respond_to_probe
         self.metadata_copy.on_damage = follower.found_damage
         self.deleted.use_history(copy, self._purge)
         self._metrics.copied_revision.set_function(lambda: follower.revision)

@@ -69,7 +69,6 @@ class DeletedData:
 
     def use_history(self, copy: CopyStore, purge: Callable[[], Awaitable[None]]) -> None:
         """Only the history of the metadata shows the topic of a deleted ledger, which undo and erasure need."""
-        assert self._collector.check_copy is not None
         self._kept.find_origins = Origins(copy, self._keyspace).find
         sources = copy, self._metadata, self._keyspace
         self.eraser = Eraser(self._settings.id, self._kept, *sources, purge, self._collector.check_copy)

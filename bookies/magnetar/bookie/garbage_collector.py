@@ -111,6 +111,8 @@ class Collector:
         unknown: The ledgers that are kept although the restored metadata has no record of them, as of the last pass.
         displaced: The ledgers from before a restore whose records assign them to other bookies, which may lack them.
         check_watermark: Raises MetadataError if the metadata store may have returned to a snapshot.
+        check_copy: Raises MetadataError if the bookie's copy of the metadata is behind, because a rebuild from that
+            copy would refer to the ledgers that the store has given up since.
     """
 
     def __init__(
@@ -123,12 +125,13 @@ class Collector:
         keyspace: Keyspace,
         metrics: BookieMetrics,
         now_us: Callable[[], int],
+        *,
+        check_watermark: Callable[[], Awaitable[None]],
+        check_copy: Callable[[], Awaitable[None]],
     ) -> None:
         self.collecting: set[int] = set()
-        self.check_watermark: Callable[[], Awaitable[None]] | None = None
-        self.check_copy: Callable[[], Awaitable[None]] | None = None
-        """Raises MetadataError if the bookie's copy of the metadata is behind, because a rebuild from that copy would
-        refer to the ledgers that the store has given up since."""
+        self.check_watermark = check_watermark
+        self.check_copy = check_copy
         self.kept = KeptLedgers(entries, now_us)
         self.unknown = UnknownLedgers(entries)
         self.displaced: set[int] = set()
@@ -172,9 +175,8 @@ class Collector:
             self._local_count = len(candidates)
             keep_below = await self._restored_below()
             unnamed = await self._unnamed(candidates, at_least, is_restored=bool(keep_below))
-            if self.check_watermark is not None:
-                await self.check_watermark()
-            if unnamed and self.check_copy is not None:
+            await self.check_watermark()
+            if unnamed:
                 await self.check_copy()
             await self.unknown.set({i for i, _ in unnamed if i < keep_below})
             moved_below = max(keep_below, await self._before_restore())
