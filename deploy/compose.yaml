@@ -6,12 +6,12 @@
 #
 # The containers restart after a reboot of the host, except for a bookie whose disk has failed.
 #
-# The cluster has no TLS or authentication, so only the brokers' ports are published, and only on 127.0.0.1. Clients are
-# redirected to the broker that owns a shard by its host name. To use the cluster from programs on this host, run
+# The cluster has no TLS or authentication, so only the brokers' ports are published, and only on 127.0.0.1.
 #
-#   echo '127.0.0.1 broker0 broker1' | sudo tee --append /etc/hosts
-#
-# and connect to broker0:7650,broker1:7652.
+# | Client | On this host            | In another container  |
+# | Python | 127.0.0.1:7650          | broker0:7650          |
+# | Kafka  | 127.0.0.1:9092          | broker0:9092          |
+# | Pulsar | pulsar://127.0.0.1:6650 | pulsar://broker0:6650 |
 name: magnetar
 
 x-etcd: &etcd
@@ -79,6 +79,15 @@ x-broker: &broker
     bookie1: {condition: service_healthy}
     bookie2: {condition: service_healthy}
 
+x-broker-environment: &broker-environment
+  MAGNETAR_BROKER__METADATA: *metadata
+  MAGNETAR_BROKER__METADATA_QUOTA_BYTES: *quota
+  MAGNETAR_BROKER__KAFKA_LISTEN: 0.0.0.0:9092
+  MAGNETAR_BROKER__PULSAR_LISTEN: 0.0.0.0:6650
+  # These two ports are for clients on the host, which cannot resolve the names of containers.
+  MAGNETAR_BROKER__KAFKA_LISTENERS: host://0.0.0.0:19092
+  MAGNETAR_BROKER__PULSAR_RELAY_LISTEN: 0.0.0.0:6651
+
 services:
   etcd0:
     <<: *etcd
@@ -133,21 +142,21 @@ services:
     <<: *broker
     command: ["broker", "--set", "id=broker0", "--set", "advertised_address=broker0:7650"]
     environment:
+      <<: *broker-environment
       READYZ: http://127.0.0.1:7651/readyz
-      MAGNETAR_BROKER__METADATA: *metadata
-      MAGNETAR_BROKER__METADATA_QUOTA_BYTES: *quota
       MAGNETAR_BROKER__LISTEN: 0.0.0.0:7650
-    ports: ["127.0.0.1:7650:7650", "127.0.0.1:7651:7651"]
+      MAGNETAR_BROKER__KAFKA_ADVERTISED_LISTENERS: host://127.0.0.1:9092
+    ports: ["127.0.0.1:7650:7650", "127.0.0.1:7651:7651", "127.0.0.1:9092:19092", "127.0.0.1:6650:6651"]
 
   broker1:
     <<: *broker
     command: ["broker", "--set", "id=broker1", "--set", "advertised_address=broker1:7652"]
     environment:
+      <<: *broker-environment
       READYZ: http://127.0.0.1:7653/readyz
-      MAGNETAR_BROKER__METADATA: *metadata
-      MAGNETAR_BROKER__METADATA_QUOTA_BYTES: *quota
       MAGNETAR_BROKER__LISTEN: 0.0.0.0:7652
-    ports: ["127.0.0.1:7652:7652", "127.0.0.1:7653:7653"]
+      MAGNETAR_BROKER__KAFKA_ADVERTISED_LISTENERS: host://127.0.0.1:9093
+    ports: ["127.0.0.1:7652:7652", "127.0.0.1:7653:7653", "127.0.0.1:9093:19092", "127.0.0.1:6651:6651"]
 
   # Runs the `magnetar` command in the cluster's network: docker compose run --rm client produce clicks < file
   client:

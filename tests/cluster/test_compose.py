@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 import yaml
+from cluster.forwarding import laptop, round_trips
 from cluster.harness import ETCD, MAGNETAR, Process, until
 from cluster.network import Network
 
@@ -71,6 +72,19 @@ class Compose:
         )
         assert result.returncode == 0, result.stderr
         return result.stdout
+
+    def check_clients(self) -> None:
+        """Uses the addresses in the file's comment, from a host that reaches only the published ports."""
+        table = re.findall(r"^# \|.*?([\w.]+:\d+).*?([\w.]+:\d+)", (DEPLOY / "compose.yaml").read_text(), re.MULTILINE)
+        routes = {
+            int(outer): ("client", f"{self._network.address(name)}:{inner}")
+            for name, service in SERVICES.items()
+            for _, outer, inner in (port.split(":") for port in service.get("ports", ()))
+        }
+        with laptop(self._network, self._folder, routes) as host:
+            places = self._network.inside(host), self._container("client")
+            for inside, native, kafka, pulsar in zip(places, *table, strict=True):
+                round_trips(inside, native=native, kafka=kafka, pulsar=pulsar, owners=2)
 
     def stop(self, name: str) -> int:
         """docker compose stop NAME: the exit code, if it ends within its grace period."""
@@ -129,3 +143,9 @@ def test_compose_comes_up_serves_and_keeps_its_data_through_a_stop_of_everything
 
     read = compose.run("client", "consume", "orders", "--subscription", "s", "--from", "earliest", "--no-wait")
     assert sorted(read.split()) == ["one", "three", "two"]
+
+
+@pytest.mark.long
+def test_all_clients_work_on_the_host_and_in_other_containers(compose: Compose) -> None:
+    compose.run("client", "topics", "create", "orders", "--shards", "8")
+    compose.check_clients()

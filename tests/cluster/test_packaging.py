@@ -239,10 +239,10 @@ def test_the_builder_gets_no_data_of_a_standalone_in_the_checkout(docker: Host, 
 
 
 def test_compose_runs_a_cluster_that_survives_a_power_cut(engine: Engine, docker: Host, checkout: Path) -> None:
-    up, topics, down, name_brokers = re.findall(r"^#   (.+?)(?: +#.*)?$", COMPOSE_FILE.read_text(), re.MULTILINE)
+    up, topics, down = re.findall(r"^#   (.+?)(?: +#.*)?$", COMPOSE_FILE.read_text(), re.MULTILINE)
     up, topics, down = (f"cd {checkout}\n{command}" for command in (up, topics, down))
-    on_the_host = f"MAGNETAR_SERVER=broker0:7650,broker1:7652 {Path(sys.executable).with_name('magnetar')}"
-    docker.run(f"{up}\n{name_brokers.replace('sudo ', '')}")
+    on_the_host = f"MAGNETAR_SERVER=127.0.0.1:7650 {Path(sys.executable).with_name('magnetar')}"
+    docker.run(up)
     docker.run(f"{on_the_host} topics create orders --shards 8\nseq 100 | {on_the_host} produce orders")
     assert "orders" in docker.run(topics)
 

@@ -120,7 +120,10 @@ def test_compose_publishes_what_clients_need_on_loopback_and_nothing_of_the_stor
         settings = compose_settings(name).settings
         ports = [split_address(settings.listen)[1], split_address(settings.http_address)[1]]
         # The same number outside: clients are redirected to the advertised address.
-        assert published == [f"127.0.0.1:{port}:{port}" for port in ports]
+        assert published[:2] == [f"127.0.0.1:{port}:{port}" for port in ports]
+        (kafka, pulsar), (_, host) = published[2:], settings.all_kafka_listeners
+        assert kafka == f"127.0.0.1:{host.port}:{split_address(host.listen)[1]}"
+        assert pulsar.split(":")[::2] == ["127.0.0.1", settings.pulsar_relay_listen.rpartition(":")[2]]
 
 
 def test_the_client_of_compose_knows_every_broker() -> None:
