@@ -18,6 +18,24 @@ async def test_a_burst_reaches_every_waiting_pull(gateway):
     assert {len(messages) for messages in await asyncio.gather(*pulls)} <= {1, 2}
 
 
+async def test_workers_that_wait_on_several_queues_take_turns(gateway):
+    async def pull(worker, queue):
+        path = f"{gateway.path}/subscriptions/{queue}/pull?wait=50"
+        ok(await gateway.http.post(path, headers={"worker-id": worker}))
+        return worker
+
+    await asyncio.gather(*(gateway.pull(subscription=queue, wait=0) for queue in "xyz"))
+    pulls = []
+    for worker in "abc":
+        pulls += [asyncio.create_task(pull(worker, queue)) for queue in "xyz"]
+        await gateway.until_in_use("pulls", len(pulls))
+    await gateway.publish(b"for each queue")
+    finished = asyncio.as_completed(pulls)
+    assert {await next(finished) for _ in range(3)} == set("abc")
+    await gateway.publish_numbers(range(2))
+    await asyncio.gather(*finished)
+
+
 async def test_pulls_have_their_own_limit_and_leave_room_for_reads(start_gateway):
     gateway = await start_gateway(limits=Limits(streams=1))
     ok(await gateway.on_queue("create"))
@@ -32,7 +50,7 @@ async def test_pulls_have_their_own_limit_and_leave_room_for_reads(start_gateway
 def test_a_caller_that_was_just_served_keeps_its_share_for_a_moment():
     shares = Shares()
     shares.waiting = 4
-    shares.begin_round(8, 0)
+    shares.begin_round(9, 0)
     assert [(shares.take(100), shares.needs_round(0)) for _ in range(4)] == [(2, False)] * 3 + [(2, True)]
     shares.waiting = 1
     assert [shares.callers(RETURN_S / 2), shares.callers(RETURN_S)] == [4, 1]

@@ -24,7 +24,7 @@ from magnetar.client._fetcher.lease_fetcher import LeaseCall, LeaseFetcher
 from magnetar.client._producer.receipts import EndOf
 from magnetar.client.consumer import core_of, topic_consumer_of
 from magnetar.gateway.core.receipts import LEASE_ID_BITS, Receipt, Subscription
-from magnetar.gateway.core.shares import Shares
+from magnetar.gateway.core.shares import Shares, Worker
 from magnetar.gateway.core.sizes import size_of
 from magnetar.gateway.settings import FETCH_S, LINGER_S, LINGERS_MAX, RECEIPTS_MAX, REQUEST_BYTES_MAX
 from magnetar.runtime.tasks import TaskSet
@@ -113,14 +113,18 @@ class LeasedQueue:
 
     # --- taking leases ---
 
-    async def pull(self, count: int, wait_s: float, visibility_s: float) -> dict[Receipt, Message]:
+    async def pull(
+        self, count: int, wait_s: float, visibility_s: float, worker: Worker | None = None
+    ) -> dict[Receipt, Message]:
         """Leases up to `count` messages. The result is empty if none became available within `wait_s`."""
-        deadline_s = self._loop.time() + wait_s
+        deadline_s, worker = self._loop.time() + wait_s, worker or Worker()
         while True:
             with self._taking() as taking:
                 self._shares.waiting += 1
                 try:
-                    await self._collect_in_turn(taking, count, deadline_s, visibility_s)
+                    await self._collect_in_turn(
+                        taking, _Pull(count, deadline_s, visibility_s, worker, worker.times_served)
+                    )
                 finally:
                     self._shares.waiting -= 1
                 leased = await self._granted(taking, visibility_s)
@@ -139,26 +143,31 @@ class LeasedQueue:
             self._request(taking, messages, visibility_s)
             return await self._granted(taking, visibility_s)
 
-    async def _collect_in_turn(self, taking: _Taking, count: int, deadline_s: float, visibility_s: float) -> None:
+    async def _collect_in_turn(self, taking: _Taking, pull: _Pull) -> None:
         try:
-            async with asyncio.timeout_at(deadline_s):
+            async with asyncio.timeout_at(pull.deadline_s):
                 await self._turn.acquire()
         except TimeoutError:
             return
         try:
-            await self._collect(taking, count, deadline_s - self._loop.time(), visibility_s)
+            await self._collect(taking, pull)
         finally:
             self._turn.release()
 
-    async def _collect(self, taking: _Taking, count: int, wait_s: float, visibility_s: float) -> None:
+    async def _collect(self, taking: _Taking, pull: _Pull) -> None:
         """Requests leases. It lingers for the rest of a backlog only if no other caller is pulling."""
+        count, wait_s = pull.count_max, pull.deadline_s - self._loop.time()
         await self._prefer_oldest(count)
         size_bytes, empty_after_s = 0, self._loop.time() + FETCH_S
         for _ in range(1 + LINGERS_MAX):
             if not (messages := await self._consumer.receive_batch(count - len(taking.messages), wait_s)):
                 return
+            if pull.times_served != pull.worker.times_served and self._shares.waiting > 1:
+                self._core.receive_queue.take_back(messages)
+                return
+            pull.worker.times_served += 1
             is_shared = self._shares.callers(self._loop.time()) > 1
-            self._request(taking, self._share_of(messages) if is_shared else messages, visibility_s)
+            self._request(taking, self._share_of(messages) if is_shared else messages, pull.visibility_s)
             if is_shared or len(taking.messages) == count or self._loop.time() >= empty_after_s:
                 return
             size_bytes, wait_s = size_bytes + sum(map(size_of, messages)), LINGER_S
@@ -316,6 +325,16 @@ class LeasedQueue:
                 await asyncio.sleep(IDLE_AFTER_S)
             await asyncio.sleep(SWEEP_INTERVAL_S)
             self._sweeps_left -= 1
+
+
+class _Pull(NamedTuple):
+    """A pull in line. `times_served` is the worker's count at the time when the pull joined the line."""
+
+    count_max: int
+    deadline_s: float
+    visibility_s: float
+    worker: Worker
+    times_served: int
 
 
 class _Taking(NamedTuple):

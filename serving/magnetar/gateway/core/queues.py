@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import product
 from typing import Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 from magnetar.client import (
     InvalidArgument,
@@ -29,6 +30,7 @@ from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.gateway.core.pool import Pool
 from magnetar.gateway.core.pulls import Pulls
 from magnetar.gateway.core.receipts import Receipt, Subscription, parse_receipts
+from magnetar.gateway.core.shares import Worker
 from magnetar.gateway.settings import DEAD_LETTERS_MAX, DELIVERIES_MAX, FETCH_S, Limits
 from magnetar.runtime.bounded import bounded_map
 from magnetar.runtime.tasks import TaskSet
@@ -84,6 +86,8 @@ class Queues:
         self._callers = callers
         self._metrics = metrics
         self._watchers: dict[tuple[str, str], list[Watcher]] = {}
+        self._workers: WeakValueDictionary[tuple[str, str], Worker] = WeakValueDictionary()
+        """The workers that have a pull in flight, by token and id."""
         self._has_leases = False
         self._has_returns = False
         self._checked_s: float | None = None
@@ -139,11 +143,13 @@ class Queues:
         count: int,
         wait_s: float,
         visibility_s: float,
+        worker_id: str = "",
     ) -> list[tuple[str, Message]]:
         """Returns up to `count` messages with their receipts."""
+        worker = self._workers.setdefault((subscription.token, worker_id), Worker()) if worker_id else None
 
         async def pull(pulls: Pulls) -> list[tuple[str, Message]]:
-            if leased := await pulls.queue.pull(count, max(wait_s, FETCH_S), visibility_s):
+            if leased := await pulls.queue.pull(count, max(wait_s, FETCH_S), visibility_s, worker):
                 pulls.delivered(leased, visibility_s)
             return [(receipt.text(subscription), message) for receipt, message in leased.items()]
 

@@ -7,14 +7,25 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from math import ceil, inf
+from math import inf
 
 RETURN_S = 0.1
 """How long a caller that was just served still counts, because its next pull may be on its way."""
 
 
+class Worker:
+    """A caller that names itself in its pulls, which may wait on several queues.
+
+    When one of them gets messages, the others lose their places in line. Otherwise the worker that has waited longest
+    would get the next message of every queue.
+    """
+
+    def __init__(self) -> None:
+        self.times_served = 0
+
+
 class Shares:
-    """Serves messages in *rounds*, each of which divides the messages that are available when it begins.
+    """Serves messages in *rounds*, each of which gives every caller the same share of what is available.
 
     Attributes:
         waiting: The number of pulls that wait for messages, including the one whose turn it is.
@@ -37,7 +48,9 @@ class Shares:
         return self._left <= 0 or now_s >= self._began_s + RETURN_S
 
     def begin_round(self, available: int, now_s: float) -> None:
-        self._share, self._left, self._began_s = ceil(available / self.callers(now_s)), available, now_s
+        callers = self.callers(now_s)
+        self._share = max(1, available // callers)
+        self._left, self._began_s = min(available, self._share * callers), now_s
 
     def take(self, count: int) -> int:
         """Returns how many of `count` messages the current pull gets."""

@@ -26,7 +26,7 @@ PROBES = ("/livez", "/readyz")
 PREFLIGHT = {
     "access-control-allow-methods": "GET, POST",
     "access-control-allow-headers": (
-        "authorization,cache-control,content-type,idempotency-key,last-event-id,traceparent,tracestate"
+        "authorization,cache-control,content-type,idempotency-key,last-event-id,traceparent,tracestate,worker-id"
     ),
     "access-control-max-age": "600",
 }

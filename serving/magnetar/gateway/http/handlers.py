@@ -141,7 +141,8 @@ async def _ack_and_pull(
     queues, subscription = exchange.gateway.queues, _subscription(exchange, values)
     options = QueueOptions(values["max_deliveries"] or 0, values["key_ordered"], _filter(values["where"]))
     amounts = values["max_messages"], values["wait"], values["visibility_timeout"]
-    work = queues.pull(subscription, options, start_of(values["start"]), *amounts)
+    worker_id = exchange.headers.get("worker-id", "")
+    work = queues.pull(subscription, options, start_of(values["start"]), *amounts, worker_id)
     if not receipts:
         return [], await work
     pulling = asyncio.create_task(work)

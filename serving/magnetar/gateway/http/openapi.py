@@ -152,6 +152,7 @@ HEADERS = {
         "traceparent": "The W3C trace context. It becomes a property of each message that has none of its own.",
         "tracestate": "Becomes a property together with `traceparent`.",
     },
+    "pull": {"Worker-ID": "Identifies a worker that waits on several queues, so that workers take turns across them."},
     "events": {"Last-Event-ID": "The id of the last event that was received. It takes precedence over `start`."},
 }
 
