@@ -1,4 +1,4 @@
-"""Celery's workers under faults and with many delayed tasks: `make suite NAME=celery`."""
+"""Celery's workers under faults, with many delayed tasks, and in large numbers: `make suite NAME=celery`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import random
+import sys
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +17,7 @@ import pytest
 from celery_transport.world import World, until
 from gateway.clients.test_rolling_restart import GatewayRole
 
-from magnetar.integrations.celery._gateways import Gateways
+from magnetar.integrations.celery import batch
 from magnetar.integrations.celery._messages import EARLY_S
 from testing.ports import free_ports
 from testing.role_processes import Cluster
@@ -25,6 +26,7 @@ pytestmark = pytest.mark.timeout(1200)
 
 TASKS = int(os.environ.get("TASKS") or 5000)
 DELAYED = int(os.environ.get("DELAYED") or 100_000)
+WORKERS = int(os.environ.get("WORKERS") or 200)
 LEASE_S = 20
 FAULT_EVERY_S = 8
 SENDERS = 8
@@ -104,7 +106,7 @@ def test_a_task_repeats_only_if_its_worker_was_killed(tmp_path):
         assert all(world.workers[name].poll() is None for name in running.values())
 
 
-def test_the_memory_of_a_worker_does_not_grow_with_delayed_tasks(tmp_path, url, monkeypatch):
+def test_the_memory_of_a_worker_does_not_grow_with_delayed_tasks(tmp_path, url):
     """Half of the tasks are due in an hour, and half at the same moment during the test."""
     with World(tmp_path, url) as world:
         world.start("one", "solo")
@@ -113,23 +115,57 @@ def test_the_memory_of_a_worker_does_not_grow_with_delayed_tasks(tmp_path, url, 
         until(lambda: len(world.counts("done")) == 200)
         worker = psutil.Process(world.workers["one"].pid)
         before = most = worker.memory_info().rss
-        # The requests of the real sender are joined, because one request for each task would take minutes.
-        publish, lines, due = Gateways.publish, [], None
-
-        def join(gateways, topic, own, timeout_s, deliver_after):
-            lines.extend(own)
-            if len(lines) == 1000:
-                publish(gateways, topic, lines, timeout_s, deliver_after=deliver_after)
-                lines.clear()
-
-        monkeypatch.setattr(Gateways, "publish", join)
-        began_s = time.monotonic()
-        for number in range(DELAYED):
-            if number == DELAYED // 2:
-                due = datetime.now(UTC) + timedelta(seconds=2 * (time.monotonic() - began_s) + EARLY_S + 5)
-            world.send("work", str(number), eta=due or datetime.now(UTC) + timedelta(hours=1))
+        began_s, due = time.monotonic(), None
+        with batch():
+            for number in range(DELAYED):
+                if number == DELAYED // 2:
+                    due = datetime.now(UTC) + timedelta(seconds=2 * (time.monotonic() - began_s) + EARLY_S + 5)
+                world.send("work", str(number), eta=due or datetime.now(UTC) + timedelta(hours=1))
         while len(world.records("done")) < 200 + min(3000, DELAYED // 2):
             most = max(most, worker.memory_info().rss)
             time.sleep(0.5)
         print(json.dumps({"delayed": DELAYED, "before_mib": before >> 20, "most_mib": most >> 20}))
         assert most - before < 30 << 20
+
+
+FLEET = """
+import gc, os, sys, time
+import celery.apps.worker, celery.bin.celery, celery.worker.consumer, magnetar.integrations.celery._transport
+from celery_transport.app import app
+
+gc.freeze()  # The forked workers then share the memory of these modules.
+for number in range(int(sys.argv[1])):
+    if os.fork() == 0:
+        os.environ["CELERY_TEST_WORKER"] = name = f"w{number}"
+        app.worker_main(["worker", "-n", name, "-P", "solo", "-c", "1", "-Q", sys.argv[2]])
+        sys.exit()
+    while open("records").read().count("ready") < number - 1:
+        time.sleep(0.05)
+os.wait()
+"""
+
+
+def test_one_gateway_serves_a_fleet_of_idle_workers_on_30_queues(tmp_path, served):
+    port, queues, idle_s = free_ports(2)[0], [f"queue{number}" for number in range(30)], 60
+    with World(tmp_path, f"magnetar://127.0.0.1:{port}/shop/fleet") as world:
+        world.spawn(
+            "gateway", sys.executable, "-m", "magnetar", "gateway", "--server", served["server"], "--port", port
+        )
+        until(lambda: "gRPC at" in world.log("gateway"))
+        world.spawn("fleet", sys.executable, "-c", FLEET, WORKERS, ",".join(queues))
+        until(lambda: len(world.records("ready")) == WORKERS, 900)
+        gateway, fleet = (psutil.Process(world.workers[name].pid) for name in ("gateway", "fleet"))
+        groups = {"gateway": [gateway], "each worker": fleet.children()}
+        time.sleep(10)
+        before_s = {one: sum(one.cpu_times()[:2]) for group in groups.values() for one in group}
+        time.sleep(idle_s)
+        for name, group in groups.items():
+            cores = sum(sum(one.cpu_times()[:2]) - before_s[one] for one in group) / idle_s / len(group)
+            print(f"{name}: {cores:.2%} of a core, {max(one.memory_info().rss for one in group) >> 20} MiB")
+        assert len(world.app.control.ping(timeout=120, limit=WORKERS)) == WORKERS
+        with batch():
+            for queue in queues:
+                world.send("work", queue, 5, queue=queue)
+        world.until_done(*queues)
+        assert len({one.worker for one in world.records("done")}) == min(WORKERS, len(queues))
+        assert "will keep trying" not in world.log("fleet")

@@ -12,6 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
+from celery.worker.state import revoked
 from celery_transport.world import PATIENCE_S, World, until
 from gateway.test_processes import addresses_of, standalone
 from kombu import Connection, Exchange, Queue
@@ -19,7 +20,7 @@ from kombu.exceptions import OperationalError
 
 from magnetar.client import EARLIEST, LATEST
 from magnetar.client.sync import connect
-from magnetar.integrations.celery import GatewayUnavailable, Refused, _gateways
+from magnetar.integrations.celery import GatewayUnavailable, Refused, _gateways, _revocations
 from magnetar.integrations.celery._gateways import Gateways
 from magnetar.integrations.celery._settings import settings_of
 from testing.ports import free_port
@@ -50,7 +51,7 @@ def test_a_body_is_stored_raw_and_arrives_unchanged_up_to_the_limit(url, client,
     with Connection(url) as connection:
         for body in bodies:
             send(connection, body, content_type="application/data", headers=headers, correlation_id="7")
-        with pytest.raises(Refused, match="5"):
+        with pytest.raises(Refused, match=r"compression.*5"):
             send(connection, b"\0" * (5 << 20), content_type="application/data", retry=True)
         with client.reader(f"{namespace}/jobs", start=EARLIEST, stop=LATEST) as reader:
             assert [message.payload for message in reader] == bodies
@@ -146,6 +147,32 @@ def test_a_message_that_is_rejected_or_requeued_too_often_becomes_a_dead_letter(
         assert {receive().payload for _ in range(2)} == {"rejected", "requeued"}
 
 
+def test_the_messages_of_a_busy_consumer_go_to_an_idle_one_without_using_up_an_attempt(url):
+    options = {"max_deliveries": 1, "lease_timeout": 600}
+    with Connection(url, transport_options=options) as busy, busy.clone() as idle, consuming(busy) as receive_busy:
+        for body in "abc":
+            send(busy, body)
+        first = receive_busy().payload
+        with consuming(idle) as receive:
+            assert sorted([first, receive().payload, receive().payload]) == list("abc")
+
+
+def test_old_revocations_are_read_only_for_an_old_task(tmp_path, url, monkeypatch):
+    monkeypatch.setattr(_revocations, "LATER_TASKS_S", 0)
+    monkeypatch.setattr(_revocations, "RECENT_S", 0)
+    with World(tmp_path, url) as world, world.app.connection_for_read() as connection:
+        old = world.send("work", "old", queue="old")
+        old.revoke()
+        next_second = int(time.time()) + 1
+        until(lambda: time.time() > next_second)
+        with consuming(connection, Queue("celery"), no_ack=True) as receive:
+            world.send("work", "new")
+            receive()
+            assert not connection.connection.revocations._period.revoked_s
+        with consuming(connection, Queue("old"), no_ack=True) as receive:
+            assert receive().headers["id"] in revoked
+
+
 FORKING = """
 import os, sys, kombu, magnetar.integrations.celery
 
@@ -216,7 +243,7 @@ def test_any_gateway_that_responds_is_used(url, namespace):
 
 
 @contextmanager
-def failing(namespace, *, hangs):
+def failing(namespace, *, hangs, status=404):
     """Provides the URL of a server that seems ready, and then hangs or responds as a proxy without a route does."""
     finished = threading.Event()
 
@@ -229,7 +256,7 @@ def failing(namespace, *, hangs):
             elif hangs:
                 finished.wait()
             else:
-                self.send_error(404)
+                self.send_error(status)
 
         do_POST = do_GET
 
@@ -247,6 +274,15 @@ def test_the_404_of_a_proxy_is_an_outage_and_not_a_missing_queue(namespace):
         for operation in JOBS(connection).purge, lambda: connection.default_channel.basic_get("jobs"):
             with pytest.raises(GatewayUnavailable, match="404"):
                 operation()
+
+
+def test_the_size_limit_of_a_proxy_is_named(namespace):
+    with (
+        failing(namespace, hangs=False, status=413) as proxy,
+        Connection(proxy) as connection,
+        pytest.raises(Refused, match="too large for a proxy"),
+    ):
+        send(connection, "job")
 
 
 @pytest.mark.parametrize("hangs", [False, True])
@@ -274,7 +310,8 @@ def test_the_timeout_of_a_publish_is_honored(namespace):
     [
         ("magnetar://localhost:1/0", {}, "TENANT/NAMESPACE"),
         ("magnetar://localhost:1/a/b;magnetar://localhost:2/a/c", {}, "differ"),
-        ("magnetar://localhost:1", {"lease_timeout": "60"}, "lease_timeout"),
+        ("magnetar://localhost:1", {"lease_timeout": "1m"}, "lease_timeout"),
+        ("magnetar://localhost:1", {"socket_timeout": -1}, "socket_timeout"),
         ("magnetar://localhost:1", {"priority_steps": []}, "priority_steps"),
     ],
 )

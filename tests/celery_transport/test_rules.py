@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from kombu import Connection
 
 from magnetar.integrations.celery import Refused
-from magnetar.integrations.celery._holdings import EXCESS_S, EXTRA_MAX, TURN_S, Holdings, Outcome, Source
+from magnetar.integrations.celery._holdings import EXCESS_S, EXTRA_MAX, STALL_S, TURN_S, Holdings, Outcome, Source
 from magnetar.integrations.celery._routes import matches
 from magnetar.integrations.celery._settings import Settings, escaped, settings_of
 from magnetar.wire.names import is_name
@@ -86,7 +86,7 @@ def test_only_one_suspect_is_held_and_an_acknowledgement_goes_with_the_next_pull
     holdings.begin_pull(source, 0)
     assert arrive(holdings, source, "a", "b", failed_attempts=5) == ["b"]
     holdings.end(lease := holdings.take(0), Outcome.ACK)
-    assert holdings.begin_pull(source, 1) == (5, [lease])
+    assert holdings.begin_pull(source, 0.1) == (5, [lease])
     assert arrive(holdings, source, "b", failed_attempts=5) == []
     assert holdings.held.keys() == {"a", "b"}  # The acknowledgement is not confirmed yet.
 
@@ -96,3 +96,33 @@ def test_tasks_that_wait_for_their_eta_raise_the_prefetch_count_only_so_far():
     for count in 100_000, 0:
         holdings.set_prefetch(count)
         assert holdings.room == 8 + EXTRA_MAX
+
+
+def test_a_stalled_application_returns_its_messages_and_then_pulls_only_when_it_asks():
+    holdings, source = holdings_with(8, 0)
+    holdings.begin_pull(source, 0)
+    arrive(holdings, source, "long", "waiting")
+    holdings.take(0)
+    assert holdings.due(STALL_S / 2) == {}
+    assert holdings.due(STALL_S) == {("topic0", Outcome.RELEASE): [holdings.held["waiting"]]}
+    assert holdings.wanted(STALL_S) == 0
+    assert holdings.take(10) is None
+    assert holdings.begin_pull(source, 10) is None  # The released message must be back in its place first.
+    holdings.confirmed([holdings.held["waiting"]])
+    assert holdings.begin_pull(source, 10) == (1, [])
+    arrive(holdings, source, "short")
+    assert holdings.due(10) == holdings.due(15) == {}  # The application may just poll rarely.
+    assert holdings.take(15).receipt == "short"
+    assert holdings.wanted(15) == 0
+    holdings.take(15.01)
+    assert holdings.wanted(20) == 6
+
+
+def test_a_worker_that_has_long_been_full_returns_a_further_message_at_once():
+    holdings, first, second = holdings_with(1, 0, 0)
+    holdings.begin_pull(first, 0)
+    holdings.begin_pull(second, TURN_S)
+    arrive(holdings, first, "long")
+    assert (holdings.take(1).receipt, holdings.take(1)) == ("long", None)
+    arrive(holdings, second, "further")
+    assert holdings.due(5) == {("topic1", Outcome.RELEASE): [holdings.held["further"]]}

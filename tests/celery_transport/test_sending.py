@@ -1,12 +1,23 @@
-"""Senders during and after outages."""
+"""Senders during and after outages, and blocks that send tasks together."""
 
 from __future__ import annotations
 
+import contextvars
+import json
+import time
+from contextlib import contextmanager
+
 import pytest
+from celery import group, signature
 from celery_transport.proxy import proxy_for
-from celery_transport.world import World
+from celery_transport.world import World, until
 from kombu import Producer
 from kombu.exceptions import OperationalError
+
+from magnetar.client import EARLIEST, LATEST
+from magnetar.integrations.celery import Refused, _batch, _calls, batch
+
+LIMIT_S = 0.2
 
 
 @pytest.fixture
@@ -30,3 +41,99 @@ def test_a_producer_that_is_kept_as_in_beat_sends_again_after_an_outage(tmp_path
         for producer in producers:
             world.send("work", "after", producer=producer, retry=retry)
         assert world.backlog() == 4
+
+
+@contextmanager
+def failing_soon():
+    began_s = time.monotonic()
+    with pytest.raises(OperationalError):
+        yield
+    assert time.monotonic() - began_s < 3.5  # A probe without the limit alone takes 4 seconds.
+
+
+@pytest.mark.parametrize("state", ["down", "hung", "without brokers"])
+@pytest.mark.parametrize("urls", [1, 2])
+def test_a_time_limit_covers_connecting_declaring_and_all_retries(tmp_path, proxy, state, urls):
+    with World(tmp_path, [proxy.url] * urls) as world:
+        for _ in "a new connection", "an open connection":
+            proxy.state = state
+            for options in {"retry": False}, {"retry_policy": {"max_retries": None}}:
+                with failing_soon():
+                    world.send("work", "during", timeout=LIMIT_S, **options)
+            proxy.state = "up"
+            world.send("work", "after")
+        assert world.backlog() >= 2
+
+
+@pytest.mark.parametrize("state", ["hung", "without brokers"])
+def test_socket_timeout_limits_each_request(tmp_path, proxy, state):
+    proxy.state = state
+    with World(tmp_path, proxy.url, {"socket_timeout": str(LIMIT_S / 2)}) as world, failing_soon():
+        world.send("work", "during")
+
+
+def test_only_celerys_default_retries_have_a_default_limit(tmp_path, proxy, monkeypatch):
+    monkeypatch.setattr(_calls, "RESPONSE_S", LIMIT_S)
+    with World(tmp_path, proxy.url) as world:
+        proxy.state = "hung"
+        with failing_soon():
+            world.send("work", "impatient")
+        proxy.state, proxy.responses_to_lose = "up", 4
+        world.send("work", "patient", retry_policy={"max_retries": 20})
+
+
+def names_in(client, topic):
+    with client.reader(topic, start=EARLIEST, stop=LATEST) as reader:
+        return [json.loads(message.payload)[0][0] for message in reader]
+
+
+def test_a_block_stores_each_task_once_in_few_requests(tmp_path, proxy, client, namespace, monkeypatch):
+    monkeypatch.setattr(_batch, "LINGER_S", 60)
+    with World(tmp_path, proxy.url, {"priority_steps": [0, 5]}) as world:
+        with batch() as sent:
+            group(signature("work", [number], app=world.app) for number in range(100)).delay()
+            world.send("work", "unimportant", priority=9)
+            world.send("work", "delayed", countdown=600)
+            assert len(sent.unconfirmed) == 102
+            proxy.responses_to_lose = 2
+        assert (sent.unconfirmed, proxy.publishes) == ([], 3 + 2)
+        assert names_in(client, f"{namespace}/celery") == list(range(100))
+        assert names_in(client, f"{namespace}/celery__p5") == ["unimportant"]
+        assert world.app.control.purge() == 102
+
+
+def test_no_way_of_leaving_or_waiting_in_a_block_keeps_a_task_back(tmp_path, url, client, namespace):
+    with World(tmp_path, url) as world:
+
+        def fail_in_block():
+            with batch():
+                world.send("work", "before an exception")
+                raise KeyError
+
+        with batch():
+            world.send("work", "awaited")
+            until(lambda: world.backlog() == 1)
+            world.send("work", "outer")
+            with pytest.raises(KeyError):
+                fail_in_block()
+            assert world.backlog() == 3
+            context = contextvars.copy_context()
+        context.run(world.send, "work", "late")
+        assert names_in(client, f"{namespace}/celery") == ["awaited", "outer", "before an exception", "late"]
+
+
+def test_a_block_that_fails_names_its_unconfirmed_tasks_and_buffers_only_so_many(tmp_path, proxy):
+    with World(tmp_path, proxy.url) as world:
+        world.send("work", "first")
+        proxy.state, ids = "hung", []
+        with failing_soon(), batch(timeout=1) as sent:
+            ids.extend(world.send("work", "x" * (1 << 20)).id for _ in range(100))
+        assert sent.unconfirmed == ids
+        assert 1 <= len(ids) <= 4
+
+
+def test_too_large_a_task_fails_its_block_but_not_the_tasks_before_it(tmp_path, url):
+    with World(tmp_path, url) as world:
+        with pytest.raises(Refused, match="compression"), batch() as sent:
+            ids = [world.send("work", name).id for name in ("small", "x" * (5 << 20))]
+        assert (sent.unconfirmed, world.backlog()) == (ids[1:], 1)

@@ -53,6 +53,7 @@ class World:
         self.app = Celery("shop", set_as_current=False, fixups=[])
         configure(self.app, self.settings)
         self.workers = {}
+        self.python = sys.executable
         self._records = []
         (folder / "records").touch()
         self._file = (folder / "records").open()
@@ -75,17 +76,21 @@ class World:
 
     def launch(self, name, *arguments):
         """Runs a subcommand of `celery`."""
+        return self.spawn(name, self.python, "-m", "celery", "-A", "celery_transport.app", *arguments)
+
+    def spawn(self, name, *command, **own_variables):
         variables = {
             "PYTHONPATH": os.pathsep.join(filter(None, [str(TESTS), os.environ.get("PYTHONPATH")])),
             "CELERY_TEST_SETTINGS": json.dumps(self.settings),
             "CELERY_TEST_RECORDS": str(self.folder / "records"),
             "CELERY_TEST_WORKER": name,
             "C_FORCE_ROOT": "1",
+            **own_variables,
         }
         inherited = {key: value for key, value in os.environ.items() if not key.startswith(("CELERY_", "DJANGO_"))}
         with (self.folder / f"{name}.log").open("w") as log:
             self.workers[name] = subprocess.Popen(
-                [sys.executable, "-m", "celery", "-A", "celery_transport.app", *arguments],
+                list(map(str, command)),
                 env=inherited | variables, cwd=self.folder, stdout=log, stderr=log, start_new_session=True,
             )  # fmt: skip
         return self.workers[name]

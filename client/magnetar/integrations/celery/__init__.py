@@ -16,9 +16,10 @@ try:
 except ImportError as error:
     raise ImportError("the transport for Celery needs Celery: install magnetar[celery]") from error
 
+from magnetar.integrations.celery._batch import Batch, batch
 from magnetar.integrations.celery._errors import GatewayUnavailable, Refused
 from magnetar.integrations.celery._settings import SCHEMES
 
-__all__ = ["GatewayUnavailable", "Refused"]
+__all__ = ["Batch", "GatewayUnavailable", "Refused", "batch"]
 
 TRANSPORT_ALIASES.update(dict.fromkeys(SCHEMES, "magnetar.integrations.celery._transport:Transport"))

@@ -20,6 +20,7 @@ from kombu import Message, Queue
 from kombu.transport.base import StdChannel
 
 from magnetar.integrations.celery._broadcasts import Listener, end_of
+from magnetar.integrations.celery._calls import Call, call_with, current_call
 from magnetar.integrations.celery._errors import GatewayUnavailable, Refused
 from magnetar.integrations.celery._holdings import Lease, Outcome
 from magnetar.integrations.celery._messages import opened
@@ -92,7 +93,8 @@ class Channel(StdChannel):  # type: ignore[misc]
         if auto_delete and not passive:
             self._session.transient.add(queue)
             return queue_declare_ok_t(queue, 0, 0)
-        counts = self._on_topics(queue, self._session.gateways.get, "backlog")
+        # A call that sends a message declares its queue, but has no use for the number of messages.
+        counts = self._on_topics(queue, self._session.gateways.get, "backlog") if passive or not current_call() else []
         if passive and not counts and queue not in self._routes.queues and queue not in self._session.transient:
             raise Refused(f"NOT_FOUND - the queue does not exist (queue=`{queue}`)", 404)
         self._routes.queues.add(queue)
@@ -105,8 +107,9 @@ class Channel(StdChannel):  # type: ignore[misc]
         audiences = self._session.audiences.setdefault(queue, {})
         if exchange not in audiences:
             # The position is taken now, because a caller binds its queue for replies before it sends its command.
-            topic = self._session.sender.create_exchange(exchange)
-            audiences[exchange] = Audience(topic, end_of(self._session.gateways, topic), set())
+            with (current_call() or Call()).limited():
+                topic = self._session.sender.create_exchange(exchange)
+                audiences[exchange] = Audience(topic, end_of(self._session.gateways, topic), set())
         audiences[exchange].patterns.add("#" if self._routes.types.get(exchange) == "fanout" else routing_key)
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
@@ -174,8 +177,7 @@ class Channel(StdChannel):  # type: ignore[misc]
     def basic_publish(
         self, message: Mapping[str, Any], exchange: str = "", routing_key: str = "", **options: Any
     ) -> None:
-        timeout_s = options.get("confirm_timeout") or options.get("timeout")
-        self._session.sender.publish(message, exchange or "", routing_key or "", timeout_s)
+        self._session.sender.publish(message, exchange or "", routing_key or "", current_call() or call_with(options))
 
     # --- receiving ---
 
@@ -245,7 +247,8 @@ class Channel(StdChannel):  # type: ignore[misc]
 
     def _started_receiver(self) -> Receiver:
         if self._receiver is None:
-            self._receiver = Receiver(self._session.settings, self._prefetch, self._session.waker.wake)
+            session = self._session
+            self._receiver = Receiver(session.settings, self._prefetch, session.waker.wake, session.prepare_for)
         return self._receiver
 
     def _leased_message(self, lease: Lease, no_ack: bool) -> Any:

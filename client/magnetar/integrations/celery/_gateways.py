@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _socket
 import json
 import os
 import random
@@ -9,9 +10,12 @@ import socket
 import ssl
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from contextvars import ContextVar
 from functools import cache
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
+from math import inf
 from pathlib import Path
+from time import monotonic
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -22,7 +26,10 @@ RESPONSE_S = 35.0
 """How long a response may take. A gateway waits up to 30 seconds for its cluster."""
 
 FAILOVER_S = 5.0
-"""How long a publish waits for one gateway while another is left to try. A web request is often waiting for it."""
+"""How long a sender waits for one gateway while another is left to try. A web request is often waiting for it."""
+
+deadline: ContextVar[float | None] = ContextVar("magnetar deadline", default=None)
+"""While a message is being sent, the monotonic time at which its requests must end. That can be infinite."""
 
 _preferred: dict[object, int] = {}
 """For each list of gateways, the index of the one that this process tries first."""
@@ -34,7 +41,6 @@ class Request(NamedTuple):
     body: bytes | None = None
     headers: Mapping[str, str] | None = None
     timeout_s: float = RESPONSE_S
-    is_urgent: bool = False
 
 
 class Gateways:
@@ -44,7 +50,7 @@ class Gateways:
     """
 
     def __init__(self, settings: Settings) -> None:
-        self._settings = settings
+        self.settings = settings
         self._pid = os.getpid()
         self._idle: list[HTTPConnection] = []
         self._latest: socket.socket | None = None
@@ -53,7 +59,7 @@ class Gateways:
     # --- operations ---
 
     def path(self, topic: str, operation: str, **query: object) -> str:
-        return f"/v1/topics/{self._settings.namespace}/{topic}/{operation}?{urlencode(query)}"
+        return f"/v1/topics/{self.settings.namespace}/{topic}/{operation}?{urlencode(query)}"
 
     def queue_path(self, topic: str, operation: str, **query: object) -> str:
         return self.path(topic, f"subscriptions/{SUBSCRIPTION}/{operation}", **query)
@@ -61,15 +67,18 @@ class Gateways:
     def get(self, path: str) -> Any:
         return json.loads(self.send(Request("GET", path)))
 
-    def post(self, path: str, body: object = None, timeout_s: float = RESPONSE_S) -> Any:
+    def post(
+        self, path: str, body: object = None, timeout_s: float = RESPONSE_S, headers: Mapping[str, str] | None = None
+    ) -> Any:
         data = b"" if body is None else json.dumps(body).encode()
-        return json.loads(self.send(Request("POST", path, data, None, timeout_s)) or "null")
+        return json.loads(self.send(Request("POST", path, data, headers, timeout_s)) or "null")
 
-    def publish(self, topic: str, lines: Sequence[bytes], timeout_s: float = RESPONSE_S, **query: object) -> None:
+    def publish(self, topic: str, lines: Sequence[bytes], timeout_s: float = RESPONSE_S, delay_s: float = 0.0) -> None:
         """Stores messages, each of which is given as an envelope in JSON."""
+        query = {"deliver_after": f"{delay_s:.3f}"} if delay_s else {}
         path = self.path(topic, "messages", envelope="true", **query)
         headers = {"content-type": "application/jsonl"}
-        self.send(Request("POST", path, b"\n".join(lines), headers, timeout_s, is_urgent=True))
+        self.send(Request("POST", path, b"\n".join(lines), headers, timeout_s))
 
     def create(self, topic: str, **policy: object) -> None:
         """Creates a topic. A caller that may not set the policy leaves that to the workers."""
@@ -102,8 +111,10 @@ class Gateways:
         """
         self._is_interrupted = True
         if self._latest is not None:
+            plain: Any = getattr(self._latest, "fd", self._latest)  # eventlet wraps the socket.
+            kind: Any = _socket.socket if isinstance(plain, _socket.socket) else socket.socket
             with suppress(OSError):
-                socket.socket.shutdown(self._latest, socket.SHUT_WR)  # A TLS socket's own method stops decrypting.
+                kind.shutdown(plain, socket.SHUT_WR)  # A TLS socket's own method stops decrypting.
 
     def close(self) -> None:
         while (connection := self._take_idle()) is not None:
@@ -118,17 +129,14 @@ class Gateways:
         return data
 
     def _exchange(self, request: Request, is_stream: bool) -> tuple[HTTPConnection, HTTPResponse, bytes]:
-        addresses, problem = self._settings.gateways, "the request was interrupted"
+        addresses, problem = self.settings.gateways, "the request was interrupted"
         headers = {**(request.headers or {}), **self._authorization()}
         index = _preferred.setdefault(addresses, random.SystemRandom().randrange(len(addresses)))
         idle, tries_left = self._take_idle(), len(addresses)
         while tries_left and not self._is_interrupted:
             connection = idle or self._connection(*addresses[index])
-            timeout_s = (
-                min(request.timeout_s, FAILOVER_S) if request.is_urgent and tries_left > 1 else request.timeout_s
-            )
             try:
-                response = self._start(connection, request._replace(timeout_s=timeout_s), headers)
+                response = self._start(connection, request, headers, self._end_of(request, tries_left))
                 data = b"" if is_stream and response.status == 200 else response.read()
                 if response.status >= 300:
                     raise _error_of(response.status, data)
@@ -149,15 +157,26 @@ class Gateways:
             idle.close()
         raise GatewayUnavailable(f"no gateway has completed the request: {problem}")
 
-    def _start(self, connection: HTTPConnection, request: Request, headers: Mapping[str, str]) -> HTTPResponse:
+    def _end_of(self, request: Request, tries_left: int) -> float:
+        """Returns when to give up on a gateway. A sender leaves some of its time for each other gateway."""
+        now_s, timeout_s = monotonic(), request.timeout_s
+        if (deadline_s := deadline.get()) is not None:
+            share_s, failover_s = (deadline_s - now_s) / tries_left, FAILOVER_S if tries_left > 1 else inf
+            timeout_s = min(timeout_s, self.settings.publish_timeout_s, share_s, failover_s)
+        return now_s + timeout_s
+
+    def _start(
+        self, connection: HTTPConnection, request: Request, headers: Mapping[str, str], end_s: float
+    ) -> HTTPResponse:
         if connection.sock is None:
-            connection.timeout = min(self._settings.connect_timeout_s, request.timeout_s)
+            connection.timeout = min(self.settings.connect_timeout_s, _time_until(end_s))
             connection.connect()
-        connection.sock.settimeout(request.timeout_s)
+        connection.sock.settimeout(_time_until(end_s))
         self._latest = connection.sock
         if self._is_interrupted:
             raise ConnectionAbortedError("the request was interrupted")
         connection.request(request.method, request.path, request.body, headers)
+        connection.sock.settimeout(_time_until(end_s))
         return connection.getresponse()
 
     def _take_idle(self) -> HTTPConnection | None:
@@ -171,12 +190,12 @@ class Gateways:
             return None
 
     def _connection(self, host: str, port: int) -> HTTPConnection:
-        if self._settings.is_secure:
-            return HTTPSConnection(host, port, context=_tls_context(self._settings.ca))
+        if self.settings.is_secure:
+            return HTTPSConnection(host, port, context=_tls_context(self.settings.ca))
         return HTTPConnection(host, port)
 
     def _authorization(self) -> dict[str, str]:
-        token, file = self._settings.token, self._settings.token_file
+        token, file = self.settings.token, self.settings.token_file
         try:
             token = token if file is None else Path(file).read_text().strip()
         except OSError as error:
@@ -186,6 +205,12 @@ class Gateways:
                 "the token has invalid characters: use the text that `magnetar access token create` prints", 401
             )
         return {"authorization": f"Bearer {token}"} if token else {}
+
+
+def _time_until(end_s: float) -> float:
+    if (left_s := end_s - monotonic()) <= 0:
+        raise TimeoutError("timed out")
+    return left_s
 
 
 @cache
@@ -204,6 +229,13 @@ def _error_of(status: int, data: bytes) -> Exception:
         error, message = {}, f"the server responded with the status {status}: check that the URL names a gateway"
         if status == 404:  # Some load balancers respond so while they have no gateway. It says nothing about a topic.
             return GatewayUnavailable(message)
+    if status == 413 and not error:
+        return Refused(
+            "the task is too large for a proxy: raise its limit, such as nginx's client_max_body_size", status
+        )
+    if status == 413:
+        cause, details = message.partition(": ")[0], "".join(message.partition(" (")[1:])
+        return Refused(f"{cause}: set task_compression, or pass the task a reference to its data{details}", status)
     if error.get("code") == "tls_required":
         return Refused("the gateway requires TLS: begin the broker URL with magnetars://")
     if error.get("code") == "no_such_path":

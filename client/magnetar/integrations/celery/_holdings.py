@@ -7,6 +7,8 @@
    messages than the prefetch count allows. Those are released if no room appears soon.
 5. A message that has failed often is a *suspect*: it may kill its worker. Only one suspect is held at a time.
    Otherwise the messages that were prefetched together with it would use up their attempts together with it.
+6. An application that stops asking for messages is *stalled*, as the pool solo is during a long task. Its waiting
+   messages are released, and nothing is pulled. Until it handles a message quickly again, it pulls one when it asks.
 
 Pure: this module does no I/O.
 """
@@ -27,8 +29,11 @@ EXTRA_MAX = 1000
 TURN_S = 0.1
 """How long a pull keeps its turn. If it takes longer, its topic is probably empty."""
 
-EXCESS_S = 1.0
+EXCESS_S = 0.5
 """How long messages beyond the prefetch count may wait."""
+
+STALL_S = 0.5
+"""How long the application may leave messages waiting, or work on one without asking for the next."""
 
 ACK_WAIT_S = 0.05
 """How long after a pull an acknowledgement waits for the topic's next pull, which would save a request."""
@@ -102,6 +107,13 @@ class Holdings:
         self._limit = EXTRA_MAX
         self._first_limit = 0
         self._excess_since_s = inf
+        self._taken_s = inf
+        self._busy_since_s = inf
+        """Since when the application is expected to ask for a message."""
+        self._is_slow = False
+        self._may_stall = False
+        """Only one stall follows each taken message. Otherwise an application that polls rarely would never get one."""
+        self._releasing: set[Lease] = set()
 
     def set_prefetch(self, count: int) -> None:
         self._first_limit = self._first_limit or count
@@ -125,10 +137,23 @@ class Holdings:
                 return now_s < other.asked_s + TURN_S
             return (other.level, other.asked_s) < (source.level, source.asked_s)
 
-        if self.room <= 0 or (source.has_more and any(one.has_more and is_ahead(one) for one in self.sources)):
+        if (count := self.wanted(now_s)) <= 0:
             return None
+        if source.has_more and any(one.has_more and is_ahead(one) for one in self.sources):
+            return None
+        if any(lease.source is source for lease in self._releasing):
+            return None  # Later messages would overtake these.
         source.asked_s, source.is_pulling = now_s, True
-        return min(self.room, PULLED_MAX), self._unsent.pop((source.topic, Outcome.ACK), [])
+        return count, self._unsent.pop((source.topic, Outcome.ACK), [])
+
+    def wanted(self, now_s: float) -> int:
+        """Returns how many messages a pull may ask for."""
+        if self._is_slow:
+            return 0 if self._waiting or self._busy_since_s < inf else min(self.room, 1)
+        return 0 if self._is_stalled(now_s) else min(self.room, PULLED_MAX)
+
+    def _is_stalled(self, now_s: float) -> bool:
+        return self._may_stall and now_s >= self._busy_since_s + STALL_S
 
     def admit(self, source: Source, messages: Iterable[Mapping[str, Any]]) -> tuple[list[Lease], list[str]]:
         """Holds pulled messages. Also returns the receipts of further suspects, which must be released."""
@@ -161,12 +186,18 @@ class Holdings:
 
     def take(self, now_s: float) -> Lease | None:
         """Returns the next message for the application, if there is one whose lease certainly has not expired."""
+        if self._busy_since_s == self._taken_s:  # The application returns from a message.
+            self._is_slow = self._is_stalled(now_s)
+        self._may_stall &= not self._is_stalled(now_s)
+        self._busy_since_s = inf
         while self._waiting and self._waiting[0].is_lost:
             self.held.pop(self._waiting.popleft().receipt, None)
         if not self.can_deliver or now_s > self._waiting[0].renewed_s + TRUSTED_SHARE * self._lease_s:
             return None
         lease = self._waiting.popleft()
         self.taken[lease.receipt] = lease
+        self._busy_since_s = self._taken_s = now_s
+        self._may_stall = True
         return lease
 
     def end(self, lease: Lease, outcome: Outcome) -> None:
@@ -176,12 +207,23 @@ class Holdings:
 
     # --- outcomes ---
 
+    def release_surplus(self, now_s: float) -> None:
+        """Releases the waiting messages that another worker would probably start sooner."""
+        if self.can_deliver:
+            self._busy_since_s = min(self._busy_since_s, now_s)
+        # A worker that has long been full returns at once what its earlier pulls still bring in.
+        full_since_s = now_s if self.can_deliver else min(now_s, self._taken_s)
+        self._excess_since_s = min(self._excess_since_s, full_since_s) if self.room < 0 and self._waiting else inf
+        is_overdue = now_s >= self._excess_since_s + EXCESS_S
+        while self._waiting and (self._is_stalled(now_s) or (is_overdue and self.room < 0)):
+            lease = self._waiting.pop()
+            lease.source.has_more = True
+            self._releasing.add(lease)
+            self.end(lease, Outcome.RELEASE)
+
     def due(self, now_s: float) -> Batches:
         """Returns the outcomes to send now. Each must then be passed to `confirmed` or `failed`."""
-        self._excess_since_s = min(self._excess_since_s, now_s) if self.room < 0 and self._waiting else inf
-        while self._waiting and self.room < 0 and now_s >= self._excess_since_s + EXCESS_S:
-            self._waiting[-1].source.has_more = True
-            self.end(self._waiting.pop(), Outcome.RELEASE)
+        self.release_surplus(now_s)
         busy = {(source.topic, Outcome.ACK) for source in self.sources if now_s < source.asked_s + ACK_WAIT_S}
         return {key: self._unsent.pop(key) for key in list(self._unsent) if key not in busy}
 
@@ -192,6 +234,7 @@ class Holdings:
     def confirmed(self, leases: Iterable[Lease]) -> None:
         for lease in leases:
             self.held.pop(lease.receipt, None)
+            self._releasing.discard(lease)
 
     def failed(self, leases: Iterable[Lease]) -> None:
         for lease in leases:

@@ -12,6 +12,7 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from math import inf
 from typing import Any
 
 from kombu.utils import json as kombu_json
@@ -61,6 +62,14 @@ def opened(received: Mapping[str, Any]) -> tuple[dict[str, Any], float]:
     text = received.get("payload")
     fields["body"] = base64.b64decode(received["payload_base64"]) if text is None else text.encode()
     return fields, sent_s
+
+
+def sent_time_of(received: Mapping[str, Any]) -> float:
+    """Returns when kombu sent a message, or infinity if another program did."""
+    try:
+        return float(json.loads(received["properties"]["kombu"])["sent"])
+    except (LookupError, TypeError, ValueError, ArithmeticError, RecursionError):
+        return inf
 
 
 def delay_of(headers: Mapping[str, Any], now_s: float) -> float:

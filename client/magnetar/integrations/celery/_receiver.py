@@ -9,10 +9,12 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import random
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic, sleep
 from typing import Any
+from uuid import uuid4
 
 from magnetar.integrations.celery._errors import GatewayUnavailable, Refused
 from magnetar.integrations.celery._gateways import RESPONSE_S, Gateways
@@ -21,8 +23,9 @@ from magnetar.integrations.celery._renewer import RECEIPTS_MAX, Renewer
 from magnetar.integrations.celery._retries import Retries
 from magnetar.integrations.celery._settings import Settings
 
-WAIT_S_MAX = 10.0
-"""How long a pull waits for a message."""
+WAIT_S = 10.0
+"""How long a pull usually waits for a message."""
+IDLE_WAIT_S_MAX = 40.0
 CHECK_S = 0.25
 SETTLE_S = 5.0
 """How long a gateway may take to confirm outcomes before the next one is asked."""
@@ -33,6 +36,8 @@ DEAD_LETTERS_MAX = 20
 """The number of dead letters in one request, which copies each of them."""
 REJECTED = "the worker rejected it, for example because it does not know the task"
 
+Prepare = Callable[[Gateways, Sequence[Mapping[str, Any]]], None]
+
 log = logging.getLogger("magnetar.celery")
 
 
@@ -41,11 +46,14 @@ class Receiver:
 
     Args:
         wake: Called from any thread when `take` may have something to return.
+        prepare: Called with pulled messages before the application gets them. It may send requests.
     """
 
-    def __init__(self, settings: Settings, prefetch: int, wake: Callable[[], None]) -> None:
+    def __init__(self, settings: Settings, prefetch: int, wake: Callable[[], None], prepare: Prepare) -> None:
         self._settings = settings
         self._wake = wake
+        self._prepare = prepare
+        self._headers = {"worker-id": uuid4().hex}
         self._pid = os.getpid()
         self._gateways = Gateways(settings)
         self._holdings = Holdings(settings.lease_s, settings.deliveries_max)
@@ -91,13 +99,18 @@ class Receiver:
             failure, self._failure = self._failure, None
             if failure is not None:
                 raise failure
-            return self._holdings.take(monotonic())
+            now_s = monotonic()
+            wanted, lease = self._holdings.wanted(now_s), self._holdings.take(now_s)
+            if wanted <= 0 < self._holdings.wanted(now_s):
+                self._may_pull.notify_all()
+            return lease
 
     def get(self, topics: Sequence[str]) -> Lease | None:
         """Pulls and takes one message, regardless of the prefetch count."""
         for topic in topics:
             source = Source("", topic, asked_s=monotonic())
             for message in self._request(self._gateways, source, 1, 0, []):
+                self._prepare(self._gateways, [message])
                 lease = Lease(source, message["receipt"], message, source.asked_s)
                 with self._lock:
                     self._holdings.held[lease.receipt] = self._holdings.taken[lease.receipt] = lease
@@ -152,9 +165,10 @@ class Receiver:
     # --- pulling ---
 
     def _pull(self, source: Source, gateways: Gateways) -> None:
-        retries, wait_s = Retries(f"receive from {source.topic}"), min(WAIT_S_MAX, self._settings.lease_s / 6)
+        retries, is_idle = Retries(f"receive from {source.topic}"), False
         while (turn := self._wait_for_turn(source)) is not None:
             count, acks = turn
+            wait_s, is_idle = self._wait_s(is_idle=is_idle and not acks), False
             try:
                 messages = self._request(gateways, source, count, wait_s, acks)
             except (GatewayUnavailable, Refused, ValueError) as error:
@@ -170,17 +184,29 @@ class Receiver:
                 sleep(retries.failed(error))
             else:
                 retries.succeeded()
-                self._arrived(source, messages, acks, has_more=len(messages) == count)
+                is_idle = not messages
+                self._arrived(gateways, source, messages, acks, has_more=len(messages) == count)
         gateways.close()
         with self._lock:
             del self._pullers[source]
+
+    def _wait_s(self, *, is_idle: bool) -> float:
+        """Returns how long a pull waits. An idle worker with many topics sends about one request per second.
+
+        The time varies, so that workers that have connected together do not keep sending their pulls together.
+        """
+        lease_s = self._settings.lease_s
+        wait_s = min(WAIT_S, lease_s / 6)
+        if is_idle:
+            wait_s = max(wait_s, min(1.5 * len(self._pullers), IDLE_WAIT_S_MAX, lease_s * 2 / 3))
+        return wait_s * random.SystemRandom().uniform(0.7, 1.0)
 
     def _wait_for_turn(self, source: Source) -> tuple[int, list[Lease]] | None:
         with self._lock:
             while source in self._holdings.sources:
                 if (turn := self._holdings.begin_pull(source, monotonic())) is not None:
                     return turn
-                self._may_pull.wait(TURN_S / 2 if self._holdings.room > 0 else CHECK_S)
+                self._may_pull.wait(TURN_S / 2 if self._holdings.wanted(monotonic()) > 0 else CHECK_S)
         return None
 
     def _request(self, gateways: Gateways, source: Source, count: int, wait_s: float, acks: list[Lease]) -> Any:
@@ -194,17 +220,27 @@ class Receiver:
         )
         # A gateway that hangs must not keep the worker idle for longer than a lease.
         timeout_s = wait_s + min(RESPONSE_S, max(SETTLE_S, self._settings.lease_s / 4))
-        return gateways.post(path, {"ack": [lease.receipt for lease in acks]}, timeout_s)["messages"]
+        return gateways.post(path, {"ack": [lease.receipt for lease in acks]}, timeout_s, self._headers)["messages"]
 
-    def _arrived(self, source: Source, messages: list[Mapping[str, Any]], acks: list[Lease], *, has_more: bool) -> None:
+    def _arrived(
+        self,
+        gateways: Gateways,
+        source: Source,
+        messages: list[Mapping[str, Any]],
+        acks: list[Lease],
+        *,
+        has_more: bool,
+    ) -> None:
         with self._lock:
             self._holdings.confirmed(acks)
             leases, suspects = self._holdings.admit(source, messages)
         if suspects:  # They must have left before the first suspect can kill this process.
             self._release(source, suspects, min(5.0, self._settings.lease_s / 4))
+        self._until_prepared(gateways, source, messages)
         with self._lock:
             if source in self._holdings.sources:
                 self._holdings.end_pull(source, leases, has_more=has_more)
+                self._holdings.release_surplus(monotonic())
                 self._changed()
                 return
             for lease in leases:
@@ -212,6 +248,15 @@ class Receiver:
             self._holdings.confirmed(leases)
         if leases:
             self._release(source, [lease.receipt for lease in leases], 0)
+
+    def _until_prepared(self, gateways: Gateways, source: Source, messages: list[Mapping[str, Any]]) -> None:
+        retries = Retries("read revocations")
+        while source in self._holdings.sources:
+            try:
+                self._prepare(gateways, messages)
+                return
+            except (GatewayUnavailable, Refused, ValueError) as error:
+                sleep(retries.failed(error))
 
     def _release(self, source: Source, receipts: list[str], delay_s: float) -> None:
         path = self._gateways.queue_path(source.topic, "release", delay=delay_s)

@@ -1,18 +1,22 @@
 """Keeps revocations for as long as a task can be delayed.
 
 Celery's workers remember a revocation in memory, for three hours. The transport therefore also stores each one in a
-topic, which a worker reads before it consumes and then follows. Just before the worker gets a revoked task, the task's
-id is added to Celery's own set. Celery then discards the task and reports that as usual.
+topic, which workers follow. Just before the worker gets a revoked task, the task's id is added to Celery's own set.
+Celery then discards the task and reports that as usual.
+
+A worker starts with the revocations that can apply to new tasks. It reads older ones only when it pulls an older task.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import threading
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from math import inf
+from time import time
 from typing import Any
 
 from kombu.exceptions import DecodeError
@@ -31,6 +35,9 @@ LATER_TASKS_S = 3 * 3600
 
 A revoked stamp applies only to earlier tasks. Celery applies it to later ones until the worker restarts.
 """
+
+RECENT_S = 600
+"""The age of the tasks for which a worker has the revocations when it starts. Broadcast tasks are never older."""
 
 log = logging.getLogger("magnetar.celery")
 
@@ -62,11 +69,12 @@ def _listed(value: Any) -> list[Any]:
 
 
 class Revocations:
-    """The revocations that a worker knows. Creating it reads all that are stored."""
+    """The revocations that a worker knows. Creating it reads the recent ones."""
 
     def __init__(self, settings: Settings, gateways: Gateways) -> None:
-        self._revoked_s: OrderedDict[str, float] = OrderedDict()
-        self._has_forgotten = False
+        self._settings = settings
+        self._reading = threading.Lock()
+        self._is_closed = False
         # A worker must be allowed to set the retention, without which revocations would be lost after 7 days.
         try:
             gateways.post(gateways.path(TOPIC, "create", retention=RETENTION_S))
@@ -78,24 +86,60 @@ class Revocations:
                 f"`{settings.namespace}/__*`",
                 error.status,
             ) from error
-        page: Any = {"position": "earliest", "at_end": False, "messages": [None]}
+        self._started_s = time()
+        self._period = _Period(settings, gateways, self._started_s - RECENT_S - LATER_TASKS_S)
+
+    def cover(self, gateways: Gateways, sent_s: float) -> None:
+        """Returns when the worker knows the revocations for tasks that were sent at this time or later.
+
+        A topic is read only forward, so the whole period is read again. It at least doubles, which keeps that rare.
+        """
+        needed_s = max(0.0, sent_s - LATER_TASKS_S)
+        if not self._period.lacks(needed_s):
+            return
+        with self._reading:
+            if (earlier := self._period).lacks(needed_s):
+                doubled_s = max(0.0, 2 * earlier.since_s - self._started_s)
+                self._period = _Period(self._settings, gateways, min(needed_s, doubled_s))
+                earlier.follower.stop()
+                if self._is_closed:
+                    self.close()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._period.follower.stop()
+
+    def apply(self, fields: Mapping[str, Any], sent_s: float) -> None:
+        """Makes Celery discard the task with these fields if it has been revoked."""
+        if not (revoked_s := self._period.revoked_s):
+            return
+        task_id = fields["headers"].get("id") or fields["properties"].get("correlation_id")
+        stamps = fields["headers"].get("stamps")
+        of_stamps = [revoked_s.get(key, -inf) for key in _keys_of(stamps if isinstance(stamps, Mapping) else {})]
+        if sent_s < max([revoked_s.get(str(task_id), -inf) + LATER_TASKS_S, *of_stamps]):
+            from celery.worker.state import revoked
+
+            revoked.add(task_id)
+
+
+class _Period:
+    """The revocations since a time. Creating it reads those that are stored, and it then follows the topic."""
+
+    def __init__(self, settings: Settings, gateways: Gateways, since_s: float) -> None:
+        self.since_s = since_s
+        self.revoked_s: OrderedDict[str, float] = OrderedDict()
+        self._has_forgotten = False
+        start = datetime.fromtimestamp(int(since_s), UTC).isoformat() if since_s else "earliest"
+        page: Any = {"position": start, "at_end": False, "messages": [None]}
         while page["messages"] and not page["at_end"]:
             page = gateways.get(gateways.path(TOPIC, "messages", start=page["position"], max_messages=1000))
             for message in page["messages"]:
                 self._add(message)
         self.follower = Follower(settings, TOPIC, page["position"], lambda _, message: self._add(message))
 
-    def apply(self, fields: Mapping[str, Any], sent_s: float) -> None:
-        """Makes Celery discard the task with these fields if it has been revoked."""
-        if not self._revoked_s:
-            return
-        task_id = fields["headers"].get("id") or fields["properties"].get("correlation_id")
-        stamps = fields["headers"].get("stamps")
-        of_stamps = [self._revoked_s.get(key, -inf) for key in _keys_of(stamps if isinstance(stamps, Mapping) else {})]
-        if sent_s < max([self._revoked_s.get(str(task_id), -inf) + LATER_TASKS_S, *of_stamps]):
-            from celery.worker.state import revoked
-
-            revoked.add(task_id)
+    def lacks(self, since_s: float) -> bool:
+        """Returns whether reading from this time on could add revocations for which there is room."""
+        return since_s < self.since_s and not self._has_forgotten
 
     def _add(self, message: Mapping[str, Any]) -> None:
         revoked_s = datetime.fromisoformat(message["publish_time"]).timestamp()
@@ -105,10 +149,10 @@ class Revocations:
             log.warning("a message is not a revocation, and is ignored (topic=`%s` id=`%s`)", TOPIC, message["id"])
             return
         for key in keys:
-            self._revoked_s[key] = revoked_s
-            self._revoked_s.move_to_end(key)
-        while len(self._revoked_s) > REMEMBERED_MAX:
-            self._revoked_s.popitem(last=False)
+            self.revoked_s[key] = revoked_s
+            self.revoked_s.move_to_end(key)
+        while len(self.revoked_s) > REMEMBERED_MAX:
+            self.revoked_s.popitem(last=False)
             if not self._has_forgotten:
                 self._has_forgotten = True
                 log.warning("more than %d tasks are revoked, so this worker forgets the oldest", REMEMBERED_MAX)

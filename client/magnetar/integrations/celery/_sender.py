@@ -8,9 +8,11 @@ from time import time
 from typing import Any, NamedTuple
 from uuid import uuid4
 
+from magnetar.integrations.celery._batch import Outgoing, add_to_batch
 from magnetar.integrations.celery._broadcasts import TTL_S, EventSender
+from magnetar.integrations.celery._calls import CALL, Call
 from magnetar.integrations.celery._errors import Refused
-from magnetar.integrations.celery._gateways import RESPONSE_S, Gateways
+from magnetar.integrations.celery._gateways import Gateways
 from magnetar.integrations.celery._messages import delay_of, envelope
 from magnetar.integrations.celery._revocations import RETENTION_S, TOPIC, revocation_in
 from magnetar.integrations.celery._routes import Routes
@@ -45,24 +47,35 @@ class Sender:
         self._events: dict[str, EventSender] = {}
         self._has_warned = False
 
-    def publish(self, message: Mapping[str, Any], exchange: str, routing_key: str, timeout_s: float | None) -> None:
-        """Returns when the message is durable, unless it is an event. `timeout_s` applies to each gateway."""
+    def publish(self, message: Mapping[str, Any], exchange: str, routing_key: str, call: Call) -> None:
+        """Returns when the message is durable, unless it is an event or the caller is in a `batch`."""
+        shared = message["properties"]  # kombu passes the same dict to each of its retries.
+        message = {**message, "properties": {name: one for name, one in shared.items() if name not in (ATTEMPT, CALL)}}
         if exchange in self._routes.event_exchanges:
             if exchange not in self._events:
                 self._events[exchange] = EventSender(Gateways(self._settings), exchange_topic(exchange))
             self._events[exchange].send(envelope(message, exchange, routing_key, time(), None))
             return
-        properties = message["properties"]  # kombu passes the same dict to each of its retries.
-        attempt = properties.pop(ATTEMPT, None) or _Attempt(uuid4().hex, time(), delay_of(message["headers"], time()))
-        line = envelope(message, exchange, routing_key, attempt.sent_s, attempt.key)
-        properties[ATTEMPT] = attempt
-        is_command = exchange.endswith(".pidbox") and self._routes.types.get(exchange) == "fanout"
-        if is_command and (revocation := revocation_in(message)):
+        if ATTEMPT not in shared:
+            shared[ATTEMPT] = _Attempt(uuid4().hex, time(), delay_of(message["headers"], time()))
+        with call.limited():
+            self._store(message, exchange, routing_key, shared[ATTEMPT], call)
+        del shared[ATTEMPT]
+
+    def _store(
+        self, message: Mapping[str, Any], exchange: str, routing_key: str, attempt: _Attempt, call: Call
+    ) -> None:
+        line, properties = envelope(message, exchange, routing_key, attempt.sent_s, attempt.key), message["properties"]
+        topics = self._topics_for(exchange, routing_key, properties.get("priority") or 0)
+        if not self._routes.is_for_celery(exchange):
+            due_s = int(attempt.sent_s + attempt.delay_s) if attempt.delay_s else 0
+            task_id = message["headers"].get("id") or properties.get("correlation_id") or attempt.key
+            if add_to_batch([Outgoing(self._gateways, topic, due_s, line, str(task_id)) for topic in topics], call):
+                return
+        elif self._routes.types.get(exchange) == "fanout" and (revocation := revocation_in(message)):
             self._gateways.publish(self._create(TOPIC, retention=RETENTION_S), [revocation])
-        query: dict[str, Any] = {"deliver_after": f"{attempt.delay_s:.3f}"} if attempt.delay_s else {}
-        for topic in self._topics_for(exchange, routing_key, properties.get("priority") or 0):
-            self._gateways.publish(topic, [line], timeout_s or RESPONSE_S, **query)
-        del properties[ATTEMPT]
+        for topic in topics:
+            self._gateways.publish(topic, [line], delay_s=attempt.delay_s)
 
     def create_queue(self, topic: str) -> str:
         """Creates the subscription before the first message, because a topic without one keeps messages for 7 days."""

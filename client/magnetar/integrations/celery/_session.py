@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
+from typing import Any
 
+from magnetar.integrations.celery._calls import Call, current_call
 from magnetar.integrations.celery._errors import Refused
 from magnetar.integrations.celery._gateways import Gateways, Request
+from magnetar.integrations.celery._messages import sent_time_of
 from magnetar.integrations.celery._revocations import Revocations
 from magnetar.integrations.celery._routes import apps_of, routes_of
 from magnetar.integrations.celery._sender import Sender
@@ -71,13 +76,22 @@ class Session:
                 )
             self.routes.event_exchanges.add(app.conf.event_exchange)
         self.gateways = Gateways(settings)
-        self.gateways.send(Request("GET", "/readyz", timeout_s=settings.connect_timeout_s))
+        self._probe(current_call() or Call())
         self.sender = Sender(settings, self.gateways, self.routes, self._apps)
         self.audiences: dict[str, dict[str, Audience]] = {}
         self.transient: set[str] = set()
         self.revocations: Revocations | None = None
         self._wakers: dict[int, Waker] = {}
         self._has_level = False
+
+    def _probe(self, call: Call) -> None:
+        """Raises GatewayUnavailable, which makes kombu pause before it connects again.
+
+        The first attempt of a call with a deadline has no probe, because that pause could take seconds.
+        """
+        if call.problem or call.deadline_s == inf:
+            with call.limited():
+                self.gateways.send(Request("GET", "/readyz", timeout_s=self.settings.connect_timeout_s))
 
     @property
     def waker(self) -> Waker:
@@ -99,9 +113,14 @@ class Session:
         if self.revocations is None and self._apps:
             self.revocations = Revocations(self.settings, self.gateways)
 
+    def prepare_for(self, gateways: Gateways, messages: Sequence[Mapping[str, Any]]) -> None:
+        """Reads the revocations that can apply to pulled messages. Raises the errors of a request."""
+        if self.revocations is not None:
+            self.revocations.cover(gateways, min(map(sent_time_of, messages), default=inf))
+
     def close(self) -> None:
         if self.revocations is not None and self.pid == os.getpid():
-            self.revocations.follower.stop()
+            self.revocations.close()
         for waker in self._wakers.values():
             waker.close()
         self.gateways.close()

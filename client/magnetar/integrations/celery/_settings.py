@@ -8,8 +8,10 @@ from __future__ import annotations
 import re
 from bisect import bisect_right
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
+from math import inf
 from typing import Any
 
 from kombu.utils.url import parse_url
@@ -32,6 +34,7 @@ class Settings:
 
     Attributes:
         gateways: The host and port of each gateway.
+        publish_timeout_s: How long each request of a sender may take.
         priority_steps: The lowest priority number of each level. Level 0 is the most urgent.
     """
 
@@ -42,6 +45,7 @@ class Settings:
     token: str = field(default="", repr=False)
     token_file: str | None = None
     connect_timeout_s: float = 5.0
+    publish_timeout_s: float = inf
     lease_s: float = 60.0
     deliveries_max: int = 10
     priority_steps: tuple[int, ...] = (0,)
@@ -84,6 +88,7 @@ def settings_of(connection: Any) -> Settings:
         token=urls[0]["password"] or own["password"] or "",
         token_file=options.get("token_file"),
         connect_timeout_s=connection.connect_timeout or 5.0,
+        publish_timeout_s=_socket_timeout_s(options),
         lease_s=_number(options, "lease_timeout", 60, 2, 86_400),
         deliveries_max=int(_number(options, "max_deliveries", 10, 1, 1000)),
         priority_steps=_steps(options.get("priority_steps", [0])),
@@ -111,9 +116,20 @@ def ignored_in(options: Mapping[str, Any]) -> list[str]:
 
 def _number(options: Mapping[str, Any], name: str, default: int, minimum: int, maximum: int) -> float:
     value = options.get(name, default)
+    if isinstance(value, str) and value.isdecimal():  # Airflow gives its options as text.
+        value = int(value)
     if not isinstance(value, int | float) or not minimum <= value <= maximum:
         raise Refused(f"the transport option {name} must be {minimum} to {maximum} ({name}=`{value!r}`)")
     return value
+
+
+def _socket_timeout_s(options: Mapping[str, Any]) -> float:
+    """Also accepts a number as text, which is how the configuration files of programs such as Airflow give it."""
+    given = options.get("socket_timeout")
+    with suppress(TypeError, ValueError):
+        if (timeout_s := float(given or inf)) >= 0:
+            return timeout_s or inf
+    raise Refused(f"the transport option socket_timeout must be a number of seconds (socket_timeout=`{given!r}`)")
 
 
 def _steps(given: Any) -> tuple[int, ...]:

@@ -1,0 +1,88 @@
+"""Gives all steps of one call of kombu's `Producer.publish` the same deadline.
+
+That call connects, declares and publishes, and repeats these steps after an error. kombu passes its `timeout` only to
+the last step, so the other steps find the call on the stack. If a version of kombu has no such frame, the timeout
+applies to each attempt to publish.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from math import inf
+from time import monotonic
+from types import FrameType
+from typing import Any
+
+from kombu.exceptions import OperationalError
+
+from magnetar.integrations.celery._errors import GatewayUnavailable
+from magnetar.integrations.celery._gateways import RESPONSE_S, deadline
+
+CALL = "magnetar call"
+"""The key of the `Call` in a message's properties, which are the same dict in each of kombu's retries."""
+
+
+@dataclass(slots=True)
+class Call:
+    """A call that sends one message.
+
+    Attributes:
+        is_retried: Whether kombu repeats the call's steps after a GatewayUnavailable.
+        problem: Why the latest attempt has failed.
+    """
+
+    deadline_s: float = inf
+    is_retried: bool = False
+    problem: str = ""
+
+    @contextmanager
+    def limited(self) -> Iterator[None]:
+        """Ends the block's requests at the deadline, and then raises an error after which kombu does not retry."""
+        self._check_time()
+        token = deadline.set(self.deadline_s)
+        try:
+            yield
+        except GatewayUnavailable as error:
+            self.problem = str(error)
+            self._check_time()
+            raise
+        finally:
+            deadline.reset(token)
+
+    def _check_time(self) -> None:
+        if self.is_retried and self.problem and monotonic() >= self.deadline_s:
+            raise OperationalError(f"the time limit has passed, and the message may be stored: {self.problem}")
+
+
+def current_call() -> Call | None:
+    """Returns the call that this thread is making, if there is one."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if frame.f_code.co_name == "publish" and frame.f_globals.get("__name__") == "kombu.messaging":
+            arguments = frame.f_locals
+            if isinstance(properties := arguments.get("properties"), dict):
+                call = properties[CALL] = properties.get(CALL) or call_with(arguments)
+                return call
+        frame = frame.f_back
+    return None
+
+
+def call_with(arguments: Mapping[str, Any]) -> Call:
+    """Begins a call with these arguments of `Producer.publish`."""
+    timeout_s = arguments.get("confirm_timeout") or arguments.get("timeout") or _default_timeout_s(arguments)
+    return Call(monotonic() + timeout_s, bool(arguments.get("retry")))
+
+
+def _default_timeout_s(arguments: Mapping[str, Any]) -> float:
+    """Limits Celery's default retries, which assume that an attempt fails quickly.
+
+    An application's own policy says how long to keep trying. A running task gets no limit either, because nobody could
+    repeat its retry or the next step of its chain.
+    """
+    defaults, state = sys.modules.get("celery.app.defaults"), sys.modules.get("celery._state")
+    if defaults is None or state is None or state.get_current_worker_task() is not None:
+        return inf
+    return RESPONSE_S if arguments.get("retry_policy") == defaults.DEFAULTS["task_publish_retry_policy"] else inf
