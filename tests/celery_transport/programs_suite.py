@@ -1,0 +1,188 @@
+"""The manual's recipes for programs that cannot import the transport themselves: `make suite NAME=celery-programs`.
+
+The programs are installed into environments of their own, together with Magnetar but without its dependencies.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import httpx
+import pytest
+from celery_transport.world import PATIENCE_S, World, until
+from kombu.exceptions import OperationalError
+
+from testing.checkout import ROOT
+from testing.ports import free_port, free_ports
+
+pytestmark = pytest.mark.timeout(1200)
+
+UV = Path(sys.executable).with_name("uv")
+MODULE = "magnetar.integrations.celery"
+
+DJANGO_SETTINGS = f"""
+import {MODULE}
+
+SECRET_KEY = "test"
+INSTALLED_APPS = ["django_celery_beat"]
+DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": "site.sqlite3"}}}}
+"""
+DJANGO_APP = """
+import celery
+app = celery.Celery("site")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+"""
+PERIODIC_TASK = """
+from django_celery_beat.models import IntervalSchedule, PeriodicTask
+interval = IntervalSchedule.objects.create(every=1, period="seconds")
+PeriodicTask.objects.create(name="tick", task="work", args='["django"]', interval=interval)
+"""
+DAG = """
+import datetime, os, pathlib
+from airflow.sdk import DAG, task
+
+@task
+def first():
+    return 41
+
+@task
+def second(number):
+    pathlib.Path(os.environ["AIRFLOW_HOME"], f"answer {number + 1}").touch()
+
+with DAG("shop", schedule="@once", start_date=datetime.datetime(2025, 1, 1), is_paused_upon_creation=False):
+    second(first())
+"""
+
+
+def installed(name, *packages):
+    """Returns the folder with the programs of an environment."""
+    folder = Path(sys.prefix, "celery-programs", name)
+    subprocess.run([UV, "venv", "-q", "--allow-existing", "--python", sys.executable, folder], check=True)
+    for arguments in packages, ["--no-deps", "--reinstall", ROOT]:
+        subprocess.run([UV, "pip", "install", "-q", "--python", folder, *arguments], check=True)
+    return folder / "bin"
+
+
+@pytest.fixture(scope="module")
+def tools():
+    return installed("tools", "celery", "flower", "django-celery-beat", "eventlet")
+
+
+def run(world, *command, **variables):
+    assert world.spawn("command", *command, **variables).wait(5 * PATIENCE_S) == 0, world.log("command")
+    return world.log("command")
+
+
+def get(url):
+    with suppress(httpx.TransportError):
+        return httpx.get(url, trust_env=False).raise_for_status().text
+    return ""
+
+
+def test_the_celery_command_works_without_an_application(tmp_path, url, tools):
+    with World(tmp_path, url) as world:
+
+        def celery(*arguments):
+            return run(world, tools / "celery", "-b", url, *arguments, CELERY_CONFIG_MODULE=MODULE)
+
+        celery("call", "work", "--args", '["purged"]')
+        assert "Purged 1 message" in celery("purge", "-f")
+        world.python = tools / "python"
+        world.start("one", "eventlet")
+        celery("call", "work", "--args", '["called"]')
+        world.until_done("called")
+        assert "pong" in celery("inspect", "ping", "-d", "one@test", "-t", "30")
+        world.stop("one")
+        assert "AttributeError" not in world.log("one")
+
+
+def test_programs_that_live_long_continue_after_each_server_has_restarted(tmp_path, tools):
+    broker_port, flower_port, port, _ = free_ports(4)
+    url, flower = f"magnetar://127.0.0.1:{port}/shop/tasks", f"http://127.0.0.1:{flower_port}"
+    servers = {
+        "broker": ["standalone", "--data-dir", "data", "--port", broker_port, "--http-port", 0, "--gateway-port", 0,
+                   "--no-console"],
+        "gateway": ["gateway", "--server", f"127.0.0.1:{broker_port}", "--port", port],
+    }  # fmt: skip
+    pools, schedule = ("prefork", "gevent"), {"tick": {"task": "work", "schedule": 1, "args": ["beat"]}}
+    with World(tmp_path, url, beat_schedule=schedule, task_send_sent_event=True) as world:
+
+        def serve(name):
+            world.spawn(name, sys.executable, "-m", "magnetar", *servers[name])
+            until(lambda: "gRPC at" in world.log(name))
+
+        def is_seen_by_flower(pool):
+            sent = world.send("work", pool, queue=pool)
+            time.sleep(2)
+            task = httpx.get(f"{flower}/api/task/info/{sent.id}", trust_env=False)
+            return task.is_success and task.json()["sent"] and task.json()["succeeded"]
+
+        def check_all():
+            for pool in pools:
+                until(lambda pool=pool: is_seen_by_flower(pool))
+            until(lambda: world.backlog() == 0)
+            before = world.counts("done")
+            until(lambda: all(world.counts("done")[name] >= before[name] + 3 for name in ("beat", "django")))
+            assert len(world.app.control.ping(timeout=PATIENCE_S, limit=len(pools))) == len(pools)
+
+        for name in servers:
+            serve(name)
+        (tmp_path / "site_settings.py").write_text(DJANGO_SETTINGS)
+        (tmp_path / "site_app.py").write_text(DJANGO_APP)
+        django, celery = {"DJANGO_SETTINGS_MODULE": "site_settings"}, [tools / "python", "-m", "celery", "-b", url]
+        run(world, tools / "python", "-m", "django", "migrate", **django)
+        run(world, tools / "python", "-m", "django", "shell", "-c", PERIODIC_TASK, **django)
+        world.spawn("django", *celery, "-A", "site_app", "beat", "-S", "django", **django)
+        options = "--address=127.0.0.1", f"--port={flower_port}"
+        world.spawn("flower", *celery, "flower", *options, CELERY_CONFIG_MODULE=MODULE, FLOWER_UNAUTHENTICATED_API="1")
+        world.launch("beat", "beat")
+        for pool in pools:
+            world.start(pool, pool, "-c", "1", "-E", "-Q", f"celery,{pool}")
+        until(lambda: get(f"{flower}/healthcheck"))
+        check_all()
+        # The outage of the broker outlasts the time limit of a call.
+        outages = ("gateway", signal.SIGTERM, 5), ("gateway", signal.SIGKILL, 5), ("broker", signal.SIGKILL, 40)
+        for name, sign, outage_s in outages:
+            world.send("work", due := f"due without {name} {sign}", countdown=outage_s / 2)
+            os.kill(world.workers[name].pid, sign)
+            world.workers[name].wait()
+            with pytest.raises(OperationalError):
+                world.send("work", "impatient", timeout=1)
+            time.sleep(outage_s)
+            serve(name)
+            check_all()
+            assert world.counts("done")[due] == 1
+
+
+def test_airflow_runs_a_dag(tmp_path, url):
+    airflow, port = installed("airflow", "apache-airflow[celery]>=3.1,<4") / "airflow", free_port()
+    for path, text in ("config/airflow_local_settings.py", f"import {MODULE}\n"), ("dags/shop.py", DAG):
+        (tmp_path / path).parent.mkdir()
+        (tmp_path / path).write_text(text)
+    variables = {
+        "PYTHONPATH": "",
+        "AIRFLOW_HOME": str(tmp_path),
+        "AIRFLOW__CORE__EXECUTOR": "CeleryExecutor",
+        "AIRFLOW__CORE__LOAD_EXAMPLES": "False",
+        "AIRFLOW__CORE__EXECUTION_API_SERVER_URL": f"http://127.0.0.1:{port}/execution/",
+        "AIRFLOW__API__BASE_URL": f"http://127.0.0.1:{port}",
+        "AIRFLOW__CELERY__BROKER_URL": url,
+        "AIRFLOW__CELERY__OPERATION_TIMEOUT": "30",
+        "AIRFLOW__WORKERS__EXECUTION_API_TIMEOUT": "120",
+        "AIRFLOW__CELERY_BROKER_TRANSPORT_OPTIONS__LEASE_TIMEOUT": "120",
+    }
+    with World(tmp_path, url) as world:
+        run(world, airflow, "db", "migrate", **variables)
+        run(world, airflow, "dags", "reserialize", **variables)
+        world.spawn("api", airflow, "api-server", "--host", "127.0.0.1", "--port", port, "--workers", 1, **variables)
+        until(lambda: get(f"http://127.0.0.1:{port}/api/v2/version"), 300)
+        world.spawn("worker", airflow, "celery", "worker", "--concurrency", 1, "--skip-serve-logs", **variables)
+        world.spawn("scheduler", airflow, "scheduler", "--skip-serve-logs", **variables)
+        until((tmp_path / "answer 42").exists, 400)
+        until(lambda: world.backlog("default") == 0)
