@@ -11,8 +11,9 @@ import time
 from collections import deque
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from queue import SimpleQueue
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -240,7 +241,7 @@ def test_what_the_loop_takes_back_is_behind_what_the_user_gets_meanwhile(client:
     class Fetched(deque[Message]):
         def _interrupted(self, message: Message) -> Message:
             if not got and len(self) == 7:
-                got.append(next(consumer))
+                got.append(super().popleft())
             return message
 
         def pop(self) -> Message:  # type: ignore[override]
@@ -294,21 +295,21 @@ def test_what_was_accepted_is_sent_although_another_thread_took_its_room(
 ) -> None:
     """Else the next call would raise QueueFull, and its caller send the wrong message again."""
     its_portal, others = client._portal(), list[Future[MessageId]]()
-    post = its_portal.post
+    post = its_portal.inbox.add
 
-    def post_behind_another(function: Any) -> bool:
+    def post_behind_another(*arguments: Any) -> bool:
         monkeypatch.undo()
         others.append(threads.submit(producer.send, bytes(600)))
         while not producer.pending_bytes:
             time.sleep(0.001)
-        return post(function)
+        return post(*arguments)
 
     with (
         client.producer("clicks", max_pending_bytes=1000) as producer,
         concurrent.futures.ThreadPoolExecutor(1) as threads,
     ):
         cluster.on_batch = lambda shard, header: Fate.DROP
-        monkeypatch.setattr(its_portal, "post", post_behind_another)
+        monkeypatch.setattr(its_portal.inbox, "add", post_behind_another)
         accepted = producer.send_nowait(bytes(700))
         cluster.on_batch = lambda shard, header: Fate.STORE
         cluster.cut_from_another_thread()
@@ -596,3 +597,36 @@ def test_a_handler_that_cannot_give_its_message_back_does_not_acknowledge_it(cli
         queue.run(handle, concurrency=1)
         limit.cancel()
     assert counts == {b"too long": 1, b"no dead letters": 1}
+
+
+def test_a_failure_is_recorded_before_any_future_of_its_batch_is_done(cluster: ScriptedCluster, client: Client) -> None:
+    resume = threading.Event()
+    with client.producer("clicks") as producer:
+        cluster.on_batch = lambda shard, header: error("MALFORMED", "unseen")
+        with paused(client):
+            ignored = producer.send_nowait(b"x")
+            Future.add_done_callback(ignored, lambda _: resume.wait(30))  # This holds up the client's thread.
+        try:
+            concurrent.futures.wait([ignored], 30)
+            with pytest.raises(InvalidArgument, match="unseen"):
+                producer.send_nowait(b"y")
+        finally:
+            resume.set()
+
+
+def test_a_plain_loop_of_sends_is_slowed_down_before_its_buffer_is_full(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Here the client's thread makes progress only while the loop pauses, as if it never got the GIL otherwise."""
+    with client.producer("clicks", max_pending_bytes=100_000) as producer, ExitStack() as stalled:
+
+        def pause(seconds: float) -> None:
+            assert producer.pending_bytes > 45_000
+            stalled.close()
+            producer.flush()
+            stalled.enter_context(paused(client))
+
+        monkeypatch.setattr("magnetar.client.sync._producer.time", SimpleNamespace(sleep=pause))
+        stalled.enter_context(paused(client))
+        futures = [producer.send_nowait(bytes(1000)) for _ in range(500)]
+    assert [future.result().offset for future in futures] == list(range(500))

@@ -7,8 +7,8 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from magnetar.client import Message
 from magnetar.client._admin import redrive
+from magnetar.client._consumer.jobs import Job
 from magnetar.client._consumer.worker_task import WorkerTask
 from magnetar.client._core.dead_letters import Attempt
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
@@ -54,10 +54,11 @@ def redriven_for_all_subscriptions() -> None:
 def worker_that_goes_on_behind_a_failure() -> None:
     """With the next message of the key, as after a success."""
 
-    def planted(self: WorkerTask, message: Message, error: BaseException) -> None:
-        self._finish(message, error)
-        if (following := self._workload.succeeded(self._slot_kept_for(message))) is not None:
+    def planted(self: WorkerTask, job: Job, error: BaseException) -> None:
+        self._finish(job, error)
+        if (following := self._workload.succeeded(job.slot)) is not None:
             self._begin(following)
+        self._begin_unblocked()
 
     WorkerTask._waiting_behind = lambda self, slot: []
     WorkerTask._failed = planted

@@ -14,12 +14,13 @@ from datetime import timedelta
 from functools import partial, wraps
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from magnetar.client._consumer.core import ConsumerCore, SingleTopic
 from magnetar.client._consumer.multi_topic import consumer_of_topics
 from magnetar.client._consumer.publish_order_task import OrderedTopic
 from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
+from magnetar.client._consumer.runs import READER_RUN_S
 from magnetar.client._consumer.start_offsets import check_message, check_offsets, first_in_each
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.topic_consumer import FIRST_EPOCH, TopicConsumer, TopicSettings
@@ -41,8 +42,6 @@ from magnetar.client._fetcher.stream_fetcher import StreamFetcher
 from magnetar.client._fetcher.stream_member import stream_member
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher, nothing_to_do
 from magnetar.client._producer.receipts import Acknowledgement, EndOf
-from magnetar.client._schema.deserializer import SchemaReader
-from magnetar.client._schema.registry import Schemas
 from magnetar.client._transport.connection import ConsumeStream, ProduceStream
 from magnetar.client._transport.features import check_filters
 from magnetar.client._transport.lookup import Layout
@@ -77,6 +76,10 @@ from magnetar.v1 import metadata_pb2
 from magnetar.wire.cursor_version import is_outdated
 from magnetar.wire.filters import Where
 
+if TYPE_CHECKING:
+    from magnetar.client._schema.deserializer import SchemaReader
+    from magnetar.client._schema.registry import Schemas
+
 MARK_BYTES = 16
 """Length of the random id that identifies a seek."""
 
@@ -103,6 +106,8 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
 
     def _decode_with(self, schema: SchemaLike, schemas: Schemas) -> None:
         """Sets the schema used to decode message values. Must be called before opening. May raise InvalidArgument."""
+        from magnetar.client._schema.deserializer import SchemaReader
+
         core = self._core
         self._schemas = SchemaReader(schema, schemas, lambda: core.changed.set(), core.request_failed)
         self._receive_queue.has_schemas = self._schemas.has_schemas
@@ -147,6 +152,9 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
         Raises:
             MagnetarError: An acknowledgement that was not awaited has failed.
         """
+        if self._lifetime.is_open:
+            self._lifetime.check_loop()
+            self._core.runs.inbox.drain()  # Acknowledgements may be waiting for the end of a run.
         if not self._lifetime.close():
             return
         self._core.changed.set()
@@ -204,6 +212,9 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
             if self._load_at_once():
                 return next(self._receive_queue.messages)
         await self._yield_if_due()
+        return await self._next_message(timeout)
+
+    async def _next_message(self, timeout: float | None) -> Message[ValueT_co]:
         following = await _within(timeout, self._core.next_message())
         if following is None and self._core.stopped.is_set():
             raise ConsumerStopped(f"this consumer was stopped (topic=`{self.topic}`)")
@@ -338,8 +349,8 @@ class Consumer(Receiver[ValueT_co]):
         if self._core.failure is not None or self._lifetime.over is not None or get_ident() != self._time_slice.thread:
             self._core.check_usable(outages=False)
         if isinstance(messages, Message):
-            batch = messages.batch
-            return Acknowledgement(self._source(batch).ack(batch, messages.index))
+            batch = messages._batch
+            return Acknowledgement(self._source(batch).ack(batch, messages._index))
         if isinstance(messages, MessageBatch):
             return Acknowledgement(self._source(messages).ack_batch(messages))
         if isinstance(messages, MessageId | str):
@@ -367,11 +378,11 @@ class Consumer(Receiver[ValueT_co]):
             return nothing_to_do()
         # A bare position may also be from before a seek that happened before this consumer was opened.
         is_bare = isinstance(fetcher, StreamFetcher) and not cursor_version_of(id) and id.offset < fetcher.received_end
-        if (fetcher.generation or is_bare) and any(
-            message.batch.source is fetcher and message.batch.offsets[message.index] <= id.offset
-            for message in (*unreceived, *self._core.created_messages())
-        ):
-            return nothing_to_do()  # The message was received before a seek and will be redelivered.
+        if fetcher.generation or is_bare:
+            for messages in (unreceived, self._core.created_messages()):
+                first = next((message for message in messages if message._batch.source is fetcher), None)
+                if first is not None and first.batch.offsets[first.index] <= id.offset:
+                    return nothing_to_do()  # The message was received before a seek and will be redelivered.
         if isinstance(fetcher, StreamFetcher):
             if fetcher.precedes_restart(id):
                 return nothing_to_do()
@@ -815,7 +826,7 @@ def queue_consumer(
         by_priority=by_priority,
         letters_for=letters_for,
         # A message's ack timeout starts when the message is taken from the receive queue. With an ack timeout, messages
-        # are therefore taken one at a time, just as the application asks for them.
+        # are therefore taken one at a time, just as the application asks for them, or for the length of a run.
         chunk_messages=1 if adapts or ack_timeout is not None else chunk_for(prefetch),
         adapts=adapts,
         subscription=subscription,
@@ -824,6 +835,8 @@ def queue_consumer(
         has_deadlines=ack_timeout is not None,
         releases_old=adapts and not key_ordered,
     )
+    if not adapts:
+        core.runs.messages_max = min(core.runs.messages_max, prefetch // 4)
     _set_filter(core, cluster, where)
     return QueueConsumer(lifetime, core, cluster.timeout_s, start)
 
@@ -855,6 +868,7 @@ def reader(
         core = OrderedTopic(lifetime, full_topic(topic), settings, stop_at_end=stop is not None)
     else:
         core = SingleTopic(lifetime, full_topic(topic), ReceiveQueue(), settings, stop_at_end=stop is not None)
+    core.runs.length_s = READER_RUN_S
     return Reader(lifetime, core, cluster.timeout_s, start)
 
 

@@ -102,8 +102,8 @@ class BatchSource(Protocol):
     Attributes:
         generation: Increases with each seek. Batches from an older generation are stale.
         individual: Whether messages are acknowledged individually, as in a queue.
-        run_in_loop: For a blocking consumer, runs a function in the consumer's event loop. None for an asyncio
-            consumer.
+        end_block: For a blocking queue consumer, passes the outcome of a `with message:` block to its event loop.
+            None for other consumers.
     """
 
     topic: str
@@ -114,7 +114,7 @@ class BatchSource(Protocol):
     @property
     def individual(self) -> bool: ...
     @property
-    def run_in_loop(self) -> Callable[[Callable[[], object]], object] | None: ...
+    def end_block(self) -> Callable[[Message, BaseException | None], None] | None: ...
     def check_loop(self) -> None:
         """Raises ClientClosed if called outside the consumer's event loop."""
 
@@ -295,9 +295,9 @@ class Message(Generic[ValueT_co]):
     ) -> None:
         if hooks.messages is not None:
             hooks.messages.exited(self, error)
-        run_in_loop = self._batch.source.run_in_loop
-        if run_in_loop is not None:
-            run_in_loop(lambda: self._finish(error))
+        end_block = self._batch.source.end_block
+        if end_block is not None:
+            end_block(self, error)
 
     def _enter_block(self, *, blocking: bool) -> None:
         source = self._batch.source
@@ -305,7 +305,7 @@ class Message(Generic[ValueT_co]):
             raise InvalidArgument(
                 "only messages of a queue consumer can be used with `async with`: call consumer.ack()"
             )
-        if (source.run_in_loop is not None) is not blocking:
+        if (source.end_block is not None) is not blocking:
             raise InvalidArgument(
                 "use `async with message` with magnetar.client and `with message` with magnetar.client.sync"
             )
@@ -830,7 +830,7 @@ class Origin:
     """
 
     generation = 0
-    run_in_loop = None
+    end_block = None
 
     def __init__(self, topic: str, shard_id: int) -> None:
         self.topic = topic

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable
 
 import pytest
 
@@ -19,7 +18,7 @@ class Shard:
     """A source that counts what it hears."""
 
     individual = False
-    run_in_loop: Callable[[Callable[[], object]], None] | None = None
+    end_block: None = None
 
     def __init__(self) -> None:
         self.topic, self.shard_id, self.generation = "a/b/c", 3, 0

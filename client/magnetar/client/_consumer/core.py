@@ -10,10 +10,12 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Set
 from contextlib import contextmanager
+from operator import length_hint
 from typing import Any, TypeVar
 
 from magnetar.client._consumer.buffer_watch import BufferWatch
 from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
+from magnetar.client._consumer.runs import Runs
 from magnetar.client._consumer.status import ConsumerStatus
 from magnetar.client._consumer.topic_consumer import TopicConsumer, TopicSettings
 from magnetar.client._consumer.worker import TopicSlot
@@ -84,8 +86,9 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.stop_at_end = stop_at_end
         self.taken_at_once = 1
         self.slot_messages_max = 0
-        self.run_in_loop: Callable[[Callable[[], object]], object] | None = None
+        self.end_block: Callable[[Message, BaseException | None], None] | None = None
         self.receive_queue = receive_queue
+        self.runs = Runs(receive_queue, self, has_deadlines=has_deadlines)
         self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
         """One callback per worker (`QueueConsumer.run`).
 
@@ -238,17 +241,24 @@ class ConsumerCore(ConsumerStatus, ABC):
 
     async def next_message(self) -> Message | None:
         """Returns the next message, or None if the stop position was reached or `stop` was called."""
+        while await self.wait_for_message():
+            if (message := self.receive_queue.next_created()) is not None:  # Another thread may have been faster.
+                return message
+        return None
+
+    async def wait_for_message(self) -> bool:
+        """Waits until the receive queue has a message object. Returns False if no more messages will come."""
+        queue = self.receive_queue
         while True:
             self.check_usable()
             if (assignment := self.assignment) is not None and assignment.is_due:
                 await assignment.announce()
                 continue  # The consumer may have failed meanwhile.
-            for message in self.receive_queue.messages:
-                return message
-            if not self.receive_queue.load():
-                if self.at_end and not self.receive_queue.is_waiting:
-                    return None
-                await self.next_arrival()
+            if queue.fetched or length_hint(queue.messages) or queue.load():
+                return True
+            if self.at_end and not queue.is_waiting:
+                return False
+            await self.next_arrival()
 
     def check_usable(self, *, outages: bool = True) -> None:
         """Raises an error if this object is unusable, or if a request that nobody awaited has failed.
@@ -292,7 +302,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         """Stops delivering to the application. Messages that it already holds can still be acknowledged."""
         if not self.stopped.is_set():
             self.stopped.set()
-            self.release(self.receive_queue.take_fetched())
+            self.runs.stop()
             for batch in self.receive_queue.drop_all():
                 batch.source.release(batch)
             self._wake_fetchers()

@@ -48,9 +48,9 @@ class ReceiveQueue:
     Attributes:
         messages: The next message objects. Callers take from this iterator and call `load` when it is exhausted. It is
             emptied before it is replaced, so an old reference to it never yields a dropped message.
-        fetched: The messages that a blocking consumer has prefetched for the application's threads. Prefetching avoids
-            a slow thread switch for each message. This is the only part of the queue that the application's threads
-            use.
+        fetched: The messages that were prefetched for a run (see `runs.py`). They precede all others. This is the only
+            part of the queue that the application's threads use: they pop from its front, and the event loop takes
+            messages back from its end.
         has_schemas: Returns whether the values of a batch can be decoded now. If not, the batch stays queued and
             `is_waiting` is set.
     """
@@ -59,6 +59,7 @@ class ReceiveQueue:
         "_at",
         "_current",
         "_failure",
+        "_popped",
         "_ready",
         "chunk_messages",
         "fetched",
@@ -70,6 +71,7 @@ class ReceiveQueue:
     def __init__(self, chunk_messages: int = CHUNK_MESSAGES) -> None:
         self.messages: Iterator[Message] = iter(())
         self.fetched = deque[Message]()
+        self._popped = iter(self.fetched.popleft, None)
         self._ready: BatchQueue = deque()
         self._current: MessageBatch | None = None
         self._at = 0
@@ -82,7 +84,7 @@ class ReceiveQueue:
         self._ready.append(batch)
 
     def __bool__(self) -> bool:
-        return bool(self._ready) or self._current is not None or length_hint(self.messages) > 0
+        return bool(self._ready or self.fetched) or self._current is not None or length_hint(self.messages) > 0
 
     def load(self) -> bool:
         """Creates the next chunk of messages, and returns False if there are none.
@@ -102,9 +104,12 @@ class ReceiveQueue:
         batch cannot be decoded, the messages that precede it are returned first, and the next call raises
         MagnetarError.
         """
-        if not before:
+        taken = list(before)
+        if self.fetched:
+            taken += islice(iter(self.next_fetched, None), messages_max - len(taken))
+        if not taken:
             self._raise_failure()
-        taken = [*before, *islice(self.messages, messages_max - len(before))]
+        taken += islice(self.messages, messages_max - len(taken))
         try:
             while len(taken) < messages_max and (chunk := self._next_chunk(messages_max - len(taken))):
                 taken += chunk
@@ -117,6 +122,8 @@ class ReceiveQueue:
 
     def take_batch(self) -> MessageBatch | None:
         """Returns the rest of the next batch in columnar form, or None if there is no batch."""
+        if self.fetched:
+            self.requeue()
         self._raise_failure()
         made = list(self.messages)
         if made:
@@ -147,6 +154,7 @@ class ReceiveQueue:
 
     def drop_void(self) -> None:
         """Drops the batches and message objects that a seek has made stale."""
+        self.fetched.extend(self.take_fetched())
         made = list(self.messages)
         self.messages = iter(made if made and is_fresh(made[0].batch) else ())
         self._keep(is_fresh)
@@ -175,14 +183,36 @@ class ReceiveQueue:
         self.requeue()
         self._ready = self._queue(sorted(self._ready, key=lambda batch: batch.publish_time_us))
 
+    def prefetch(self, count: int) -> None:
+        """Fills `fetched` up to `count` messages. Stops before a batch that is redelivered or cannot be decoded."""
+        if self._failure is not None or ((first := self.first_message) is not None and is_redelivery(first.batch)):
+            return
+        missing = max(0, count - len(self.fetched))
+        found = list(islice(self.messages, missing))
+        with suppress(MagnetarError):  # `load` raises the error when it is that batch's turn.
+            while len(found) < missing and (batch := self._advance()) and not is_redelivery(batch) and batch.payloads:
+                found += self._next_chunk(missing - len(found))
+        self.fetched.extend(found)
+
+    def next_created(self) -> Message | None:
+        """Returns the next message whose object exists, or None if the caller has to call `load`."""
+        return (self.next_fetched() if self.fetched else None) or next(self.messages, None)
+
     def next_fetched(self) -> Message | None:
         """Returns the next fetched message, skipping any that a seek made stale. A seek may affect only one shard."""
+        message = None
         try:
-            while not is_fresh((message := self.fetched.popleft()).batch):
-                pass
-            return message
+            # Python checks for Ctrl-C between a call and the assignment of its result, but not within `for`.
+            for message in self._popped:
+                if message._batch.generation == message._batch.source.generation:
+                    return message
         except IndexError:
-            return None
+            pass
+        except BaseException:
+            if message is not None:
+                self.fetched.appendleft(message)
+            raise
+        return None
 
     def take_fetched(self) -> list[Message]:
         """Removes and returns all fetched messages. Pops from the back, as the application may be popping the front."""
@@ -192,19 +222,9 @@ class ReceiveQueue:
                 taken.appendleft(self.fetched.pop())
         return [message for message in taken if is_fresh(message.batch)]
 
-    def fetched_batch(self) -> MessageBatch | None:
-        """Returns consecutive fetched messages of one delivery as a columnar batch."""
-        first = last = self.next_fetched()
-        while first is not None and last is not None and (following := self.next_fetched()) is not None:
-            if following.batch is not first.batch or following.index != last.index + 1:
-                self.fetched.appendleft(following)  # Another thread may have taken the messages in between.
-                break
-            last = following
-        return None if first is None or last is None else first.batch.part(first.index, last.index + 1)
-
     def drop_all(self) -> list[MessageBatch]:
         """Empties the queue and returns its batches, so that a queue consumer can release them."""
-        rest = _parts(self.messages)
+        rest = _parts([*self.take_fetched(), *self.messages])
         self.messages = iter(())
         if self._current is not None:
             rest.append(self._current.part(self._at))
@@ -214,14 +234,13 @@ class ReceiveQueue:
 
     def drop_slots(self, source: BatchSource, slots: Set[int]) -> list[MessageBatch]:
         """Removes and returns this source's messages in these slots, so that the caller can release them."""
-        made = list(self.messages)
-        gone = [one for one in made if one.batch.source is source and one.batch.slots[one.index] in slots]
-        if gone:
-            kept = {one.index for one in made} - {one.index for one in gone}
-            self.messages = iter([one for one in made if one.index in kept])
-        else:
-            self.messages = iter(made)
-        dropped = [one.batch.part(one.index, one.index + 1) for one in gone]
+        fetched, made = self.take_fetched(), list(self.messages)
+        gone = dict.fromkeys(
+            one for one in fetched + made if one._batch.source is source and one._batch.slots[one._index] in slots
+        )
+        self.fetched.extend([one for one in fetched if one not in gone])
+        self.messages = iter([one for one in made if one not in gone])
+        dropped = _parts(gone)
         if self._current is not None:
             self._ready.appendleft(self._current.part(self._at))
             self._current = None
@@ -319,3 +338,8 @@ def _parts(messages: Iterable[Message]) -> list[MessageBatch]:
 def is_fresh(batch: MessageBatch) -> bool:
     """Returns whether the batch was delivered after the latest seek."""
     return batch.generation == batch.source.generation
+
+
+def is_redelivery(batch: MessageBatch) -> bool:
+    """Returns whether the batch comes from a queue and may have messages that were delivered before."""
+    return bool(batch._redeliveries) and batch.hold is not None

@@ -1,4 +1,4 @@
-"""Finds the futures in a collection that a handler returns, such as `[pool.submit(mail, to) for to in users]`.
+"""Finds the work that a handler returns, such as `[pool.submit(mail, to) for to in users]`.
 
 A collection that also holds other values may be the application's state, with futures that have nothing to do with the
 message. It is a mere value, and the search ends at the first such item.
@@ -9,12 +9,34 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterator
 from concurrent.futures import Future
-from inspect import iscoroutine
+from dis import opname
+from inspect import (
+    CORO_CREATED,
+    GEN_CREATED,
+    getcoroutinestate,
+    getgeneratorstate,
+    isasyncgen,
+    isawaitable,
+    iscoroutine,
+    isgenerator,
+)
 from itertools import islice
+from typing import Any
 
 from magnetar.client._producer.receipts import Receipt
 
 DEPTH_MAX = 100
+
+
+def is_plain_value(result: object) -> bool:
+    """Returns whether a handler's result certainly has no bearing on the outcome of its message."""
+    return not (
+        isinstance(result, Future)
+        or isawaitable(result)
+        or isgenerator(result)
+        or isasyncgen(result)
+        or work_in(result)
+    )
 
 
 def work_in(result: object) -> list[object]:
@@ -55,3 +77,26 @@ def _copied_on_demand(items: Collection[object]) -> Iterator[object]:
         first = []
     yield from first
     yield from list(items)[len(first) :]
+
+
+def _is_unstarted(generator: Any) -> bool:
+    """Returns whether no code of an async generator has run. Python 3.11 has no `ag_suspended`."""
+    if (frame := generator.ag_frame) is None or generator.ag_running:
+        return False
+    if hasattr(generator, "ag_suspended"):
+        return not generator.ag_suspended
+    return bool(opname[frame.f_code.co_code[frame.f_lasti]] != "YIELD_VALUE")
+
+
+def check_started(result: object) -> None:
+    """Raises TypeError if a handler has returned its work instead of doing it, as a wrapped generator function does."""
+    if iscoroutine(result) and getcoroutinestate(result) == CORO_CREATED:
+        result.close()
+        raise TypeError("the handler returned a coroutine whose code has not run: add `await`")
+    if isgenerator(result) and getgeneratorstate(result) == GEN_CREATED:
+        # Unlike a lambda, a function can do its work and then return a generator expression.
+        is_work = result.__name__ != "<genexpr>" or result.__qualname__.endswith("<lambda>.<locals>.<genexpr>")
+    else:
+        is_work = isasyncgen(result) and _is_unstarted(result)
+    if is_work:
+        raise TypeError("the handler returned a generator whose code has not run: iterate over it, or return None")

@@ -506,10 +506,12 @@ class TopicConsumer:
         return kept
 
     def drop_slots(self, fetcher: ShardFetcher, slots: Set[int]) -> list[MessageBatch]:
+        # The queue comes first, because handler threads may meanwhile move messages from there to their worker.
+        dropped = self.core.receive_queue.drop_slots(fetcher, slots)
         for behind in self.core.behind:
             for slot in slots:
                 self.core.release(behind((self.topic, slot)))
-        return self.core.receive_queue.drop_slots(fetcher, slots)
+        return dropped
 
     def acknowledged_late(self, fetcher: ShardFetcher) -> None:
         if not self._acknowledged_late:

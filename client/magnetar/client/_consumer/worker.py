@@ -13,6 +13,8 @@ to return it to the broker for redelivery.
 4. The worker asks the brokers for at most `slot_messages_max` messages of each slot, so that a few busy keys cannot use
    up WAITING_MAX while handlers that could process other keys are idle.
 5. Once the worker stops, no new handler starts, and the waiting messages are released.
+6. During a run (see `runs.py`), a handler's place passes from one message to the next. The slot of each finished
+   message is *unblocked*, and its next message goes to the first handler that asks for one.
 
 Pure: this module does no I/O.
 """
@@ -56,13 +58,27 @@ class Workload(Generic[MessageT]):
         """The number of handlers that are still running although their messages were released."""
         self._slots: dict[Hashable, deque[MessageT]] = {}
         """For each slot with a message being handled, the messages that wait behind it."""
+        self._unblocked: deque[Hashable] = deque()
+        """The slots that had waiting messages when they were unblocked. None of their messages is being handled."""
         self._stopped = False
 
     @property
     def has_capacity(self) -> bool:
         """Whether the worker can take another message."""
-        places = self._concurrency + min(self.left_running, LEFT_RUNNING_MAX)
-        return not self._stopped and self._handled < places and self._waiting < WAITING_MAX
+        return self._has_place and self.accepts_more
+
+    @property
+    def _has_place(self) -> bool:
+        return self._handled < self._concurrency + min(self.left_running, LEFT_RUNNING_MAX)
+
+    @property
+    def accepts_more(self) -> bool:
+        """Whether a handler that already has its place may take another message."""
+        return not self._stopped and self._waiting < WAITING_MAX
+
+    @property
+    def has_waiting(self) -> bool:
+        return self._waiting > 0
 
     @property
     def is_stuck(self) -> bool:
@@ -71,14 +87,41 @@ class Workload(Generic[MessageT]):
 
     def took(self, message: MessageT, slot: Hashable) -> bool:
         """Adds a message, and returns True if its handler starts now or False if it waits. Requires `has_capacity`."""
+        starts = self.admit(message, slot)
+        self._handled += starts
+        return starts
+
+    def admit(self, message: MessageT, slot: Hashable) -> bool:
+        """Like `took`, for a handler that already has its place. Requires `accepts_more`."""
         if slot is not None:
             if slot in self._slots:
                 self._slots[slot].append(message)
                 self._waiting += 1
                 return False
             self._slots[slot] = deque()
-        self._handled += 1
         return True
+
+    def unblock(self, slot: Hashable) -> None:
+        """Records that a message of this slot was handled, while its handler keeps its place."""
+        if self._slots[slot]:
+            self._unblocked.append(slot)
+        else:
+            del self._slots[slot]
+
+    def next_unblocked(self) -> MessageT | None:
+        """Returns the next message of an unblocked slot, for a handler that already has its place."""
+        while self._unblocked:
+            if behind := self._slots[slot := self._unblocked.popleft()]:
+                self._waiting -= 1
+                return behind.popleft()
+            del self._slots[slot]
+        return None
+
+    def start_unblocked(self) -> MessageT | None:
+        """Like `next_unblocked`, for a new handler. Returns None if no place is free."""
+        message = self.next_unblocked() if self._unblocked and self._has_place else None
+        self._handled += message is not None
+        return message
 
     def succeeded(self, slot: Hashable) -> MessageT | None:
         """Records that a message of this slot was handled. Returns the message to start next, if any."""

@@ -1,43 +1,39 @@
 """Runs a handler for each message of a queue consumer, until the consumer is stopped.
 
 `worker.py` decides which messages are handled concurrently. This module takes messages, calls the handler, and then
-acknowledges, nacks or releases them.
+acknowledges, nacks or releases them. Each call of an async handler has its own task. A plain handler runs in a thread,
+for which a task waits. That thread goes on with the messages of its run (see `jobs.py`), and returns to the task only
+with the last of them, or with one that has failed or has returned work.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from contextvars import copy_context
-from dis import opname
 from functools import partial
 from inspect import (
-    CORO_CREATED,
-    GEN_CREATED,
-    getcoroutinestate,
-    getgeneratorstate,
-    isasyncgen,
     isasyncgenfunction,
     isawaitable,
     iscoroutine,
     iscoroutinefunction,
-    isgenerator,
     isgeneratorfunction,
 )
 from typing import Any
 
 from magnetar.client._consumer.core import ConsumerCore
+from magnetar.client._consumer.jobs import Job, JobFeed, slot_of
 from magnetar.client._consumer.receive_queue import is_fresh
-from magnetar.client._consumer.returned_work import work_in
+from magnetar.client._consumer.returned_work import check_started, is_plain_value, work_in
 from magnetar.client._consumer.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, TopicSlot, Workload
 from magnetar.client._core import hooks
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.queue_fetcher import QueueFetcher
 from magnetar.client._producer.receipts import Receipt
-from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
+from magnetar.client.errors import ClientClosed, InvalidArgument
 from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
 from magnetar.runtime.tasks import is_cancelled
@@ -135,11 +131,15 @@ class WorkerTask:
         self._threads = (
             None if self._is_async else ThreadPoolExecutor(concurrency + LEFT_RUNNING_MAX, "magnetar-worker")
         )
-        self._tasks: dict[asyncio.Task[None], tuple[Message, Coroutine[Any, Any, None]]] = {}
-        self._tasks_of: dict[MessageId, list[asyncio.Task[None]]] = {}
-        """The tasks of each message. There are several if a message was redelivered while its handler still runs."""
-        self._overdue: set[asyncio.Task[None]] = set()
-        """Tasks whose threads are still running after the ack timeout. They no longer block their slots."""
+        self._feed = JobFeed(core, self._workload, self._begin_unblocked, in_threads=not self._is_async)
+        self._lock = self._feed.lock
+        self._is_quick = False
+        """Whether the handler that ended last was quick enough for a run."""
+        self._tasks: dict[asyncio.Task[None], Job] = {}
+        self._by_id: dict[MessageId, list[Job]] = {}
+        """The jobs of each message. There are several if a message was redelivered while its handler still runs."""
+        self._unindexed: dict[Job, None] = {}
+        """The jobs that are not in `_by_id`, which is brought up to date only when an ack timeout expires."""
         self._capacity = asyncio.Event()
         self._signals = 0
         self._context = copy_context()
@@ -191,6 +191,7 @@ class WorkerTask:
                 self._core.limit_slots(0)
 
     async def _run(self) -> None:
+        self._inbox = self._core.runs.inbox
         self._core.behind.append(self._waiting_behind)
         self._core.on_overdue.append(self._cancel_overdue)
         try:
@@ -198,7 +199,10 @@ class WorkerTask:
                 await self._take_until_stopped()
             finally:
                 self._core.behind.remove(self._waiting_behind)
-                self._core.release(self._workload.stop())
+                with self._lock:
+                    self._core.release(self._workload.stop())
+                if self._core.receive_queue.fetched:
+                    self._core.receive_queue.requeue()  # An asyncio consumer's `receive` would pass them.
             await self._let_end(self._grace_s)
             if self._awaits_threads:
                 await self._let_threads_end()
@@ -207,6 +211,7 @@ class WorkerTask:
             self._cancel()
             await self._let_end(CANCEL_S)
             self._give_up()
+        await asyncio.sleep(0)  # The last job may have left acknowledgements as callbacks of the loop.
         await self._core.acks_ended()
 
     # --- taking messages ---
@@ -233,13 +238,14 @@ class WorkerTask:
             while not self._workload.has_capacity:
                 self._capacity.clear()
                 await self._capacity.wait()
-            message = await self._core.through_outages(self._core.next_message)
-            if message is None:
+            if not await self._core.through_outages(self._core.wait_for_message):
                 return
-            if self._workload.took(message, self._slot_of(message)):
-                self._begin(message)
-            elif isinstance(source := message.batch.source, AckTimeoutFetcher):
-                source.pause(message.batch, message.index)
+            with self._lock:
+                while self._workload.has_capacity and (message := self._core.receive_queue.next_created()):
+                    if self._workload.took(message, slot_of(message)):
+                        self._begin(message)
+                    elif isinstance(source := message.batch.source, AckTimeoutFetcher):
+                        source.pause(message.batch, message.index)
 
     def _waiting_behind(self, slot: TopicSlot) -> list[Message]:
         """Removes and returns the waiting messages of this slot.
@@ -247,78 +253,97 @@ class WorkerTask:
         An earlier message of the slot was released, so the caller releases these too, to keep their order.
         """
         self._capacity.set()
-        return self._workload.release(slot)
-
-    def _slot_of(self, message: Message) -> TopicSlot | None:
-        """Returns the message's topic and slot if it must be handled in order, and None otherwise."""
-        if not message.batch.is_key_ordered:
-            return None
-        with suppress(MagnetarError):  # A message that cannot be decoded may have a key, so keep it in order.
-            if message.key is None:
-                return None
-        return message.topic, message.batch.slots[message.index]
+        with self._lock:
+            return self._workload.release(slot)
 
     # --- handling a message ---
 
     def _begin(self, message: Message) -> None:
-        work = self._work(message)
-        id = message.id
-        task = asyncio.create_task(work, name=f"worker {id}", context=self._context.copy())
-        self._tasks[task] = message, work
-        self._tasks_of.setdefault(id, []).append(task)
-        task.add_done_callback(self._ended)
+        """Starts a job for a message that has a place in the workload."""
+        has_more = self._is_quick and (self._core.receive_queue or self._workload.has_waiting)
+        self._start(Job(message, slot_of(message), self._core.runs.join(message) if has_more else None))
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        message, _ = self._tasks.pop(task)
-        tasks = self._tasks_of[message.id]
-        tasks.remove(task)
-        if not tasks:
-            del self._tasks_of[message.id]
-        self._overdue.discard(task)
+    def _begin_waiting(self, message: Message | None) -> None:
+        """Like `_begin`, for a message that has waited behind another. The caller holds the lock."""
+        while message is not None and not is_fresh(message.batch):
+            message = self._workload.succeeded(slot_of(message))
+        if message is not None:
+            self._feed.restart_timeout(message)
+            self._begin(message)
+
+    def _begin_unblocked(self) -> None:
+        """Gives the free places to waiting messages, and then to new ones."""
+        with self._lock:
+            while not self._core.stopped.is_set() and (message := self._workload.start_unblocked()):
+                self._begin_waiting(message)
         self._capacity.set()
 
-    async def _work(self, message: Message) -> None:
-        """Handles the message, and then starts the next message of its slot."""
+    def _start(self, job: Job) -> None:
+        job.task = self._inbox.loop.create_task(self._work(job), name="worker", context=self._context.copy())
+        self._tasks[job.task] = job
+        self._unindexed[job] = None
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if (job := self._tasks.pop(task, None)) is None:
+            return
+        if job in self._unindexed:
+            del self._unindexed[job]
+        else:
+            self._by_id[id := job.message.id].remove(job)
+            if not self._by_id[id]:
+                del self._by_id[id]
+
+    async def _work(self, job: Job) -> None:
+        """Handles the job's message, and then passes the job's place on."""
+        job.has_started = True
         try:
-            if hooks.messages is None:
-                await self._call(message)
+            if self._threads is not None:
+                await self._call_in_thread(self._threads, job)
+            elif hooks.messages is None:
+                await self._call(job)
             else:
-                with hooks.messages.processing(message):
-                    await self._call(message)
+                with hooks.messages.processing(job.message):
+                    await self._call(job)
         except asyncio.CancelledError as error:
             if is_cancelled():
-                self._release_with_rest(message, self._slot_kept_for(message))
+                self._release_with_rest(job)
                 raise
             # Something that the handler awaited was cancelled, not the handler's own task.
-            self._failed(message, error)
+            self._failed(job, error)
         except (KeyboardInterrupt, GeneratorExit):
             raise  # The program is exiting.
         except BaseException as error:
-            self._failed(message, error)
+            self._failed(job, error)
         else:
-            self._finish(message)
-            slot = self._slot_kept_for(message)
-            following = self._workload.succeeded(slot)
-            while following is not None and not is_fresh(following.batch):
-                following = self._workload.succeeded(slot)
-            if following is not None:
-                if isinstance(source := following.batch.source, AckTimeoutFetcher):
-                    source.restart(following.batch, following.index)
-                self._begin(following)
+            following = Job(job.message, job.slot, job.run)
+            if self._feed.advance(following):
+                self._start(following)
+            else:
+                self._succeeded(following if following.is_finished else job)
+        finally:
+            self._ended(job.task)
 
-    def _slot_kept_for(self, message: Message) -> Hashable:
-        """Returns the slot that the current task, which handles this message, is blocking."""
-        return LEFT_RUNNING if asyncio.current_task() in self._overdue else self._slot_of(message)
+    def _succeeded(self, job: Job) -> None:
+        self._finish(job)
+        if not self._is_quick:
+            self._core.runs.slow_down()
+        with self._lock:
+            if self._core.stopped.is_set():
+                self._core.release(self._workload.failed(job.slot))
+            else:
+                self._begin_waiting(self._workload.succeeded(job.slot))
+        self._begin_unblocked()
 
-    async def _call(self, message: Message) -> None:
-        if self._threads is None:
-            result = self._handle(message)
-        else:
-            result = await self._call_in_thread(self._threads, message)
+    async def _call(self, job: Job) -> None:
+        began = self._inbox.clock()
+        result = self._handle(job.message)
         if isawaitable(result):
-            result = await self._in_order(result)
-        if result is None:
-            return
+            result = await result
+        if result is not None:
+            await self._follow_result(job.message, result)
+        self._is_quick = self._inbox.clock() - began < self._core.runs.length_s
+
+    async def _follow_result(self, message: Message, result: object) -> None:
         if self._awaits_returned and (isinstance(result, Future | asyncio.Future | Receipt) or work_in(result)):
             await self._wait_for_returned(message, result)
         else:
@@ -359,9 +384,6 @@ class WorkerTask:
         if failures:
             raise failures[0]
 
-    def _in_order(self, work: Awaitable[object]) -> Awaitable[object]:
-        return work if self._core.run_in_loop is None else _with_posted_calls(work)
-
     async def _final_result(self, result: object) -> object:
         """Waits for work that the handler has started and returned, and for any work that this work returns.
 
@@ -375,7 +397,7 @@ class WorkerTask:
                     await self._result_of(asyncio.run_coroutine_threadsafe(asyncio.wait([result]), result.get_loop()))
                 result = _call_for_loop(result.result)
             elif isinstance(result, asyncio.Future | Receipt):
-                result = await self._in_order(result)
+                result = await result
             else:
                 return result
         raise TypeError("the handler returned futures that keep returning other futures: await them in the handler")
@@ -399,23 +421,48 @@ class WorkerTask:
             del self._in_threads[task]
         return _call_for_loop(work.result)
 
-    async def _call_in_thread(self, threads: ThreadPoolExecutor, message: Message) -> object:
+    async def _call_in_thread(self, threads: ThreadPoolExecutor, job: Job) -> None:
         """Calls a plain function. It may return a coroutine, as `lambda message: handle(message, db)` does."""
-        task = asyncio.current_task()
-        work = self._in_threads[task] = threads.submit(copy_context().run, _call_for_loop, self._handle, message)
+        job.begin_span(self._context)
+        try:
+            result = await self._wait_for_thread(threads.submit(self._handle_run, job), job)
+            if job.slot is LEFT_RUNNING and iscoroutine(result):
+                result.close()
+                raise TimeoutError("the ack timeout expired before the handler's coroutine started")
+            if result is not None:
+                job.adopt_span()
+                await self._follow_result(job.message, await result if isawaitable(result) else result)
+        except BaseException as error:
+            job.end_span(error)
+            raise
+        job.end_span()
+
+    async def _wait_for_thread(self, work: Future[object], job: Job) -> object:
+        self._in_threads[job.task] = work
         try:
             running = asyncio.wrap_future(work)
             if running.done():
                 await asyncio.sleep(0)  # A nack that the handler has passed to the loop must precede the ack.
-            result = await running
+            return await running
         finally:
-            del self._in_threads[task]
-        if task in self._overdue and iscoroutine(result):
-            result.close()
-            raise TimeoutError("the ack timeout expired before the handler's coroutine started")
-        return result
+            del self._in_threads[job.task]
+            self._feed.detach(job)
 
-    def _failed(self, message: Message, error: BaseException) -> None:
+    def _handle_run(self, job: Job) -> object:
+        """Calls the handler for each message that the job gets, in a thread. Returns any work of the last call."""
+        began, has_advanced = self._inbox.clock(), False
+        while True:
+            result = job.context.copy().run(_call_for_loop, self._handle, job.message)
+            if result is not None and not is_plain_value(result):
+                self._is_quick = False
+                return result
+            if not self._feed.advance(job, self._context):
+                self._is_quick = has_advanced or self._inbox.clock() - began < self._core.runs.length_s
+                return None
+            has_advanced = True
+
+    def _failed(self, job: Job, error: BaseException) -> None:
+        message = job.message
         source = message.batch.source
         letters = source.letters if isinstance(source, QueueFetcher) else None
         given_up = letters is not None and message.batch.failed_attempts(message.index) + 1 >= letters.after
@@ -424,16 +471,21 @@ class WorkerTask:
             "becomes a dead letter" if given_up else "will be delivered again",
             message.topic, self._core.subscription, message.id, message.redelivery_count,
         )  # fmt: skip
-        self._finish(message, error)
-        self._core.release(self._workload.failed(self._slot_kept_for(message)))
+        self._finish(job, error)
+        with self._lock:
+            self._core.release(self._workload.failed(job.slot))
+        self._begin_unblocked()
 
-    def _finish(self, message: Message, error: BaseException | None = None) -> None:
-        """Acknowledges or nacks the message, bypassing the consumer's methods, which would raise an earlier failure."""
-        if self._core.lifetime.over is None:  # If the consumer is closed, the broker redelivers the message.
-            message._finish(error)
+    def _finish(self, job: Job, error: BaseException | None = None) -> None:
+        self._inbox.drain()  # The handler's own acknowledgements come first, and so do those of earlier messages.
+        if not job.is_finished:
+            self._feed.finish(job.message, error)
 
-    def _release_with_rest(self, message: Message, slot: Hashable) -> None:
-        self._core.release([message, *self._workload.failed(slot)])
+    def _release_with_rest(self, job: Job) -> None:
+        self._inbox.drain()
+        with self._lock:
+            self._core.release([*(() if job.is_finished else (job.message,)), *self._workload.failed(job.slot)])
+        self._begin_unblocked()
 
     # --- shutdown ---
 
@@ -442,7 +494,8 @@ class WorkerTask:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while self._tasks:
-                    await asyncio.wait(self._tasks)
+                    for task in (await asyncio.wait(self._tasks))[0]:
+                        self._ended(task)  # A task that was cancelled before its start has not done this itself.
 
     async def _let_threads_end(self) -> None:
         """Cancels the handlers that can be cancelled, and waits for those that are running in a thread.
@@ -468,40 +521,52 @@ class WorkerTask:
         """Returns the tasks that still hold their message, and whose thread is running or has only just returned."""
         return {
             task
-            for task in self._tasks.keys() - self._overdue
-            if (work := self._in_threads.get(task)) is not None
+            for task, job in self._tasks.items()
+            if job.slot is not LEFT_RUNNING
+            and (work := self._in_threads.get(task)) is not None
             and (work.running() or work.done())
             and not task.cancelling()
         }
 
     def _cancel(self) -> None:
         for task, work in self._in_threads.items():
-            if task is not None and work.running() and not task.cancelling() and task not in self._overdue:
+            if (
+                task is not None
+                and work.running()
+                and not task.cancelling()
+                and self._tasks[task].slot is not LEFT_RUNNING
+            ):
                 log.warning(
                     "a handler thread cannot be cancelled, so it continues while its message goes to another consumer "
-                    "(subscription=`%s` message=`%s`)", self._core.subscription, self._tasks[task][0].id,
+                    "(subscription=`%s` message=`%s`)", self._core.subscription, self._tasks[task].message.id,
                 )  # fmt: skip
-        for task in self._tasks:
+        for task in list(self._tasks):
             self._cancel_one(task)
 
     def _cancel_one(self, task: asyncio.Task[None]) -> None:
-        message, work = self._tasks[task]
-        if task.cancel() and getcoroutinestate(work) == CORO_CREATED:
+        job = self._tasks[task]
+        self._feed.detach(job)
+        if task.cancel() and not job.has_started:
             # The coroutine will never start, so it cannot release the message itself.
-            self._release_with_rest(message, self._slot_of(message))
+            self._ended(task)
+            self._release_with_rest(job)
 
     def _cancel_overdue(self, shard_id: int, offset: int) -> None:
         """Cancels the handler of this message. A thread keeps running and may still acknowledge the message."""
-        for task in self._tasks_of.get(MessageId(shard_id, offset), ()):
-            message, _ = self._tasks[task]
-            if task in self._overdue:
+        for job in self._unindexed:
+            self._feed.detach(job)
+            self._by_id.setdefault(job.message.id, []).append(job)
+        self._unindexed.clear()
+        for job in list(self._by_id.get(MessageId(shard_id, offset), ())):
+            if job.slot is LEFT_RUNNING:
                 continue
-            if task not in self._in_threads:
-                self._cancel_one(task)
+            if job.task not in self._in_threads:
+                self._cancel_one(job.task)
             else:
-                self._overdue.add(task)
-                self._capacity.set()
-                self._core.release(self._workload.leave_running(self._slot_of(message)))
+                with self._lock:
+                    self._core.release(self._workload.leave_running(job.slot))
+                job.slot = LEFT_RUNNING
+                self._begin_unblocked()
                 if self._workload.is_stuck:
                     log.error(
                         "the worker takes no more messages, because %d handlers are still running after their ack "
@@ -517,7 +582,7 @@ class WorkerTask:
                 "%d cancelled handlers are still running; their messages are released to other consumers",
                 len(self._tasks),
             )
-            self._core.release([message for message, _ in self._tasks.values()])
+            self._core.release([job.message for job in self._tasks.values()])
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
@@ -534,37 +599,3 @@ def _call_for_loop(function: Callable[..., object], *arguments: object) -> objec
         # An asyncio future does not accept StopIteration, and GeneratorExit and KeyboardInterrupt would stop the
         # event loop.
         raise RuntimeError(f"the handler raised {type(error).__name__}") from error
-
-
-async def _with_posted_calls(handling: Awaitable[object]) -> object:
-    """Awaits a handler of the blocking client, and then lets the loop run the acks and nacks that it has posted."""
-    try:
-        result = await handling
-    except Exception:
-        await asyncio.sleep(0)
-        raise
-    await asyncio.sleep(0)
-    return result
-
-
-def _is_unstarted(generator: Any) -> bool:
-    """Returns whether no code of an async generator has run. Python 3.11 has no `ag_suspended`."""
-    if (frame := generator.ag_frame) is None or generator.ag_running:
-        return False
-    if hasattr(generator, "ag_suspended"):
-        return not generator.ag_suspended
-    return bool(opname[frame.f_code.co_code[frame.f_lasti]] != "YIELD_VALUE")
-
-
-def check_started(result: object) -> None:
-    """Raises TypeError if a handler has returned its work instead of doing it, as a wrapped generator function does."""
-    if iscoroutine(result) and getcoroutinestate(result) == CORO_CREATED:
-        result.close()
-        raise TypeError("the handler returned a coroutine whose code has not run: add `await`")
-    if isgenerator(result) and getgeneratorstate(result) == GEN_CREATED:
-        # Unlike a lambda, a function can do its work and then return a generator expression.
-        is_work = result.__name__ != "<genexpr>" or result.__qualname__.endswith("<lambda>.<locals>.<genexpr>")
-    else:
-        is_work = isasyncgen(result) and _is_unstarted(result)
-    if is_work:
-        raise TypeError("the handler returned a generator whose code has not run: iterate over it, or return None")

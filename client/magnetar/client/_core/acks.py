@@ -374,8 +374,10 @@ class CreditBudget:
         """
         if not self.worthwhile:
             return None
-        granted = self._freed_messages, self._freed_bytes
-        self._freed_messages = self._freed_bytes = 0
+        # An amount is negative if messages were put back after their credit was granted. It reduces the next grant.
+        granted = max(0, self._freed_messages), max(0, self._freed_bytes)
+        self._freed_messages -= granted[0]
+        self._freed_bytes -= granted[1]
         return granted
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
@@ -15,6 +14,7 @@ from traceback import walk_tb
 from typing import Any, TypeVar
 
 from magnetar.client._core import forks
+from magnetar.client._core.inbox import Inbox
 from magnetar.client._core.real_time import monotonic_clock
 from magnetar.client.errors import ClientClosed
 
@@ -29,14 +29,8 @@ class Portal:
         if isinstance(self._loop, asyncio.BaseEventLoop):
             self._loop.time = monotonic_clock()  # type: ignore[method-assign]
         self._loop.set_exception_handler(_report)
-        self._pid = os.getpid()
-        self._posted: deque[Callable[[], object]] = deque()
-        self._scheduled = False
-        self._stopped = False
-        self._giving = threading.RLock()
-        """Held while work is submitted to the loop, because work submitted after the stop would never run. The lock is
-        reentrant because a signal handler may also submit work.
-        """
+        self.inbox = Inbox(self._loop)
+        self._stopping = threading.Lock()
         # A daemon thread, so that a program can end without leaving its `with` block.
         self._thread = threading.Thread(target=self._loop.run_forever, name="magnetar-client", daemon=True)
         self._thread.start()
@@ -44,17 +38,17 @@ class Portal:
     @property
     def inherited(self) -> bool:
         """Whether this is a copy in a forked child process, which does not have the loop's thread."""
-        return os.getpid() != self._pid
+        return os.getpid() != self.inbox.pid
 
     @property
     def stopped(self) -> bool:
-        return self._stopped
+        return self.inbox.is_closed
 
     def check(self) -> None:
         """Raises ClientClosed if the loop cannot run anything."""
         if self.inherited:
             raise ClientClosed(f"this client belongs to the parent process: {forks.remedy()}")
-        if self._stopped:
+        if self.inbox.is_closed:
             raise ClientClosed("this client is closed: connect again")
 
     @property
@@ -104,19 +98,27 @@ class Portal:
         try:
             self._check_thread()
             self.check()
-            with self._giving:
-                self.check()
-                return asyncio.run_coroutine_threadsafe(work, self._loop)
+            if self.inbox.calls:  # The calls that this thread has posted come first.
+                self._loop.call_soon_threadsafe(self.inbox.drain)
+            future = asyncio.run_coroutine_threadsafe(work, self._loop)
         except ClientClosed:
             work.close()
             raise
+        except RuntimeError:
+            if self._loop.is_closed():  # Another thread has just stopped the portal.
+                work.close()
+                self.check()
+            raise
+        if self.stopped:  # The loop may never run the coroutine. A lock would prevent that, but Ctrl-C can leak one.
+            future.cancel()
+        return future
 
     def _result(self, future: Future[T]) -> T:
         """Returns the future's result. Raises ClientClosed if another thread has stopped the loop meanwhile."""
         try:
             return future.result()
         except CancelledError:
-            if not self._stopped:
+            if not self.inbox.is_closed:
                 raise
             raise ClientClosed(
                 "the client was closed during this call, so the call may or may not have been carried out: connect "
@@ -126,43 +128,24 @@ class Portal:
     def post(self, function: Callable[[], object]) -> bool:
         """Schedules the function in the loop. Functions run in the order in which they are posted, and must not raise.
 
-        Returns False, and does nothing, if the portal has stopped.
+        Returns False if the portal has stopped.
         """
-        if self.inherited:
-            return False
-        with self._giving:
-            if self._stopped:
-                return False
-            self._posted.append(function)
-            if not self._scheduled:
-                self._scheduled = True
-                try:
-                    self._loop.call_soon_threadsafe(self._drain)
-                except BaseException:  # If Ctrl-C interrupts this call, let the next `post` schedule `_drain`.
-                    self._scheduled = False
-                    raise
-        return True
+        return self.inbox.post(function)
 
     def stop(self) -> None:
         """Cancels the remaining tasks and stops the thread. Raises ClientClosed if called from a callback."""
         self._check_thread()
         if self.inherited:
             return
-        with self._giving:
-            if self._stopped:
+        with self._stopping:
+            if self.inbox.is_closed:
                 return
-            self._stopped = True
+            self.inbox.is_closed = True
+        self._loop.call_soon_threadsafe(self.inbox.drain)
         asyncio.run_coroutine_threadsafe(_cancel_all(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
-
-    def _drain(self) -> None:
-        # Clear the flag before running the functions. A function that is posted after this line schedules another run
-        # of this method, and one that was posted before it is run below.
-        self._scheduled = False
-        while self._posted:
-            self._posted.popleft()()
 
 
 def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -231,56 +214,3 @@ def call_back(function: Callable[[], object]) -> asyncio.Future[None]:
     ends.append(end)
     calls.put(call)
     return ended
-
-
-class _Waiters(list[Any]):
-    """Reports that somebody waits for a future.
-
-    `concurrent.futures.wait` and `as_completed` call no method of a future. They only append to its list `_waiters`.
-    """
-
-    __slots__ = ("is_awaited", "on_awaited")
-
-    def __init__(self) -> None:
-        self.is_awaited = False
-        self.on_awaited: Callable[[], None] | None = None
-
-    def append(self, waiter: Any) -> None:
-        super().append(waiter)
-        self.report()
-
-    def report(self) -> None:
-        self.is_awaited = True
-        if self.on_awaited is not None:
-            self.on_awaited()
-
-
-class Watched(Future[T]):
-    """A future that records whether its outcome was used."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.seen = False
-        self._waiters = self._waiting = _Waiters()
-
-    def when_awaited(self, callback: Callable[[], None]) -> None:
-        """Calls `callback`, in any thread and possibly more than once, when somebody waits for the outcome."""
-        self._waiting.on_awaited = callback
-        if self._waiting.is_awaited:
-            callback()
-
-    def _see(self) -> None:
-        self.seen = True
-        self._waiting.report()
-
-    def result(self, timeout: float | None = None) -> T:
-        self._see()
-        return super().result(timeout)
-
-    def exception(self, timeout: float | None = None) -> BaseException | None:
-        self._see()
-        return super().exception(timeout)
-
-    def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
-        self._see()
-        super().add_done_callback(fn)

@@ -14,6 +14,7 @@ from math import inf
 from typing import Any
 
 from magnetar.client._core.completion import Completion
+from magnetar.client._core.lifetime import RUN_S
 from magnetar.client._fetcher.ack_deadlines import AckDeadlines
 from magnetar.client._fetcher.progress import Void
 from magnetar.client._fetcher.queue_fetcher import QueueFetcher
@@ -32,7 +33,8 @@ class AckTimeoutFetcher(QueueFetcher):
     def __init__(self, *arguments: Any, ack_timeout_s: float, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
         self._timeout_s = ack_timeout_s
-        self._deadlines: AckDeadlines[tuple[MessageBatch, int]] = AckDeadlines(ack_timeout_s)
+        # The application receives a prefetched message up to RUN_S after the fetcher has started its timeout.
+        self._deadlines: AckDeadlines[tuple[MessageBatch, int]] = AckDeadlines(ack_timeout_s + RUN_S)
         self._late: dict[int, int] = {}
         """The messages that were nacked on timeout: the redelivery count of the last timed-out attempt, by offset.
 
@@ -51,7 +53,7 @@ class AckTimeoutFetcher(QueueFetcher):
                 # counts has started counting from 0 again. Forget the old attempt.
                 del self._late[batch.offsets[index]]
             self._deadlines.begin(batch.offsets[index], (batch, index), now_s)
-        self._check_later()
+        self._check_by(now_s + self._timeout_s + RUN_S)
 
     def untook(self, batch: MessageBatch) -> None:
         super().untook(batch)
@@ -118,8 +120,8 @@ class AckTimeoutFetcher(QueueFetcher):
         self._change(batch.offsets[index], self._timeout_s)
 
     def _change(self, offset: int, seconds: float) -> None:
-        self._deadlines.change(offset, self._loop.time() + seconds)
-        self._check_later()
+        self._deadlines.change(offset, until_s := self._loop.time() + seconds)
+        self._check_by(until_s)
 
     def _end_time(self, batch: MessageBatch, index: int) -> None:
         """Removes the deadline only if this attempt is still held.
@@ -144,8 +146,7 @@ class AckTimeoutFetcher(QueueFetcher):
 
     # --- timers ---
 
-    def _check_later(self) -> None:
-        next_s = self._deadlines.next_s
+    def _check_by(self, next_s: float) -> None:
         if self._check_timer is not None:
             if self._check_timer.when() <= next_s:
                 return
@@ -157,7 +158,7 @@ class AckTimeoutFetcher(QueueFetcher):
         for batch, index in self._deadlines.take_due(self._loop.time()):
             if self.is_held(batch, index):
                 self._release_late(batch, index)
-        self._check_later()
+        self._check_by(self._deadlines.next_s)
 
     def _release_late(self, batch: MessageBatch, index: int) -> None:
         offset = batch.offsets[index]

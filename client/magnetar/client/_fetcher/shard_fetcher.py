@@ -26,7 +26,7 @@ from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import ShardLocation
 from magnetar.client._transport.reconnect import LinkContext, ShardLink
 from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError
-from magnetar.client.message import MessageBatch, SentPart
+from magnetar.client.message import Message, MessageBatch, SentPart
 from magnetar.client.positions import ShardPosition
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire import selection
@@ -52,7 +52,7 @@ class FetcherCore(Protocol):
 
     assignment: AssignmentTask | None
     """Present if the application wants to know which shards of a stream are assigned to it."""
-    run_in_loop: Callable[[Callable[[], object]], object] | None
+    end_block: Callable[[Message, BaseException | None], None] | None
 
     def note_other_filter(self, topic: str, where: Filter) -> None:
         """Is called when the broker reports that the subscription's filter is not the consumer's."""
@@ -213,8 +213,8 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         return self._progress.individual
 
     @property
-    def run_in_loop(self) -> Callable[[Callable[[], object]], object] | None:
-        return self._core.run_in_loop
+    def end_block(self) -> Callable[[Message, BaseException | None], None] | None:
+        return self._core.end_block
 
     @property
     def is_open(self) -> bool:

@@ -265,11 +265,6 @@ class Acknowledgement:
         """Calls `callback` with this object, from the event loop, soon after the outcome is known."""
         self._group.listen(partial(_call_soon, asyncio.get_running_loop(), get_ident(), callback, self))
 
-    def _observe(self, callback: Callable[[Acknowledgement], object]) -> Callable[[], None]:
-        """Like `add_done_callback`, but the acknowledgement counts as awaited only once the result is called."""
-        Completion.listen(self._group, partial(_call_soon, asyncio.get_running_loop(), get_ident(), callback, self))
-        return self._group.hurry
-
     def __await__(self) -> Generator[object, None, None]:
         yield from wait_for_end(self._group)
         self.result()

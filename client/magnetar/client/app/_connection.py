@@ -48,7 +48,8 @@ class Connection:
         _connections.add(self)
 
     def _reset(self) -> None:
-        self.lock = threading.Condition()
+        self._mutex = threading.RLock()
+        self.lock = threading.Condition(self._mutex)
         """Protects this object and `OpenClient.producers`. It is never held during a request."""
         self.send_threads = ThreadPoolExecutor(SEND_THREADS_MAX, "magnetar-send")
         """Runs `asend`. An outage would fill an event loop's own few threads, which also resolve its host names."""
@@ -60,25 +61,34 @@ class Connection:
     @contextmanager
     def using(self, *, holds: bool = False) -> Iterator[OpenClient]:
         """Yields the open client. A fork waits for the end of the block, unless `holds` says that it may be long."""
-        with (lock := self.lock):
-            if self._is_forking and self._open is not None and self._open.client._portal().is_calling:
-                raise ClientClosed("the client is closing because the process forks: make this call outside a callback")
-            lock.wait_for(lambda: not self._is_forking)
-            if self._open is None:
-                self._open = OpenClient(self._connect().__enter__(), {})
-                _close_at_exit_of_child(self)
-                after_shutdown(_flush_all)
-            opened = self._open
-            self._calls += 1
-            self._holders += holds
+        lock, opened = self.lock, self.begin_call(holds=holds)
         try:
             yield opened
         finally:
             if lock is self.lock:  # A child that was forked inside the block has new counters.
-                with lock:
-                    self._calls -= 1
-                    self._holders -= holds
-                    lock.notify_all()
+                self.end_call(holds=holds)
+
+    def begin_call(self, *, holds: bool = False) -> OpenClient:
+        """Like entering `using`, for a call that is too short for a context manager. Call `end_call` afterwards."""
+        with self._mutex:
+            if self._is_forking and self._open is not None and self._open.client._portal().is_calling:
+                raise ClientClosed("the client is closing because the process forks: make this call outside a callback")
+            while self._is_forking:
+                self.lock.wait()
+            if self._open is None:
+                self._open = OpenClient(self._connect().__enter__(), {})
+                _close_at_exit_of_child(self)
+                after_shutdown(_flush_all)
+            self._calls += 1
+            self._holders += holds
+            return self._open
+
+    def end_call(self, *, holds: bool = False) -> None:
+        with self._mutex:
+            self._calls -= 1
+            self._holders -= holds
+            if self._is_forking:
+                self.lock.notify_all()
 
     @property
     def is_open(self) -> bool:

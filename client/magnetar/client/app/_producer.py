@@ -57,6 +57,8 @@ class SharedProducer(Sender[ValueT_contra]):
         """The latest failure of a `send_nowait` message since the last `flush`."""
         self._stale: weakref.ref[object] | None = None
         """The attempt whose producer has found that the topic is deleted."""
+        self._latest: weakref.ref[sync.Producer[Any]] | None = None
+        """The producer that was opened last, unless it is stale. It spares `send_nowait` the checks of `_opened`."""
 
     def send(self, payload: ValueT_contra | Mapping[str, Any], **options: Unpack[_SendOptions]) -> MessageId:
         """Sends one message and waits until it is durable. See `magnetar.client.Producer.send`."""
@@ -86,10 +88,15 @@ class SharedProducer(Sender[ValueT_contra]):
         The first call waits until the producer is open. A failure is logged, and the future and `flush` raise it.
         Other calls do not raise it, because they may belong to unrelated requests.
         """
+        producers = self._connection.begin_call().producers
+        try:
+            latest = self._latest() if self._latest is not None and self in producers else None
+            if latest is not None and _is_usable(latest):
+                return latest.send_nowait(payload, **options)
+        finally:
+            self._connection.end_call()
         with self._opened() as producer:
-            future = producer.send_nowait(payload, **options)
-            future.add_done_callback(self._note_failure)
-            return future
+            return producer.send_nowait(payload, **options)
 
     def delete(self, key: Key, **options: Any) -> MessageId:
         """Sends a tombstone and waits until it is durable. See `magnetar.client.Producer.delete`."""
@@ -119,11 +126,10 @@ class SharedProducer(Sender[ValueT_contra]):
         with self._opened() as producer:
             return producer._inner
 
-    def _note_failure(self, future: Future[MessageId]) -> None:
-        if not future.cancelled() and isinstance(error := future.exception(), MagnetarError):
-            if self._failure is None or self._failure.args != error.args:  # A failed batch has many messages.
-                log.error("messages from send_nowait() have failed: %s", error)
-            self._failure = error.again()
+    def _note_failure(self, error: MagnetarError) -> None:
+        if self._failure is None or self._failure.args != error.args:  # An outage fails many batches.
+            log.error("messages from send_nowait() have failed: %s", error)
+        self._failure = error.again()
 
     @contextmanager
     def _opened(self) -> Iterator[sync.Producer[Any]]:
@@ -136,6 +142,7 @@ class SharedProducer(Sender[ValueT_contra]):
                 if attempt is None or (
                     attempt.done() and (former is None or not _is_usable(former) or self._is_stale(attempt))
                 ):
+                    self._latest = None
                     attempt = producers[self] = portal._start(self._open(client, former))
             if not attempt.done():
                 portal._check_thread()
@@ -147,7 +154,7 @@ class SharedProducer(Sender[ValueT_contra]):
                 yield producer
             except TopicNotFound:
                 # A new producer creates the topic again if it may, and registers its schema.
-                self._stale = weakref.ref(attempt)
+                self._stale, self._latest = weakref.ref(attempt), None
                 raise
 
     def _is_stale(self, attempt: object) -> bool:
@@ -158,7 +165,9 @@ class SharedProducer(Sender[ValueT_contra]):
             with suppress(MagnetarError):  # Its failures have reached their senders.
                 await former._inner.close()
         producer: sync.Producer[Any] = client.producer(self.topic, **self._options)
+        producer._outcomes.on_failure = self._note_failure
         await producer._inner.__aenter__()
+        self._latest = weakref.ref(producer)
         return producer
 
 

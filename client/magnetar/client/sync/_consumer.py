@@ -15,15 +15,17 @@ from collections.abc import (
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from magnetar.client import consumer as aio_consumer
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.worker_task import WorkerTask
+from magnetar.client._core.inbox import CLOSED_WINDOW, Call
 from magnetar.client._core.portal import Portal
 from magnetar.client._core.text_forms import Duration
+from magnetar.client._producer.receipts import Acknowledgement
 from magnetar.client.errors import (
-    ClientClosed,
     MagnetarError,
 )
 from magnetar.client.message import Message, MessageBatch
@@ -31,9 +33,11 @@ from magnetar.client.message_id import MessageId
 from magnetar.client.positions import (
     Position,
     ShardPosition,
+    parsed_id,
 )
 from magnetar.client.schema import ValueT_co
 from magnetar.client.sync._facade import R, Scoped
+from magnetar.client.sync._futures import LazyFuture
 
 if TYPE_CHECKING:
     from magnetar.client.client import Client
@@ -41,19 +45,26 @@ if TYPE_CHECKING:
 
 ReceiverT = TypeVar("ReceiverT", bound=aio_consumer.Receiver)
 ConsumerT = TypeVar("ConsumerT", bound=aio_consumer.Consumer)
-ReceivedT = TypeVar("ReceivedT", bound=Message | Iterable[Message] | int | None)
+ReceivedT = TypeVar("ReceivedT", bound=Message | Iterable[Message] | None)
+MessageT = TypeVar("MessageT", bound=Message | None)
 
 
 class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
-    """Base class of blocking consumers and readers. Fetches several messages at once, as thread switches are slow."""
+    """Base class of blocking consumers and readers. Their threads take messages in runs (`_consumer/runs.py`)."""
 
     def __init__(self, portal: Callable[[], Portal], inner: ReceiverT) -> None:
         super().__init__(portal, inner)
         self._core = aio_consumer.core_of(inner)
-        self._core.run_in_loop = portal().post
+        self._runs = self._core.runs
+        self._inbox = self._runs.inbox = portal().inbox
         self._queue = self._core.receive_queue
-        self._receiving = 0
-        """The number of threads that are waiting for messages from the client's event loop."""
+        self._quick_until = inf if self._queue.chunk_messages > 1 else 0.0
+        """An application that asks for a message before this time is quick.
+
+        A queue that adapts its prefetch assumes slow jobs at first, so that it keeps none from other consumers.
+        """
+        self._taken = 0
+        """The current run's number of taken messages when a thread last got a message from the event loop."""
 
     def receive(self, timeout: float | None = None) -> Message[ValueT_co]:
         """Returns the next message.
@@ -64,9 +75,24 @@ class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
         Raises:
             TimeoutError: No message arrived within `timeout`.
         """
-        self._raise_unseen()
-        message = self._queue.next_fetched()
-        return self._receive(lambda: self._inner.receive(timeout)) if message is None else message
+        if self._outcomes.failures:
+            self._raise_unseen()
+        return self._runs.current.take() or self._first_of_run(partial(self._inner._next_message, timeout))
+
+    def _first_of_run(self, receive: Callable[[], Coroutine[Any, Any, MessageT]]) -> MessageT:
+        """Gets a message from the event loop, which prefetches the following ones if the application is quick."""
+        is_quick = self._inbox.clock() < self._quick_until or self._runs.current.taken > self._taken
+
+        async def begin() -> MessageT:
+            message = await receive()
+            if not is_quick:
+                self._runs.slow_down()
+            elif message is not None and self._queue:
+                self._runs.join(message)
+            self._quick_until, self._taken = self._inbox.clock() + self._runs.length_s, self._runs.current.taken
+            return message
+
+        return self._receive(begin)
 
     def _run(self, work: Coroutine[Any, Any, R]) -> R:
         """Runs a coroutine in the client's event loop. Any `on_shards` callback runs in the calling thread."""
@@ -81,82 +107,52 @@ class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
             timeout: The maximum wait in seconds, after which an empty list is returned. None waits indefinitely.
         """
         self._raise_unseen()
-        count = min(max_messages, len(self._queue.fetched))
-        if fetched := [message for _ in range(count) if (message := self._queue.next_fetched()) is not None]:
-            return fetched
         return self._receive(lambda: self._inner.receive_batch(max_messages, timeout))
 
     def __iter__(self) -> Iterator[Message[ValueT_co]]:
         return self
 
     def __next__(self) -> Message[ValueT_co]:
-        self._raise_unseen()
-        message = self._queue.next_fetched()
-        while message is None:
-            # With key ordering, fetch one message at a time, because a prefetched message could overtake an earlier
-            # message that fails.
-            size = 1 if self._core.key_ordered else self._queue.chunk_messages
-            if not self._receive(partial(self._core.through_outages, partial(self._fetch, size))):
-                raise StopIteration
-            if self._core.stopped.is_set():
-                self._portal().post(partial(self._core.release, self._queue.take_fetched()))
-                raise StopIteration
-            message = self._queue.next_fetched()
+        if self._outcomes.failures:
+            self._raise_unseen()
+        core = self._core
+        message = self._runs.current.take() or self._first_of_run(partial(core.through_outages, core.next_message))
+        if message is None:
+            raise StopIteration
         return message
-
-    async def _fetch(self, size: int) -> int:
-        """Fetches messages into the receive queue's `fetched` list, and returns their number.
-
-        This runs in the client's event loop, which removes the messages again if their shard moves to another consumer.
-        """
-        fetched = await self._inner.receive_batch(size)
-        if self._receiving > 1 and len(fetched) > 1:
-            # Other threads are waiting, so keep only one message. If this thread kept all the messages, the others
-            # would sit idle while it processes them.
-            self._queue.take_back(fetched[1:])
-            self._core.changed.set()
-            del fetched[1:]
-        self._queue.fetched.extend(fetched)
-        return len(fetched)
 
     def batches(self) -> Iterator[MessageBatch[ValueT_co]]:
         """Iterates over columnar batches, each from one shard. This is faster than receiving single messages."""
         batches = self._inner.batches()
         while True:
             self._raise_unseen()
-            batch = self._queue.fetched_batch()
-            if batch is None:
-                batch = self._receive(lambda: _next(batches))
+            batch = self._receive(lambda: _next(batches))
             if batch is None:
                 return
             yield batch
 
     def _receive(self, receive: Callable[[], Coroutine[Any, Any, ReceivedT]]) -> ReceivedT:
         """Returns the result of `receive`. If Ctrl-C interrupts just as messages arrive, the next call returns them."""
-        arrived: list[Message | Iterable[Message] | int | None] = []
+        arrived: list[Message | Iterable[Message] | None] = []
         waiting: list[asyncio.Task[Any] | None] = []
 
         async def take() -> ReceivedT:
             waiting.append(asyncio.current_task())
-            self._receiving += 1
-            try:
-                received = await receive()
-            finally:
-                self._receiving -= 1
+            received = await receive()
             arrived.append(received)
             return received
 
         async def keep() -> None:
             for task in filter(None, waiting):
                 task.cancel()  # Ctrl-C may have arrived before `run` could cancel the task.
-            for received in arrived:
-                if isinstance(received, Message):
-                    self._queue.fetched.append(received)
-                elif isinstance(received, Iterable):  # `_fetch` returns a count, and stores its messages itself.
-                    self._queue.fetched.extend(received)
-            if self._core.key_ordered:
-                # The receive queue releases these messages if an earlier message with the same key fails.
-                self._queue.requeue()
+            for received in filter(None, arrived):
+                messages = [received] if isinstance(received, Message) else list(received)
+                if self._core.stopped.is_set():
+                    self._core.release(messages)
+                else:
+                    self._runs.current.ends = 0.0
+                    self._queue.fetched.extendleft(reversed(messages))
+                    self._core.changed.set()
 
         try:
             return self._run(take())
@@ -180,26 +176,48 @@ class _Consumer(_Receiver[ConsumerT, ValueT_co]):
         Returns:
             A future that completes when the acknowledgement is durable.
         """
-        if isinstance(messages, MessageId | str):
+        if self._outcomes.failures:
+            self._raise_unseen()
+        future: LazyFuture[None] = LazyFuture(self._outcomes)
+        run = self._runs.current
+        call: Call = _Consumer._ack, (self, future, messages)
+        if isinstance(messages, Message):
+            window = run if messages in run.messages else CLOSED_WINDOW
+        elif isinstance(messages, MessageId | str):
             # The application may receive the fetched messages before the loop handles this call.
-            return self._post(partial(self._inner._ack_id, messages, self._queue.fetched.copy()))
-        return self._post(lambda: self._inner.ack(messages))
+            call, window = (self._ack_id, (future, messages, self._first_unreceived(messages))), run
+        else:
+            window = CLOSED_WINDOW
+        if not self._inbox.add(call, window):
+            self._portal().check()
+        return future
+
+    def _first_unreceived(self, id: MessageId | str) -> list[Message]:
+        """Returns the first prefetched message of the id's shard, if there is one."""
+        with suppress(MagnetarError, IndexError):  # The future reports an invalid id.
+            shard = parsed_id(id).shard
+            if (first := self._queue.fetched[0]).batch.shard == shard:
+                return [first]
+            return [message for message in self._queue.fetched.copy() if message._batch.source.shard_id == shard][:1]
+        return []
+
+    def _ack(self, future: LazyFuture[None], messages: Message | MessageBatch) -> None:
+        try:
+            self._outcomes.follow(future, self._inner.ack(messages)._group)
+        except MagnetarError as error:
+            self._outcomes.refuse(future, error)
+
+    def _ack_id(self, future: LazyFuture[None], id: MessageId | str, unreceived: list[Message]) -> None:
+        try:
+            self._outcomes.follow(future, self._inner._ack_id(id, unreceived)._group)
+        except MagnetarError as error:
+            self._outcomes.refuse(future, error)
 
     def stop(self) -> None:
         """Stops delivery. Safe to call from a signal handler. See `magnetar.client.StreamConsumer.stop`."""
-        fetched = self._queue.take_fetched()
-
-        def stop() -> None:
-            with suppress(ClientClosed):
-                self._inner.stop()
-                self._core.release(fetched)
-
-        self._portal().post(stop)
-
-    def _closing(self) -> None:
-        # The application has not received these messages, so they do not count as delivered.
-        fetched = self._queue.take_fetched()
-        self._portal().post(lambda: self._core.release(fetched))
+        if self._core.lifetime.is_open:
+            self._runs.stop()
+        self._inbox.post(self._inner.stop)
 
     def seek(self, position: Position) -> None:
         """Moves the subscription to a position. See `magnetar.client.StreamConsumer.seek`."""
@@ -227,6 +245,17 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
     _client: Client
     """The client, with whose admin API `testing.drain` finds the backlog."""
 
+    def __init__(self, portal: Callable[[], Portal], inner: aio_consumer.QueueConsumer) -> None:
+        super().__init__(portal, inner)
+        self._core.end_block = self._end_block
+
+    def _end_block(self, message: Message, error: BaseException | None) -> None:
+        """Acknowledges or nacks the message of a `with` block."""
+        run = self._runs.current
+        if error is not None:
+            run.ends = 0.0  # The nack has to withdraw the key's later messages before this thread takes one.
+        self._inbox.add((Message._finish, (message, error)), run if message in run.messages else CLOSED_WINDOW)
+
     def run(
         self,
         handle: Callable[[Message[ValueT_co]], object],
@@ -251,8 +280,6 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
 
     def _before_worker(self) -> None:
         self._raise_unseen()
-        if fetched := self._queue.take_fetched():
-            self._portal().post(lambda: self._core.release(fetched))
 
     def nack(self, messages: Message | MessageBatch, delay: Duration | None = None) -> Future[None]:
         """Nacks messages, so that they are redelivered after the delay. See `magnetar.client.QueueConsumer.nack`.
@@ -260,8 +287,7 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
         Returns:
             A future that completes when the nack is stored.
         """
-        # Raise at once if the nack cannot start. Otherwise the handler would return and acknowledge the message.
-        return self._post(lambda: self._inner.nack(messages, delay), waits=True)
+        return self._give_back(lambda: self._inner.nack(messages, delay))
 
     def postpone(self, messages: Message | MessageBatch, delay: Duration) -> Future[None]:
         """Delays messages without counting a failed attempt. See `magnetar.client.QueueConsumer.postpone`.
@@ -269,7 +295,7 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
         Returns:
             A future that completes when the delay is stored.
         """
-        return self._post(lambda: self._inner.postpone(messages, delay), waits=True)
+        return self._give_back(lambda: self._inner.postpone(messages, delay))
 
     def dead_letter(self, message: Message, reason: str | BaseException = "") -> Future[None]:
         """Moves a message to the dead letter topic. See `magnetar.client.QueueConsumer.dead_letter`.
@@ -277,7 +303,31 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
         Returns:
             A future that completes when the dead letter is stored.
         """
-        return self._post(lambda: self._inner.dead_letter(message, reason), waits=True)
+        return self._give_back(lambda: self._inner.dead_letter(message, reason))
+
+    def _give_back(self, start: Callable[[], Acknowledgement]) -> Future[None]:
+        """Starts a request, and raises at once if it cannot start.
+
+        With a later error, the handler would return and acknowledge the message that it meant to give back.
+        """
+        future: LazyFuture[None] = LazyFuture(self._outcomes)
+
+        def begin() -> None:
+            self._outcomes.follow(future, group := start()._group)
+            group.hurry()
+
+        async def begin_in_loop() -> None:
+            begin()
+
+        self._raise_unseen()
+        portal = self._portal()
+        portal.check()
+        if portal.is_calling:
+            self._inbox.drain()
+            begin()
+        else:
+            portal.run(begin_in_loop())
+        return future
 
 
 class Reader(_Receiver[aio_consumer.Reader, ValueT_co]):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import threading
+import time
 from collections.abc import (
     Callable,
     Iterable,
@@ -14,16 +14,30 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic
 
 from magnetar.client import producer as aio_producer
+from magnetar.client._core.inbox import Window
 from magnetar.client._core.portal import Portal
 from magnetar.client._core.text_forms import Duration
-from magnetar.client._producer.receipts import Receipt
 from magnetar.client._producer.validation import IdempotencyKey, Key
 from magnetar.client.errors import (
+    MagnetarError,
     QueueFull,
 )
 from magnetar.client.message_id import MessageId
+from magnetar.client.producer import OutgoingMessage
 from magnetar.client.schema import ValueT_contra
 from magnetar.client.sync._facade import Scoped, blocking
+from magnetar.client.sync._futures import LazyFuture
+
+BURST_MESSAGES = 16
+BURST_S = 0.005
+COLLECT_S = 0.001
+"""After BURST_MESSAGES messages within BURST_S, further messages collect for this long before the loop takes them."""
+
+BRAKE_S = 0.0005
+"""How long `send_nowait` pauses while more than half of `max_pending_bytes` is unconfirmed.
+
+A loop that never pauses keeps the GIL from the client's thread, and would reach the limit on a healthy cluster.
+"""
 
 
 class Sender(Generic[ValueT_contra]):
@@ -73,8 +87,11 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
     def __init__(self, portal: Callable[[], Portal], inner: aio_producer.Producer) -> None:
         super().__init__(portal, inner)
         self._handoff = aio_producer.ThreadHandoff(inner)
-        self._posted_bytes = 0
-        self._posting = threading.Lock()
+        self._outcomes.callbacks_hurry = False
+        self._window = Window()
+        self._burst_messages, self._burst_began = 0, 0.0
+        self._posted_bytes = self._enqueued_bytes = 0
+        """The totals that have entered and left the inbox. Only the event loop changes the second."""
 
     def _async_producer(self) -> aio_producer.Producer[ValueT_contra]:
         return self._inner
@@ -96,7 +113,7 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
     @property
     def pending_bytes(self) -> int:
         """Unconfirmed bytes, as they count against `max_pending_bytes`."""
-        return self._inner.pending_bytes + self._posted_bytes
+        return max(0, self._posted_bytes - self._enqueued_bytes) + self._inner.pending_bytes
 
     @property
     def max_pending_bytes(self) -> int:
@@ -115,25 +132,53 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
     ) -> Future[MessageId]:
         """Sends one message without waiting. See `magnetar.client.Producer.send_nowait` for arguments and errors.
 
+        While more than half of `max_pending_bytes` is unconfirmed, each call pauses for half a millisecond.
+
         Returns:
             A future that resolves to the message id once the message is durable.
         """
         message, cost = self._handoff.checked(payload, key, properties, event_time, sequence, idempotency_key)
-        pending = self.pending_bytes
-        if not self._handoff.fits(pending, cost):
-            self._portal().check()
-            self._portal().post(self._handoff.end_linger)
+        portal, router, outcomes = self._portal(), self._inner._router, self._outcomes
+        if (
+            2 * (self._posted_bytes - self._enqueued_bytes + router.pending + cost) > router.max_pending
+            or router.waiting
+        ):
+            self._brake(portal, cost)
+        if outcomes.failures:
+            outcomes.raise_unseen()
+        future: LazyFuture[MessageId] = LazyFuture(outcomes)
+        if not portal.inbox.add((Producer._enqueue, (self, future, message, cost, idempotency_key)), self._window):
+            portal.check()
+        # Python switches no threads within this statement. In Python 3.14, Ctrl-C could leave a lock held.
+        self._posted_bytes += cost
+        return future
+
+    def _brake(self, portal: Portal, cost: int) -> None:
+        """Lets the client's thread catch up. Raises QueueFull if a message of this cost does not fit."""
+        portal.check()
+        if self.pending_bytes and not portal.is_calling:
+            time.sleep(BRAKE_S)
+        if not self._handoff.fits(pending := self.pending_bytes, cost):
+            portal.post(self._handoff.end_linger)
             raise QueueFull(
                 "too many bytes are unconfirmed: wait for futures, or use send(), which waits for capacity "
                 f"(pending_bytes=`{pending}` max_pending_bytes=`{self.max_pending_bytes}`)"
             )
 
-        def start() -> Receipt:
-            with self._posting:
-                self._posted_bytes -= cost
-            return self._handoff.enqueue(message, cost, idempotency_key)
-
-        future = self._post(start)
-        with self._posting:
-            self._posted_bytes += cost
-        return future
+    def _enqueue(
+        self, future: LazyFuture[MessageId], message: OutgoingMessage, cost: int, idempotency_key: IdempotencyKey | None
+    ) -> None:
+        """Adds a message to its batch. In the caller's thread, Ctrl-C could leave a payload with another's key."""
+        try:
+            receipt = self._handoff.enqueue(message, cost, idempotency_key)
+        except MagnetarError as error:
+            self._outcomes.refuse(future, error)
+        else:
+            self._outcomes.follow(future, receipt._batch, receipt._index)
+        self._enqueued_bytes += cost
+        self._burst_messages += 1
+        if self._burst_messages == BURST_MESSAGES:
+            inbox = self._portal().inbox
+            if (now := inbox.clock()) - self._burst_began < BURST_S:
+                self._window.open(inbox, COLLECT_S)
+            self._burst_messages, self._burst_began = 0, now

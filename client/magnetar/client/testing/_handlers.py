@@ -10,7 +10,8 @@ from itertools import count
 from typing import Any, TypeVar
 
 from magnetar.client import sync
-from magnetar.client._consumer.worker_task import Around, Handler, check_started, check_worker, enclosed
+from magnetar.client._consumer.returned_work import check_started
+from magnetar.client._consumer.worker_task import Around, Handler, check_worker, enclosed
 from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._core.names import full_topic
 from magnetar.client._core.real_time import monotonic_clock

@@ -1,0 +1,130 @@
+"""The way from the event loop to the application's threads and handlers, which take messages in runs.
+
+A *run* is a period of at most RUN_S in which the application takes prefetched messages without the event loop's help.
+The acknowledgements of these messages collect in the inbox, and leave together when the run ends.
+
+1. Only an application that has just finished a message within RUN_S gets a run. Slow jobs pass through the loop singly.
+2. A run gets about as many messages as the application has recently taken in that time.
+3. A timer ends the run, so an acknowledgement does not wait for the next job. A failure or a stop ends it earlier.
+4. A redelivered message is never part of a run. If the next job crashed the process before its acknowledgement had
+   left, the message would share the blame again, and could become a dead letter.
+5. Prefetched messages stay in the receive queue, where a seek, a nack or a topic of higher priority finds them.
+6. An ack timeout starts when a message is prefetched, so the messages that a run leaves over are put back at its end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import cached_property
+
+from magnetar.client._consumer.receive_queue import ReceiveQueue, is_redelivery
+from magnetar.client._consumer.status import ConsumerStatus
+from magnetar.client._core.inbox import Inbox, Window
+from magnetar.client._core.lifetime import RUN_S
+from magnetar.client._core.real_time import monotonic_clock
+from magnetar.client.message import Message
+
+RUN_MESSAGES_MAX = 1000
+"""The maximum number of messages that are prefetched for a run at a time."""
+
+READER_RUN_S = 1.0
+"""A reader has no acknowledgements that its runs could delay, so they may be long."""
+
+
+class Run(Window):
+    """One run. Any thread may take its messages.
+
+    Attributes:
+        messages: The messages whose acknowledgements may wait for the run's end.
+        taken: About how many messages the application has taken without the event loop.
+    """
+
+    __slots__ = ("_clock", "_has_deadlines", "_queue", "_status", "messages", "taken")
+
+    def __init__(self, queue: ReceiveQueue, status: ConsumerStatus, *, has_deadlines: bool = False) -> None:
+        super().__init__()
+        self._queue = queue
+        self._status = status
+        self._has_deadlines = has_deadlines
+        self._clock = monotonic_clock()
+        self.messages: set[Message] = set()
+        self.taken = 0
+
+    def take(self) -> Message | None:
+        """Returns the next message, or None if the caller has to ask the event loop."""
+        status = self._status
+        if self._clock() < self.ends and status.failure is None and status.lifetime.over is None:
+            message = self._queue.next_fetched()
+            self.taken += message is not None
+            return message
+        return None
+
+    def close(self) -> None:
+        super().close()
+        if self.messages and self._has_deadlines and self._queue.fetched:
+            self._queue.requeue()
+            self._status.changed.set()
+        self.messages = set()
+
+
+class Runs:
+    """Starts the runs of one consumer or reader.
+
+    Attributes:
+        current: The latest run, which may have ended.
+        messages_max: The maximum number of prefetched messages. With 0, there are no runs.
+        length_s: How long a run lasts. An application that finishes a message within this time is *quick*.
+    """
+
+    def __init__(self, queue: ReceiveQueue, status: ConsumerStatus, *, has_deadlines: bool) -> None:
+        self._queue = queue
+        self._status = status
+        self._has_deadlines = has_deadlines
+        self._size = queue.chunk_messages - 1
+        self._is_stopped = False
+        self.current = Run(queue, status)
+        self.messages_max = RUN_MESSAGES_MAX
+        self.length_s = RUN_S
+
+    @cached_property
+    def inbox(self) -> Inbox:
+        """The inbox of the consumer's event loop. A blocking consumer sets it to the inbox of its client."""
+        return Inbox(asyncio.get_running_loop())
+
+    def join(self, message: Message) -> Run | None:
+        """Prefetches the messages after one that a quick application is about to get. Returns their run, if any."""
+        if is_redelivery(message.batch) or not self.messages_max:
+            self.current.ends = 0.0
+            return None
+        run, queue = self.current, self._queue
+        if (left_s := run.ends - self.inbox.clock()) <= 0:
+            run, size = self._begin(), self._size
+        elif not queue.fetched:
+            # This many messages last until the end of the run, but a few quick ones prove little.
+            size = 1 + int(run.taken * min(2.0, left_s / max(self.length_s - left_s, 1e-6)))
+        else:
+            size = 0
+        run.messages.add(message)
+        if size:
+            queue.prefetch(min(size, self.messages_max))
+            run.messages.update(queue.fetched.copy())
+        return run
+
+    def _begin(self) -> Run:
+        self._size = max(self.current.taken * 5 // 4 + 1, self._size * 3 // 4)
+        self.current.close()
+        self.inbox.wake()
+        run = self.current = Run(self._queue, self._status, has_deadlines=self._has_deadlines)
+        run.open(self.inbox, self.length_s)
+        if self._is_stopped:  # This check comes last, because another thread may call `stop` at any time.
+            run.ends = 0.0
+        return run
+
+    def slow_down(self) -> None:
+        """Records that a job was slow, so that the next run is smaller."""
+        self._size, self.current.taken = self._size // 4, 0
+
+    def stop(self) -> None:
+        """Ends the current run and prevents further ones. Any thread and any signal handler may call this method."""
+        self._is_stopped = True
+        self.current.ends = 0.0

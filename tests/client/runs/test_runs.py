@@ -1,0 +1,423 @@
+"""Runs save frames and thread switches, and keep the client's guarantees.
+
+Most tests make runs endless, so that neither their counts nor their interleavings depend on the machine's speed.
+"""
+
+import asyncio
+import concurrent.futures
+import os
+import threading
+import time
+from collections import Counter
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from itertools import count, islice
+
+import pytest
+
+from magnetar.client import Backoff, ClientClosed, ConsumerStopped, DeadLetter, testing
+from magnetar.client._core.acks import CreditBudget
+from magnetar.client._core.inbox import Inbox
+from magnetar.client._core.portal import Portal
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
+from magnetar.client.app import shared
+from testing.interrupts import interrupted_at
+
+pytestmark = pytest.mark.process
+
+WAIT_S = 60
+MANY = 4000
+
+
+@dataclass
+class Order:
+    number: int
+
+
+@pytest.fixture(autouse=True)
+def run_lasts(monkeypatch):
+    def change(seconds):
+        monkeypatch.setattr("magnetar.client._consumer.runs.RUN_S", seconds)
+
+    change(3600.0)
+    monkeypatch.setattr("magnetar.client._consumer.buffer_watch.RETURNED_AFTER_S", 3600.0)
+    return change
+
+
+@pytest.fixture
+def counts(monkeypatch):
+    """Counts the ack requests, and the occasions on which one thread wakes another."""
+    found = Counter()
+
+    def watch(owner, name, kind):
+        original = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *arguments: found.update([kind]) or original(*arguments))
+
+    watch(SubscriptionFetcher, "_fill_ack", "acks")
+    watch(Inbox, "_woken", "hand-overs")
+    watch(Portal, "_start", "hand-overs")
+    watch(concurrent.futures.ThreadPoolExecutor, "submit", "hand-overs")
+    return found
+
+
+def fill(client, topic, messages=100, keys=1):
+    with client.producer(topic) as producer:
+        producer.send_many([b"%d" % n for n in range(messages)], [str(n % keys) for n in range(messages)])
+
+
+def queue_of(client, topic, **options):
+    return client.queue_consumer(topic, subscription="s", start="earliest", **{"prefetch": 400, **options})
+
+
+def numbers(messages):
+    return [int(message.payload) for message in messages]
+
+
+def until(condition):
+    deadline = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
+def run_until(queue, messages, handle=lambda message: None, *, is_async=False, **options):
+    calls = count(1)
+
+    def plain(message):
+        if next(calls) == messages:
+            queue.stop()
+        return handle(message)
+
+    async def awaited(message):
+        return plain(message)
+
+    queue.run(awaited if is_async else plain, stop_on=(), **options)
+
+
+# --- costs ---
+
+OPTIONS = {
+    "no option": {},
+    "key order": {"key_ordered": True},
+    "all others": {"ack_timeout": 600, "dead_letter": DeadLetter(), "where": {"kind": ["a"]}, "schema": Order},
+}
+
+
+@pytest.mark.parametrize("option", OPTIONS)
+@pytest.mark.parametrize("form", ["with", "plain", "async"])
+def test_queue_messages_share_their_acks_and_hand_overs(client, topic, counts, form, option):
+    topics = [topic, f"{topic}-2"] if option == "all others" else [topic]
+    for one in topics:
+        with client.producer(one, schema=Order) as producer:
+            some = range(MANY // len(topics))
+            producer.send_many(map(Order, some), [str(n % 20) for n in some], properties={"kind": "a"})
+    with queue_of(client, topics, prefetch=None, **OPTIONS[option]) as queue:
+        counts.clear()
+        if form == "with":
+            for _ in range(MANY):
+                with queue.receive(WAIT_S):
+                    pass
+        else:
+            run_until(queue, MANY, lambda message: True, is_async=form == "async")
+    assert 0 < counts["acks"] < MANY / 25
+    assert 0 < counts["hand-overs"] < MANY / 8
+    testing.wait_until_empty(client, topic, "s")
+
+
+@pytest.mark.parametrize("by_id", [False, True])
+def test_stream_messages_share_their_acks_and_hand_overs(client, topic, counts, by_id):
+    fill(client, topic, MANY)
+    with client.stream_consumer(topic, subscription="s", start="earliest") as stream:
+        for _ in range(MANY):
+            message = stream.receive(WAIT_S)
+            stream.ack(message.id if by_id else message)
+    assert 0 < counts["acks"] < MANY / 100
+    assert 0 < counts["hand-overs"] < MANY / 100
+    testing.wait_until_empty(client, topic, "s")
+
+
+def test_a_burst_of_sends_shares_its_hand_overs_and_builds_no_futures(server, topic, counts, monkeypatch):
+    monkeypatch.setattr("magnetar.client.sync._producer.BURST_S", 1e12)
+    monkeypatch.setattr("magnetar.client.sync._producer.COLLECT_S", 3600.0)
+    app, futures = shared(server.address), []
+    try:
+        producer = app.producer(topic)
+        for _ in range(500):
+            futures.append(producer.send_nowait(b""))
+            time.sleep(0)
+        assert futures.pop().result(WAIT_S).offset == 499
+    finally:
+        app.close()
+    assert [future.result().offset for future in futures] == list(range(499))
+    assert counts["hand-overs"] < 25
+    assert not any(future._is_built for future in futures)
+
+
+# --- what a crash would repeat ---
+
+
+@pytest.mark.parametrize("form", ["with", "worker"])
+@pytest.mark.parametrize("reason", ["slow jobs", "prefetch=1", "redelivered"])
+def test_an_ack_is_applied_before_the_next_job_begins(client, topic, run_lasts, form, reason):
+    fill(client, topic, 8)
+    if reason == "slow jobs":
+        run_lasts(0.01)
+    elif reason == "redelivered":
+        with queue_of(client, topic) as queue:
+            list(islice(queue, 8))
+    handled, held = [], []
+
+    def handle(message):
+        held.extend(one for one in handled if one.batch.source.is_held(one.batch, one.index))
+        handled.append(message)
+        if reason == "slow jobs":
+            time.sleep(0.03)
+
+    with queue_of(client, topic, prefetch=1 if reason == "prefetch=1" else 400) as queue:
+        if form == "worker":
+            run_until(queue, 8, handle, concurrency=1)
+        for message in islice(queue, 8):
+            with message:
+                handle(message)
+    assert (len(handled), held) == (8, [])
+
+
+def test_a_run_stops_before_a_redelivered_message(client, topic):
+    fill(client, topic, 3)
+    with queue_of(client, topic) as queue:
+        queue.nack(queue.receive_batch(1)[0], 0)
+        until(lambda: queue._queue._ready)
+        assert numbers([queue.receive(), *queue._queue.fetched]) == [1, 2]
+
+
+@pytest.mark.parametrize("form", ["with", "worker"])
+def test_an_ack_does_not_wait_for_the_end_of_the_next_job(client, topic, run_lasts, form):
+    run_lasts(0.2)
+    fill(client, topic, 20)
+    confirmed = []
+
+    def handle(message):
+        if message.payload == b"10":
+            until(lambda: client.admin.subscriptions.describe(topic, "s").backlog_messages == 10)
+            confirmed.append(True)
+
+    with queue_of(client, topic) as queue:
+        if form == "worker":
+            run_until(queue, 12, handle, concurrency=1)
+        for message in islice(queue, 12):
+            with message:
+                handle(message)
+    assert confirmed
+
+
+# --- prefetched messages ---
+
+
+@pytest.mark.parametrize("form", ["receive", "worker"])
+def test_a_stop_ends_the_run_and_its_other_messages_are_not_counted(client, topic, form):
+    fill(client, topic)
+    with queue_of(client, topic) as queue:
+        if form == "worker":
+            run_until(queue, 10, concurrency=1)
+        for message in islice(queue, 10):
+            queue.ack(message)
+        client._portal().post(lambda: time.sleep(0.05))
+        queue.stop()
+        with pytest.raises(ConsumerStopped):
+            queue.receive()
+    with queue_of(client, topic) as queue:
+        rest = [queue.receive(WAIT_S) for _ in range(90)]
+    assert sorted(numbers(rest)) == list(range(10, 100))
+    assert not any(message.redelivery_count for message in rest)
+
+
+@pytest.mark.parametrize("failure", ["raise", "nack", "postpone"])
+def test_no_prefetched_message_overtakes_a_failed_one_of_its_key(client, topic, failure):
+    fill(client, topic, 10)
+    with queue_of(client, topic, key_ordered=True, redelivery=Backoff(0.01, 0.01)) as queue:
+        with suppress(ZeroDivisionError), queue.receive() as message:
+            assert queue._queue.fetched
+            client._portal().post(lambda: time.sleep(0.05))
+            if failure == "raise":
+                raise ZeroDivisionError
+            getattr(queue, failure)(message, 0.01)
+        assert numbers(islice(queue, 10)) == list(range(10))
+
+
+@pytest.mark.parametrize("form", ["receive", "worker"])
+def test_only_a_message_whose_job_has_begun_times_out(client, topic, run_lasts, form):
+    run_lasts(0.1)
+    fill(client, topic, 30)
+    attempts, repeated = [], threading.Event()
+
+    def handle(message):
+        attempts.append((int(message.payload), message.redelivery_count))
+        if attempts[-1] == (10, 1):
+            repeated.set()
+        elif attempts[-1] == (10, 0) and form == "worker":
+            repeated.wait(WAIT_S)
+
+    with queue_of(client, topic, ack_timeout=2) as queue:
+        if form == "worker":
+            run_until(queue, 31, handle, concurrency=1)
+        for message in islice(queue, 31):
+            handle(message)
+            if attempts[-1] == (10, 0):
+                until(lambda one=message: not one.batch.source.is_held(one.batch, one.index))
+            else:
+                queue.ack(message)
+    assert sorted(attempts) == sorted([(10, 1), *((number, 0) for number in range(30))])
+
+
+def test_a_worker_that_stalls_in_a_run_releases_the_rest(client, topic, monkeypatch):
+    monkeypatch.setattr("magnetar.client._consumer.buffer_watch.RETURNED_AFTER_S", 0.3)
+    fill(client, topic, 60)
+    mine, others = [], []
+
+    def handle(message):
+        mine.append(message)
+        if len(mine) == 40:
+            other = queue_of(client, topic)
+            try:
+                with other:
+                    others.extend(other.receive(WAIT_S) for _ in range(20))
+            finally:
+                queue.stop()
+
+    with queue_of(client, topic, prefetch=None) as queue:
+        queue.run(handle, concurrency=1, stop_on=())
+    assert sorted(numbers(mine + others)) == list(range(60))
+
+
+def test_a_topic_of_higher_priority_interrupts_a_run(client, topic):
+    fill(client, topic)
+    with queue_of(client, [f"{topic}-urgent", topic], by_priority=True) as queue:
+        queue.receive(WAIT_S)
+        assert queue._queue.fetched
+        fill(client, f"{topic}-urgent", 1)
+        until(lambda: not queue._queue.fetched)
+        assert queue.receive().topic.endswith("urgent")
+        assert queue.receive().payload == b"1"
+
+
+def test_messages_that_were_put_back_make_no_grant_negative():
+    budget = CreditBudget(10, 1000)
+    budget.delivered(10, 600)
+    budget.taken(10, 600)
+    assert budget.grant() == (10, 600)
+    budget.untaken(1, 600)
+    budget.delivered(10, 100)
+    budget.taken(10, 100)
+    assert budget.grant() == (9, 0)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_ctrl_c_at_any_point_of_receive_loses_no_message(client, topic):
+    fill(client, topic, 200)
+    received = []
+    with client.stream_consumer(topic, subscription="s", start="earliest") as stream:
+        for point in range(40):
+            for in_run in (True, False):
+                received.append(stream.receive(WAIT_S))
+                if not in_run:
+                    stream._runs.current.ends = 0.0
+                with interrupted_at(point):
+                    received.append(stream.receive(WAIT_S))
+    assert 80 < len(received) < 160
+    assert numbers(received) == list(range(len(received)))
+
+
+def test_ctrl_c_at_any_point_of_a_send_stores_the_whole_message_or_nothing(client, topic):
+    with client.producer(topic) as producer:
+        for point in range(50):
+            with interrupted_at(point):
+                producer.send_nowait(b"%d" % point, key=str(point), properties={"point": str(point)})
+        producer.flush()
+        assert producer.pending_bytes == 0
+    with client.reader(topic, stop="latest") as reader:
+        stored = [{one.payload.decode(), one.key, one.properties["point"]} for one in reader]
+    assert 0 < len(stored) < 50
+    assert all(len(fields) == 1 for fields in stored)
+
+
+def test_a_forked_child_cannot_post_into_the_run_of_its_parent(client, topic, monkeypatch):
+    fill(client, topic)
+    with queue_of(client, topic) as queue, monkeypatch.context() as patch:
+        message = queue.receive()
+        patch.setattr(os, "getpid", lambda: -1)
+        with pytest.raises(ClientClosed, match="parent process"):
+            queue.ack(message)
+
+
+# --- handlers ---
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_each_job_of_a_run_has_its_own_context(client, topic, is_async):
+    fill(client, topic)
+    user, seen = ContextVar("user"), []
+    user.set("of the program")
+    with queue_of(client, topic) as queue:
+        run_until(queue, 100, lambda message: (seen.append(user.get()), user.set("of a job")), is_async=is_async)
+    assert seen == ["of the program"] * 100
+
+
+def test_each_job_of_a_run_has_a_span_that_covers_its_returned_work(client, topic):
+    from opentelemetry import trace
+
+    from testing.spans import recorded_spans
+
+    fill(client, topic, 30)
+    spans = {}
+
+    def note(message):
+        span = trace.get_current_span()
+        spans[str(message.id)] = span, span.is_recording()
+
+    async def later(message):
+        await asyncio.sleep(0)
+        note(message)
+
+    with recorded_spans(), queue_of(client, topic) as queue:
+        run_until(queue, 30, lambda one: later(one) if one.payload.endswith(b"9") else note(one), concurrency=1)
+    assert len(spans) == 30
+    for id, (span, was_open) in spans.items():
+        assert (span.attributes["messaging.message.id"], was_open, span.is_recording()) == (id, True, False)
+
+
+def test_jobs_that_begin_to_block_get_all_threads(client, topic):
+    fill(client, topic)
+    together, calls, met = threading.Barrier(4), count(), []
+    with queue_of(client, topic) as queue:
+        run_until(queue, 100, lambda _: 50 <= next(calls) < 54 and met.append(together.wait(WAIT_S)), concurrency=4)
+    assert sorted(met) == [0, 1, 2, 3]
+
+
+# --- futures ---
+
+WAITS = {
+    "result": lambda future: future.result(WAIT_S),
+    "exception": lambda future: future.exception(WAIT_S),
+    "wait": lambda future: concurrent.futures.wait([future], WAIT_S),
+    "as_completed": lambda future: list(concurrent.futures.as_completed([future], WAIT_S)),
+    "asyncio": lambda future: asyncio.run(awaited(future)),
+}
+
+
+async def awaited(future):
+    await asyncio.wait_for(asyncio.wrap_future(future), WAIT_S)
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_waiting_for_an_ack_sends_it_and_cancelling_affects_no_other(client, topic, wait):
+    fill(client, topic)
+    with queue_of(client, topic) as queue:
+        ignored, cancelled, last = [queue.ack(message) for message in islice(queue, 3)]
+        assert cancelled.cancel()
+        assert not last.done()
+        WAITS[wait](last)
+        assert last.done()
+        WAITS[wait](ignored)
+        assert (ignored.done(), ignored.cancel(), ignored.result(), cancelled.cancelled()) == (True, False, None, True)
+        assert "finished" in repr(ignored)
