@@ -154,7 +154,7 @@ class OffsetHandler:
                 {
                     "name": topic["name"],
                     "partitions": [
-                        {"partition_index": partition["partition_index"], "error_code": error or code}
+                        {"partition_index": partition["partition_index"], "error_code": _code_of_partition(code, error)}
                         for partition, code in zip(topic["partitions"], errors, strict=True)
                     ],
                 }
@@ -382,6 +382,11 @@ async def _store(request: KafkaRequest, groups: GroupShard, offsets: Mapping[int
     body = request.body
     member = body["member_id"], body.get("group_instance_id"), body["generation_id_or_member_epoch"]
     return await groups.commit(body["group_id"], *member, offsets)
+
+
+def _code_of_partition(own: ErrorCode, of_group: ErrorCode) -> ErrorCode:
+    """As in Kafka, an error of the group does not hide a missing permission, which no retry would cure."""
+    return own if own is ErrorCode.TOPIC_AUTHORIZATION_FAILED else of_group or own
 
 
 def _problem_of_deletion(topic: str, own: Collection[str], consumed: Collection[str]) -> ErrorCode:
