@@ -431,7 +431,14 @@ class CursorDescription(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., floor: _Optional[int] = ..., acked_above_floor: _Optional[int] = ..., end_offset: _Optional[int] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., unacked_messages: _Optional[int] = ..., none_due_before_us: _Optional[int] = ...) -> None: ...
 
 class ConsumerDescription(_message.Message):
-    __slots__ = ("consumer", "shard_id", "active", "unacked_messages", "credit_messages", "credit_bytes", "client")
+    __slots__ = ("consumer", "shard_id", "active", "unacked_messages", "credit_messages", "credit_bytes", "client", "labels")
+    class LabelsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
@@ -439,6 +446,7 @@ class ConsumerDescription(_message.Message):
     CREDIT_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     CREDIT_BYTES_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
+    LABELS_FIELD_NUMBER: _ClassVar[int]
     consumer: str
     shard_id: int
     active: bool
@@ -446,7 +454,8 @@ class ConsumerDescription(_message.Message):
     credit_messages: int
     credit_bytes: int
     client: str
-    def __init__(self, consumer: _Optional[str] = ..., shard_id: _Optional[int] = ..., active: bool = ..., unacked_messages: _Optional[int] = ..., credit_messages: _Optional[int] = ..., credit_bytes: _Optional[int] = ..., client: _Optional[str] = ...) -> None: ...
+    labels: _containers.ScalarMap[str, str]
+    def __init__(self, consumer: _Optional[str] = ..., shard_id: _Optional[int] = ..., active: bool = ..., unacked_messages: _Optional[int] = ..., credit_messages: _Optional[int] = ..., credit_bytes: _Optional[int] = ..., client: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class SeekSubscriptionRequest(_message.Message):
     __slots__ = ("topic", "subscription", "position", "shard_id", "dry_run", "passed_on", "mark")
@@ -917,7 +926,7 @@ class RecommendedCommand(_message.Message):
     def __init__(self, arguments: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeShardRequest(_message.Message):
-    __slots__ = ("topic", "shard_id", "segments", "subscriptions", "ages", "causes", "positions", "open_only", "traffic", "last_batch")
+    __slots__ = ("topic", "shard_id", "segments", "subscriptions", "ages", "causes", "positions", "open_only", "traffic", "last_batch", "batch_at")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     SEGMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -928,6 +937,7 @@ class DescribeShardRequest(_message.Message):
     OPEN_ONLY_FIELD_NUMBER: _ClassVar[int]
     TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     LAST_BATCH_FIELD_NUMBER: _ClassVar[int]
+    BATCH_AT_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_id: int
     segments: bool
@@ -938,10 +948,11 @@ class DescribeShardRequest(_message.Message):
     open_only: bool
     traffic: bool
     last_batch: bool
-    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., segments: bool = ..., subscriptions: _Optional[_Iterable[str]] = ..., ages: bool = ..., causes: bool = ..., positions: _Optional[_Iterable[int]] = ..., open_only: bool = ..., traffic: bool = ..., last_batch: bool = ...) -> None: ...
+    batch_at: int
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., segments: bool = ..., subscriptions: _Optional[_Iterable[str]] = ..., ages: bool = ..., causes: bool = ..., positions: _Optional[_Iterable[int]] = ..., open_only: bool = ..., traffic: bool = ..., last_batch: bool = ..., batch_at: _Optional[int] = ...) -> None: ...
 
 class DescribeShardResponse(_message.Message):
-    __slots__ = ("shard", "subscriptions", "causes", "positions", "ages_s", "idle", "traffic", "last_batch")
+    __slots__ = ("shard", "subscriptions", "causes", "positions", "ages_s", "idle", "traffic", "last_batch", "batch_at")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     CAUSES_FIELD_NUMBER: _ClassVar[int]
@@ -950,6 +961,7 @@ class DescribeShardResponse(_message.Message):
     IDLE_FIELD_NUMBER: _ClassVar[int]
     TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     LAST_BATCH_FIELD_NUMBER: _ClassVar[int]
+    BATCH_AT_FIELD_NUMBER: _ClassVar[int]
     shard: ShardDescription
     subscriptions: _containers.RepeatedCompositeFieldContainer[SubscriptionDescription]
     causes: _containers.RepeatedCompositeFieldContainer[Cause]
@@ -958,21 +970,39 @@ class DescribeShardResponse(_message.Message):
     idle: bool
     traffic: ShardTraffic
     last_batch: PeekedBatch
-    def __init__(self, shard: _Optional[_Union[ShardDescription, _Mapping]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., ages_s: _Optional[_Iterable[float]] = ..., idle: bool = ..., traffic: _Optional[_Union[ShardTraffic, _Mapping]] = ..., last_batch: _Optional[_Union[PeekedBatch, _Mapping]] = ...) -> None: ...
+    batch_at: PeekedBatch
+    def __init__(self, shard: _Optional[_Union[ShardDescription, _Mapping]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., ages_s: _Optional[_Iterable[float]] = ..., idle: bool = ..., traffic: _Optional[_Union[ShardTraffic, _Mapping]] = ..., last_batch: _Optional[_Union[PeekedBatch, _Mapping]] = ..., batch_at: _Optional[_Union[PeekedBatch, _Mapping]] = ...) -> None: ...
 
 class ShardTraffic(_message.Message):
-    __slots__ = ("published", "producers", "subscriptions", "created_us", "lost_ends")
+    __slots__ = ("published", "producers", "subscriptions", "created_us", "lost_ends", "producer_details")
     PUBLISHED_FIELD_NUMBER: _ClassVar[int]
     PRODUCERS_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     CREATED_US_FIELD_NUMBER: _ClassVar[int]
     LOST_ENDS_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_DETAILS_FIELD_NUMBER: _ClassVar[int]
     published: Throughput
     producers: _containers.RepeatedScalarFieldContainer[str]
     subscriptions: _containers.RepeatedCompositeFieldContainer[SubscriptionTraffic]
     created_us: int
     lost_ends: int
-    def __init__(self, published: _Optional[_Union[Throughput, _Mapping]] = ..., producers: _Optional[_Iterable[str]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionTraffic, _Mapping]]] = ..., created_us: _Optional[int] = ..., lost_ends: _Optional[int] = ...) -> None: ...
+    producer_details: _containers.RepeatedCompositeFieldContainer[ProducerDetails]
+    def __init__(self, published: _Optional[_Union[Throughput, _Mapping]] = ..., producers: _Optional[_Iterable[str]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionTraffic, _Mapping]]] = ..., created_us: _Optional[int] = ..., lost_ends: _Optional[int] = ..., producer_details: _Optional[_Iterable[_Union[ProducerDetails, _Mapping]]] = ...) -> None: ...
+
+class ProducerDetails(_message.Message):
+    __slots__ = ("software", "labels")
+    class LabelsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    SOFTWARE_FIELD_NUMBER: _ClassVar[int]
+    LABELS_FIELD_NUMBER: _ClassVar[int]
+    software: str
+    labels: _containers.ScalarMap[str, str]
+    def __init__(self, software: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class SubscriptionTraffic(_message.Message):
     __slots__ = ("delivered", "delayed_messages", "delivered_us", "acknowledged_us")

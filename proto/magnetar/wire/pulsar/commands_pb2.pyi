@@ -456,7 +456,7 @@ class Item(_message.Message):
     def __init__(self, value_bytes: _Optional[int] = ..., sequence: _Optional[int] = ..., properties: _Optional[_Iterable[bytes]] = ..., key: _Optional[bytes] = ..., key_is_base64: bool = ..., key_is_null: bool = ..., ordering_key: _Optional[bytes] = ..., event_time_ms: _Optional[int] = ..., value_is_null: bool = ...) -> None: ...
 
 class OpenProducer(_message.Message):
-    __slots__ = ("request_id", "producer_id", "topic", "name", "named_by_user", "attempt", "schema", "initial_subscription", "encrypts", "access", "access_epoch")
+    __slots__ = ("request_id", "producer_id", "topic", "name", "named_by_user", "attempt", "schema", "initial_subscription", "encrypts", "labels", "access", "access_epoch")
     class Access(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         SHARED: _ClassVar[OpenProducer.Access]
@@ -476,6 +476,7 @@ class OpenProducer(_message.Message):
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
     INITIAL_SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     ENCRYPTS_FIELD_NUMBER: _ClassVar[int]
+    LABELS_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
     ACCESS_EPOCH_FIELD_NUMBER: _ClassVar[int]
     request_id: int
@@ -487,9 +488,10 @@ class OpenProducer(_message.Message):
     schema: Schema
     initial_subscription: str
     encrypts: bool
+    labels: _containers.RepeatedCompositeFieldContainer[MessageProperty]
     access: OpenProducer.Access
     access_epoch: int
-    def __init__(self, request_id: _Optional[int] = ..., producer_id: _Optional[int] = ..., topic: _Optional[str] = ..., name: _Optional[str] = ..., named_by_user: bool = ..., attempt: _Optional[int] = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., initial_subscription: _Optional[str] = ..., encrypts: bool = ..., access: _Optional[_Union[OpenProducer.Access, str]] = ..., access_epoch: _Optional[int] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., producer_id: _Optional[int] = ..., topic: _Optional[str] = ..., name: _Optional[str] = ..., named_by_user: bool = ..., attempt: _Optional[int] = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., initial_subscription: _Optional[str] = ..., encrypts: bool = ..., labels: _Optional[_Iterable[_Union[MessageProperty, _Mapping]]] = ..., access: _Optional[_Union[OpenProducer.Access, str]] = ..., access_epoch: _Optional[int] = ...) -> None: ...
 
 class ProducerOpened(_message.Message):
     __slots__ = ("request_id", "name", "last_sequence", "schema_version", "access_epoch", "is_ready")
@@ -550,7 +552,7 @@ class ProducerRequest(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., producer_id: _Optional[int] = ...) -> None: ...
 
 class Subscribe(_message.Message):
-    __slots__ = ("request_id", "consumer_id", "topic", "may_create_topic", "schema", "subscription", "type", "key_sharing", "durable", "replicated", "subscription_properties", "from_earliest", "start_id", "start_seconds_ago", "consumer_name", "priority", "epoch")
+    __slots__ = ("request_id", "consumer_id", "topic", "may_create_topic", "schema", "subscription", "type", "key_sharing", "durable", "replicated", "subscription_properties", "labels", "from_earliest", "start_id", "start_seconds_ago", "consumer_name", "priority", "epoch")
     class Type(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         EXCLUSIVE: _ClassVar[Subscribe.Type]
@@ -579,6 +581,7 @@ class Subscribe(_message.Message):
     DURABLE_FIELD_NUMBER: _ClassVar[int]
     REPLICATED_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_PROPERTIES_FIELD_NUMBER: _ClassVar[int]
+    LABELS_FIELD_NUMBER: _ClassVar[int]
     FROM_EARLIEST_FIELD_NUMBER: _ClassVar[int]
     START_ID_FIELD_NUMBER: _ClassVar[int]
     START_SECONDS_AGO_FIELD_NUMBER: _ClassVar[int]
@@ -596,13 +599,14 @@ class Subscribe(_message.Message):
     durable: bool
     replicated: bool
     subscription_properties: _containers.RepeatedCompositeFieldContainer[Property]
+    labels: _containers.RepeatedCompositeFieldContainer[MessageProperty]
     from_earliest: bool
     start_id: MessageId
     start_seconds_ago: int
     consumer_name: str
     priority: int
     epoch: int
-    def __init__(self, request_id: _Optional[int] = ..., consumer_id: _Optional[int] = ..., topic: _Optional[str] = ..., may_create_topic: bool = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[Subscribe.Type, str]] = ..., key_sharing: _Optional[_Union[Subscribe.KeySharing, _Mapping]] = ..., durable: bool = ..., replicated: bool = ..., subscription_properties: _Optional[_Iterable[_Union[Property, _Mapping]]] = ..., from_earliest: bool = ..., start_id: _Optional[_Union[MessageId, _Mapping]] = ..., start_seconds_ago: _Optional[int] = ..., consumer_name: _Optional[str] = ..., priority: _Optional[int] = ..., epoch: _Optional[int] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., consumer_id: _Optional[int] = ..., topic: _Optional[str] = ..., may_create_topic: bool = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[Subscribe.Type, str]] = ..., key_sharing: _Optional[_Union[Subscribe.KeySharing, _Mapping]] = ..., durable: bool = ..., replicated: bool = ..., subscription_properties: _Optional[_Iterable[_Union[Property, _Mapping]]] = ..., labels: _Optional[_Iterable[_Union[MessageProperty, _Mapping]]] = ..., from_earliest: bool = ..., start_id: _Optional[_Union[MessageId, _Mapping]] = ..., start_seconds_ago: _Optional[int] = ..., consumer_name: _Optional[str] = ..., priority: _Optional[int] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class ConsumerRequest(_message.Message):
     __slots__ = ("request_id", "consumer_id")
