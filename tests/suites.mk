@@ -18,7 +18,7 @@ suite-kafka-clients: $(VENV)/.dev ## Download Kafka's clients and tools and test
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/kafka/clients)
 
 suite-kafka-differential: $(VENV)/.dev ## Download Kafka, and compare its responses to generated histories with those of three brokers; SEEDS=n, FIRST=x
-	SEEDS=$(SEEDS) FIRST=$(FIRST) $(BIN)/python -m pytest tests/kafka/clients/test_differential.py
+	SEEDS=$(SEEDS) FIRST=$(FIRST) $(BIN)/python -m pytest tests/kafka/clients/test_differential.py tests/kafka/clients/test_acl_differential.py
 
 suite-pulsar-clients: $(VENV)/.dev ## Download Pulsar's Java and Go clients and Spring Boot, and run them and the Python client while brokers and bookies are killed; KILLS=4, ONLY=language
 	KILLS=$(KILLS) $(BIN)/python -m pytest -s $(addprefix tests/pulsar_listener/clients/,formats_suite.py kills_suite.py) -k '$(ONLY)'
