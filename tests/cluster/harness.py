@@ -335,9 +335,12 @@ class Cluster:
 
     def metric(self, name: str, metric: str) -> float:
         """The sum of a metric's samples, as the process tells them."""
-        with urllib.request.urlopen(f"http://{self._http[name]}/metrics", timeout=START_S) as response:
+        with self._scrape(self._http[name]) as response:
             samples = [line.rpartition(" ") for line in response.read().decode().splitlines()]
         return sum(float(value) for sample, _, value in samples if sample.partition("{")[0] == metric)
+
+    def _scrape(self, address: str) -> Any:
+        return urllib.request.urlopen(f"http://{address}/metrics", timeout=START_S)
 
     def coordinator(self, group: str) -> str:
         """The broker that coordinates a group of Kafka clients."""

@@ -101,7 +101,8 @@ class RoutedRpc(GrpcRpc):
             raise ClientEnded
         if method not in (OWNER_METHODS if address in self.identities.configured else RELAYED_METHODS):
             return None
-        route = self._routes[address] = self._routes.pop(address, None) or Route(address, self, self._tasks)
+        known = self._routes.pop(address, None)
+        route = self._routes[address] = known or Route(address, self, self._tasks)
         if len(self._routes) > CHANNELS_MAX:
             del self._routes[next(iter(self._routes))]
         return route

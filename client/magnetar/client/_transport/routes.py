@@ -31,6 +31,8 @@ from magnetar.v1.common_pb2 import CallTarget
 SLOW_CONNECT_S = 0.25
 """A direct connection has this time before the search, and as much again after an entry has reached the broker."""
 PROBE_S = 3.0
+SEARCH_S = 10.0
+"""The time that the entries share in a search. The only entry may be overloaded, and is then worth waiting for."""
 SEARCH_WAIT_S = 1.0
 """How long a failed call waits for the search. It does not wait if the route has worked before, as in a failover."""
 SEARCH_EVERY_S = 0.5
@@ -160,9 +162,10 @@ class Route:
                 self._switch(relayed)
 
     async def _first_relay(self, entries: list[str]) -> Path | None:
+        timeout_s = max(PROBE_S, SEARCH_S / len(entries))
         for entry in entries:
             path = Path(entry, may_relay=True)
-            if (refused := await self._network.probe(self.address, path, PROBE_S)) is None:
+            if (refused := await self._network.probe(self.address, path, timeout_s)) is None:
                 return path
             if entry == entries[0]:
                 self.relay_problem = refused.message
