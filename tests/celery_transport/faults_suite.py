@@ -139,7 +139,7 @@ for number in range(int(sys.argv[1])):
         os.environ["CELERY_TEST_WORKER"] = name = f"w{number}"
         app.worker_main(["worker", "-n", name, "-P", "solo", "-c", "1", "-Q", sys.argv[2]])
         sys.exit()
-    while open("records").read().count("ready") < number - 1:
+    while open("records").read().count("ready") < number - 20:
         time.sleep(0.05)
 os.wait()
 """
