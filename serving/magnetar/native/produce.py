@@ -331,7 +331,11 @@ class ProduceSession:
                 return
             kind = frame.WhichOneof("frame")
             if kind == "batches":
-                await self._accept_batches(frame.batches)
+                # Slicing is faster than iterating: in protobuf, ending an iteration costs as much as ten values.
+                sent = frame.batches
+                accepting = self._accept_batches(sent.handles[:], sent.batches[:], sent.tags[:])
+                del frame, sent  # The slices are copies, and every waiting stream would also keep its last frame.
+                await accepting
             else:
                 self._open_and_close(frame.changes.requests if kind == "changes" else [frame])
 
@@ -352,14 +356,12 @@ class ProduceSession:
             if producer is not None:
                 producer.respond_to_held()
 
-    async def _accept_batches(self, frame: broker_pb2.ProduceBatches) -> None:
-        # Slicing is faster than iterating: in protobuf, ending an iteration costs as much as reading ten values.
-        handles, batches = frame.handles[:], frame.batches[:]
+    async def _accept_batches(self, handles: list[int], batches: list[bytes], tags: list[bytes]) -> None:
         if len(handles) != len(batches):
             raise malformed(
                 f"a frame must have one handle per batch (handles=`{len(handles)}` batches=`{len(batches)}`)"
             )
-        tags = frame.tags[:] or [b""] * len(batches)
+        tags = tags or [b""] * len(batches)
         if len(tags) != len(batches):
             raise malformed(f"a frame must have one tag per batch (tags=`{len(tags)}` batches=`{len(batches)}`)")
         tenant, share = "", None
