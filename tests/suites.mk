@@ -62,6 +62,9 @@ suite-full-size: $(VENV)/.dev etcd ## Run the full-size tests: Kafka clients wit
 suite-soak: $(VENV)/.dev ## Run one cluster with a fault every minute, and check every message and that its use of resources levels off; MINUTES=60, TOPICS=9, FILL_GB=3, SEED=x
 	PYTHONPATH=tests $(BIN)/python -m soak.run --minutes $(or $(MINUTES),60) --topics $(or $(TOPICS),9) --fill-gb $(or $(FILL_GB),3) $(if $(SEED),--seed $(SEED))
 
+suite-disks: $(VENV)/.dev etcd ## Cut the power of servers on ext4 and XFS, with a control that skips fsyncs, and fill their disks at random moments; FAULTS=3, SEED=x, ONLY=power
+	FAULTS=$(FAULTS) SEED=$(SEED) FILL_ROUNDS=25 $(BIN)/python -m pytest tests/cluster/disks_suite.py tests/bookie/storage/test_filled_disk.py -k '$(ONLY)'
+
 suite-planted: $(VENV)/.dev ## Check that the simulator finds every planted bug
 	$(BIN)/python tests/simulation/run.py --plant all --seeds 500
 	$(BIN)/python tests/simulation/run.py --with pipelines --plant all --seeds 500

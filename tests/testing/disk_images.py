@@ -22,7 +22,7 @@ class Disk:
         if kind == "tmpfs":
             self._source = ["-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs"]
         else:
-            self._source = ["-o", "loop", self._image]
+            self._source = ["-o", "loop,nouuid" if kind == "xfs" else "loop", self._image]
             self._image.touch()
             os.truncate(self._image, size_bytes)
             options = ["-m0", "-b4096"] if kind == "ext4" else []
@@ -68,4 +68,8 @@ class Disk:
 
     def remount(self):
         subprocess.run(["umount", self.path], check=True)
+        # A mount namespace that was created meanwhile keeps the file system alive, and `mount` would reuse it.
+        if subprocess.check_output(["losetup", "--associated", self._image]):
+            subprocess.run(["cp", "--sparse=always", self._image, copy := self._image.with_suffix(".new")], check=True)
+            copy.replace(self._image)
         self.__enter__()

@@ -8,8 +8,12 @@ from pathlib import Path, PurePosixPath
 
 from magnetar.node.settings import MIB, BookieSettings, BrokerSettings
 
-PROCESS_BYTES = 100 * MIB
-"""The memory that a server process uses in addition to what its settings allow."""
+PROCESS_BYTES = 200 * MIB
+"""The memory that a saturated broker needs in addition to what its settings allow, with BUSY_CLIENTS clients."""
+BUSY_CLIENTS = 32
+BUSY_CLIENT_BYTES = 4 * MIB
+"""What each further client adds that publishes or reads at full speed. Most of it is in the buffers of gRPC."""
+BOOKIE_PROCESS_BYTES = 100 * MIB
 EMBEDDED_BOOKIE_BYTES = 64 * MIB
 """The setting `memory_bytes` of each bookie in a standalone server."""
 WORKERS = "MAGNETAR_WORKERS"
@@ -40,18 +44,23 @@ def memory_limit() -> int | None:
     return min(limits, default=None)
 
 
+def needed_bytes(settings: BookieSettings | BrokerSettings, busy_clients: int = 0) -> int:
+    """Returns the memory limit that one process with these settings should have."""
+    if isinstance(settings, BookieSettings):
+        return settings.memory_bytes + BOOKIE_PROCESS_BYTES
+    clients_bytes = max(0, busy_clients - BUSY_CLIENTS) * BUSY_CLIENT_BYTES
+    return settings.cache_bytes + settings.pending_bytes + PROCESS_BYTES + clients_bytes
+
+
 def memory_notices(settings: BookieSettings | BrokerSettings, embedded_bookies: int = 0) -> list[str]:
     """Returns a notice if the settings allow more memory than the limit does.
 
     Args:
         embedded_bookies: The number of bookies in the broker's process.
     """
-    if isinstance(settings, BookieSettings):
-        allowed, keys = settings.memory_bytes, "memory_bytes"
-    else:
-        allowed, keys = settings.cache_bytes + settings.pending_bytes, "cache_bytes and pending_bytes"
+    keys = "memory_bytes" if isinstance(settings, BookieSettings) else "cache_bytes and pending_bytes"
     processes = int(text) if (text := os.environ.get(WORKERS, "")).isdecimal() else 1
-    needed, limit = processes * (allowed + PROCESS_BYTES) + embedded_bookies * EMBEDDED_BOOKIE_BYTES, memory_limit()
+    needed, limit = processes * needed_bytes(settings) + embedded_bookies * EMBEDDED_BOOKIE_BYTES, memory_limit()
     if limit is None or needed <= limit:
         return []
     workers = f" for {processes} workers" if processes > 1 else ""

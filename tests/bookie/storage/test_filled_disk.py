@@ -28,7 +28,8 @@ from testing.disk_images import Disk
 from testing.rocks_store import commit
 
 MIB = 1 << 20
-KINDS = ["tmpfs", pytest.param("ext4", marks=pytest.mark.long), pytest.param("xfs", marks=pytest.mark.long)]
+KINDS = ["tmpfs", "ext4", "xfs"] if "FILL_ROUNDS" in os.environ else ["tmpfs"]
+"""Only the suite `disks` may use loop devices."""
 SEED = int(os.environ.get("SEED") or 1)
 ROUNDS = int(os.environ.get("FILL_ROUNDS") or 4)
 

@@ -59,7 +59,8 @@ def test_settings_above_the_limit_of_the_control_group_are_a_notice(tmp_path, mo
         "need 228 MiB of memory, but the container or service is limited to 200"
         in memory_limit.memory_notices(bookie)[0]
     )
-    assert memory_limit.memory_notices(broker) == []
-    assert "252 MiB" in memory_limit.memory_notices(broker, embedded_bookies=1)[0]
+    assert memory_limit.memory_notices(BookieSettings(id="a", data_dir="a", memory_bytes=64 * MIB)) == []
+    assert "288 MiB" in memory_limit.memory_notices(broker)[0]
+    assert "352 MiB" in memory_limit.memory_notices(broker, embedded_bookies=1)[0]
     monkeypatch.setenv(memory_limit.WORKERS, "2")
-    assert "376 MiB of memory for 2 workers" in memory_limit.memory_notices(broker)[0]
+    assert "576 MiB of memory for 2 workers" in memory_limit.memory_notices(broker)[0]
