@@ -9,9 +9,11 @@ import pytest
 
 from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.client import LATEST, OrderRefused
+from magnetar.metadata.cluster.linearizable import compare_with_present
 from testing.broker_world import eventually
-from testing.geo_admin import topic_when
-from testing.geo_links import drained
+from testing.geo_admin import topic_when, until
+from testing.geo_links import drained, publish
+from testing.geo_subscriptions import BILLING, acknowledge, has_backlog, record_of, subscribe
 from testing.geo_world import TOPIC
 
 pytestmark = pytest.mark.slow
@@ -40,6 +42,30 @@ async def test_either_cluster_restores_its_copy_into_a_local_namespace(linked, n
     assert len({str(message.id) for message in messages}) == 2
 
 
+@pytest.mark.usefixtures("prompt_reports")
+async def test_a_replicated_subscription_returns_in_both_clusters(linked):
+    east = linked.east
+    await east.bookies.pop("bookie0").stop()
+    follower = (await east.start_bookie("bookie0", copy=MemoryCopyStore())).copy_follower
+    await eventually(lambda: follower.history_from_us)
+    await subscribe(east)
+    await publish(east, range(6))
+    await acknowledge(east, [0, 1, 4])
+    await has_backlog(linked.west, [2, 3, 5])
+    await follower.wait_for((await compare_with_present(east.store, east.keyspace)).revision, 20)
+    at, admin = datetime.now(UTC), (await east.client()).admin
+    await admin.subscriptions.delete(TOPIC, BILLING)
+
+    async def is_gone():
+        return not await record_of(linked.west, BILLING)
+
+    await until(is_gone)
+    assert (await admin.topics.restore(TOPIC, at, subscription=BILLING)).in_place
+    await has_backlog(east, [2, 3, 5])
+    await until(lambda: record_of(linked.west, BILLING))
+    await has_backlog(linked.west, [2, 3, 5])
+
+
 async def test_a_topic_must_leave_replication_to_be_erased_and_the_peer_is_named(linked):
     topics = (await linked.east.client()).admin.topics
     with pytest.raises(OrderRefused):
@@ -48,4 +74,5 @@ async def test_a_topic_must_leave_replication_to_be_erased_and_the_peer_is_named
     await topic_when(linked.east, lambda record: not record.geo.is_linked and not record.geo.state.value)
     assert (await topics.erase(TOPIC, dry_run=True)).copies == (
         "the topic may have been replicated to west: erase it there too",
+        "deleted copies cannot be listed, because no bookie provides its history: ask again later",
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from magnetar.broker.undo import groups as undo_groups
@@ -49,6 +51,42 @@ async def test_the_last_commit_returns_and_the_members_rejoin(cluster, member):
     found = await topics.restore("orders", cluster.at)
     assert (found.groups, found.notices) == ((GROUP,), ())
     assert (await member.commit(9), await member.committed()) == (ErrorCode.UNKNOWN_MEMBER_ID, 4)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+async def test_kafka_clients_that_keep_running_lose_nothing(cluster, member, protocol):
+    kafka = pytest.importorskip("confluent_kafka")
+    common = {"bootstrap.servers": cluster.kafka, "topic.metadata.refresh.interval.ms": 300}
+    common["allow.auto.create.topics"] = False
+    consumer = kafka.Consumer(common | {"group.id": GROUP, "group.protocol": protocol, "enable.auto.commit": False})
+    producer, found = kafka.Producer(common | {"enable.idempotence": True}), set()
+
+    async def send(number):
+        producer.produce("orders", b"%d" % number)
+        assert not await asyncio.to_thread(producer.flush, 30)
+
+    async def poll_until(condition):
+        async with asyncio.timeout(60):
+            while not condition():
+                messages = await asyncio.to_thread(consumer.consume, 100, 0.2)
+                found.update(int(one.value()) for one in messages if not one.error())
+
+    try:
+        await send(10)
+        consumer.subscribe(["orders"])
+        await poll_until(lambda: 10 in found)
+        await cluster.admin.topics.delete("orders")
+        await poll_until(lambda: not consumer.assignment())
+        found.clear()
+        await cluster.admin.topics.restore("orders", cluster.at)
+        await poll_until(lambda: 10 in found)
+        await asyncio.to_thread(producer.list_topics, "orders", 10)
+        await send(11)
+        await poll_until(lambda: 11 in found)
+    finally:
+        await asyncio.to_thread(consumer.close)
+    assert found == set(range(4, 12))
 
 
 async def test_an_offset_is_never_beyond_the_end_and_a_delayed_request_changes_nothing(cluster, member, monkeypatch):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from broker.undo.test_restore_at import NS, Model, with_backlog
+from broker.undo.test_restore_at import NS, Model, begun, with_backlog
 
 from magnetar.broker.undo.backlog_task import SubscriptionRestore
 from magnetar.client import EARLIEST, LATEST, AlreadyExists, OrderRefused, SubscriptionNotFound
@@ -14,7 +14,7 @@ from magnetar.metadata.store import Put
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import Context, RpcError
 from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
-from testing.broker_world import TOPIC
+from testing.broker_world import TOPIC, eventually
 from testing.tier_world import URL
 
 COPY = f"{NS}/t-s-restored"
@@ -102,6 +102,21 @@ async def test_messages_that_are_trimmed_while_the_subscription_returns_are_copi
     monkeypatch.setattr(SubscriptionRestore, "_create", late)
     assert (await cluster.admin.topics.restore("t", at, subscription="s")).topic == COPY
     assert await cluster.backlog(COPY, "s", 15) == list(range(5, 20))
+
+
+async def test_the_copy_waits_for_a_transaction_that_the_subscription_has_passed(cluster, monkeypatch):
+    at, attempts, run = await with_backlog(cluster), [], SubscriptionRestore.run
+    monkeypatch.setattr("magnetar.broker.undo.shard_copy.OUTCOME_RETRY_MS", 10)
+    monkeypatch.setattr(SubscriptionRestore, "run", lambda self: attempts.append(self) or run(self))
+    await cluster.admin.subscriptions.delete("t", "s")
+    await trim(cluster)
+    async with cluster.client.producer("t") as producer:
+        end = await begun(cluster.client, producer, b"20")
+        restore = asyncio.create_task(cluster.admin.topics.restore("t", at, subscription="s"))
+        await eventually(lambda: len(attempts) > 1)
+        await end("commit")
+    await restore
+    assert (await cluster.backlog(COPY, "s", 16), await cluster.backlog("t", "s", 0)) == (list(range(5, 21)), [])
 
 
 async def test_a_backlog_that_was_compacted_is_copied(cluster):

@@ -111,6 +111,21 @@ async def test_a_mistake_is_undone_after_the_messages_were_trimmed(cluster, mist
     await cluster.send("t", [21])
 
 
+async def test_a_shard_from_after_the_undone_seek_delivers_in_order(cluster):
+    await cluster.admin.topics.create("t")
+    await cluster.admin.subscriptions.create("t", "s", type="stream")
+    await cluster.send("t", [0], key="k")
+    at = await cluster.moment()
+    await cluster.admin.subscriptions.seek("t", "s", LATEST)
+    await cluster.admin.topics.split("t")
+    await cluster.send("t", [1], key="k")
+    await cluster.admin.topics.restore("t", at, as_topic="u")
+    async with cluster.client.stream_consumer("u", subscription="s") as consumer:
+        for payload in (b"0", b"1"):
+            assert (message := await consumer.receive(timeout=20)).payload == payload
+            await consumer.ack(message)
+
+
 async def compacted(cluster):
     await cluster.send("t", range(10), key="one")
     await cluster.roll("t")

@@ -6,8 +6,12 @@ import json
 import os
 import time
 from contextlib import suppress
+from datetime import UTC, datetime
 
 import pytest
+
+from magnetar.cli.framework.undo_hint import UndoHint
+from magnetar.client._admin.undo.topics import UndoPoint
 
 pytestmark = pytest.mark.process
 
@@ -52,6 +56,44 @@ def test_the_printed_line_undoes_a_command(cluster, mistake):
     described = json.loads(cluster.call("subscriptions", "describe", restored["topic"], "s", "--output", "json").out)
     assert described["backlog_messages"] == 2
     assert "reaches back" in cluster.call("cluster", "health").out
+
+
+@pytest.mark.parametrize(
+    ("topic", "subscription", "restores_parts", "change", "expected"),
+    [
+        ("t", "s", True, {}, "restore t --at T --subscription s"),
+        ("t", "s", False, {}, "restore t --at T --as t-restored"),
+        ("t.later", "schedule", True, {}, "restore t --at T --as t-restored --hide-from-patterns"),
+        ("t.later", "", True, {"is_deleted": True}, "restore t.later --at T"),
+        ("t.later", "", False, {"is_deleted": True}, "restore t --at T --as t-restored"),
+        ("t", "", True, {"is_deleted": True, "size_bytes": 101}, "undo-window` (time=`T`)"),
+    ],
+)
+def test_the_line_suits_the_change_and_the_cluster(capsys, topic, subscription, restores_parts, change, expected):
+    hint = UndoHint(topic, False, subscription)
+    hint._point = UndoPoint(datetime(2027, 1, 1, tzinfo=UTC), restores_parts, 100)
+    hint.show(**change)
+    assert capsys.readouterr().err.replace("2027-01-01T00:00:00Z", "T").endswith(f"{expected}\n")
+
+
+def test_a_restore_prints_the_command_for_the_former_policy(cluster):
+    cluster.call("topics", "create", "ruled")
+    settings = (
+        "--expire-subscriptions",
+        "36h",
+        "--quota-bytes",
+        "5MB",
+        "--cleanup",
+        "compact,delete",
+        "--retention",
+        "2d",
+    )
+    before = cluster.call("topics", "policy", "ruled", *settings, "--yes").out
+    time.sleep(1.5)  # The printed time is a second before the deletion.
+    undo = cluster.call("topics", "delete", "ruled").err.partition("run: magnetar ")[2].split()
+    command = cluster.call(*undo).err.split("`")[1].split()[1:]
+    assert cluster.call(*command, "--yes").out == before != ""
+    assert cluster.call("topics", "cancel-restore", "ruled").is_refused(1, "not being restored")
 
 
 def test_json_output_has_the_line_on_standard_error(cluster):

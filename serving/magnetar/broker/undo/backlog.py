@@ -48,15 +48,21 @@ def is_retained(then: Cursor, past: ShardPast, end: int) -> bool:
     return not then.backlog(min(end, max(past.last.log_start, compacted_below(past))))
 
 
+def has_restarted(then: Cursor, now: Cursor | None) -> bool:
+    """Returns whether the cursor was created or moved since the restored time."""
+    version = then.subscription_id, then.seeks, then.positions
+    return now is not None and (now.subscription_id, now.seeks, now.positions) != version
+
+
 def lost_offsets(then: Cursor, past: ShardPast, end: int, now: SubscriptionRecord, later: LaterChanges) -> BitMap64:
-    """Applies the two rules. `now` must have no filter, or the one that the subscription had."""
+    """Applies the two rules. The filter of `now` must match everything that the former filter matched."""
     lost, cursor = waiting(then, end), later.table.cursors.get(now.name)
     if not later.is_complete or cursor is None or cursor.subscription_id != now.subscription_id:
         return lost
     if cursor.seeks < now.seeks:
         return lost  # The shard has yet to apply a seek, which may skip the waiting messages.
     delivered = waiting(cursor, end)
-    if (cursor.subscription_id, cursor.seeks, cursor.positions) != (then.subscription_id, then.seeks, then.positions):
+    if has_restarted(then, cursor):
         delivered |= offsets_between(later.starting_point(now.name), end)
     delivered.remove_range(0, compacted_below(past))
     return lost - delivered

@@ -21,6 +21,7 @@ from itertools import chain, islice
 
 from pyroaring import BitMap64
 
+from magnetar.broker.tier.jobs import add_notice
 from magnetar.broker.undo import backlog
 from magnetar.broker.undo.old_shard import OldShard
 from magnetar.broker.undo.parts import UndoParts
@@ -36,7 +37,7 @@ from magnetar.runtime.shielding import shield
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import undo_pb2 as pb
 from magnetar.v1.archive_pb2 import ArchiveReport
-from magnetar.wire.filters import filter_text
+from magnetar.wire.filters import covers, filter_text
 from magnetar.wire.names import restored_name
 
 
@@ -81,7 +82,7 @@ class SubscriptionRestore:
             former = filter_text(old.subscriptions[0].where)[:500]
             report.notices.append(f"{self._name} keeps its present filter in {self._topic} (former=`{former}`)")
         if any(lost) or old.is_deleted:
-            await self._copy_lost(old, lost)
+            await self._copy_lost(old, lost, is_bounded=_has_former_filter(old, now))
         else:
             self._report_in_place(old)
 
@@ -117,11 +118,14 @@ class SubscriptionRestore:
         )
         return await self._topics.subscriptions.recreate(old.subscriptions[0], AtOffsets(offsets), self._mark)
 
+    def _has_created(self, now: SubscriptionRecord) -> bool:
+        return self._mark in now.seek_marks and not now.seeks
+
     # --- step 2 ---
 
     async def _restore_cursors(self, old: OldTopic, now: SubscriptionRecord) -> None:
         is_same = now.subscription_id == old.subscriptions[0].subscription_id
-        is_own = is_same or (self._mark in now.seek_marks and not now.seeks)
+        is_own = is_same or self._has_created(now)
         cursors = {shard.shard_id: cursor for shard, cursor in self._cursors(old)} if is_own else {}
 
         async def restore(shard_id: int) -> None:
@@ -147,15 +151,22 @@ class SubscriptionRestore:
         shard, then = plan.source, plan.cursors.cursors.get(self._name)
         if then is None:
             return BitMap64()
-        if now is None or now.where not in ((), old.subscriptions[0].where):
+        if now is None or not _has_former_filter(old, now):
             return backlog.waiting(then, shard.end_offset)
-        return backlog.lost_offsets(then, shard.past, shard.end_offset, now, await shard.later_changes())
+        later = await shard.later_changes()
+        if backlog.has_restarted(then, later.table.cursors.get(self._name)) and not self._has_created(now):
+            add_notice(
+                self._report,
+                f"{self._name} was created or moved since that time: to undo a skip after that, choose a later time",
+            )
+        return backlog.lost_offsets(then, shard.past, shard.end_offset, now, later)
 
     async def _check_copy(self) -> None:
         self._check_admin(self._request.topic)
         await self._copy.check_target()
 
-    async def _copy_lost(self, old: OldTopic, lost: list[BitMap64]) -> None:
+    async def _copy_lost(self, old: OldTopic, lost: list[BitMap64], *, is_bounded: bool) -> None:
+        """A bounded copy ends where the subscription continues, which has therefore passed its open transactions."""
         await self._check_copy()
         plans = []
         for plan, wanted in zip(old.shards, lost, strict=True):
@@ -164,10 +175,15 @@ class SubscriptionRestore:
             wanted.remove_range(0, shard.start_offset)
             self._report.messages += max(0, len(wanted) - sum(shard.missing.values()))
             cursors = CursorTable() if then is None else backlog.cursor_for(then, wanted, shard.end_offset)
-            plans.append(ShardPlan(shard, cursors))
+            plans.append(ShardPlan(shard, cursors, awaits_outcomes=is_bounded))
         rest = "" if old.is_deleted else f"; it gets all other messages from {self._topic}"
         self._report.notices.append(f"{self._name} has to consume its lost messages from {self._request.topic}{rest}")
         await self._copy.copy([replace(old, shards=plans)])
+
+
+def _has_former_filter(old: OldTopic, now: SubscriptionRecord | None) -> bool:
+    """Returns whether the subscription exists, and delivers at least what its former filter matches."""
+    return now is not None and covers(now.where, old.subscriptions[0].where)
 
 
 async def restore_cursor(request: pb.RestoreCursorRequest, shard: ServedShard) -> pb.RestoreCursorResponse:

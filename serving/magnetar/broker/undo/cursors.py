@@ -142,7 +142,8 @@ def restored_cursors(
         is_own = cursor is not None and (cursor.subscription_id == record.subscription_id or published is not None)
         if cursor is not None and is_own and cursor.seeks >= record.seeks:
             for piece in _pieces(cursor, is_schedule=published is not None):
-                table.unite(piece)
+                # A shard that was created later counts the later seeks, and would then wait for its parents forever.
+                table.unite(replace(piece, seeks=record.seeks))
         elif old is None or is_born_later(shard, record) or published is not None:
             table.create(record.name, record.subscription_id, record.type, start_offset, record.seeks)
         elif record.start is Anchor.LATEST:

@@ -17,11 +17,14 @@ from magnetar.broker.undo.old_shard import OldShard
 from magnetar.broker.undo.restore import OffsetRange
 from magnetar.broker.undo.survey import ShardPlan, check_accepted
 from magnetar.metadata.model.records import TopicRecord
+from magnetar.node.rpc import unavailable
 from magnetar.tier.names import TopicFolder
 from magnetar.tier.survey import ShardObjects
 from magnetar.v1.archive_pb2 import ArchiveReport
 from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
 from magnetar.wire.entry import EntryKind
+
+OUTCOME_RETRY_MS = 1_000
 
 
 class ShardCopier:
@@ -75,6 +78,11 @@ class ShardCopier:
             missing += gone
             if payload[0] == EntryKind.TAGGED:
                 payload, counts = only_committed(payload, (await source.later_changes()).outcome)
+                if counts[Outcome.UNSETTLED] and plan.awaits_outcomes:
+                    raise unavailable(
+                        f"the messages to copy include an open transaction: try again (shard=`{source.shard_id}`)",
+                        retry_after_ms=OUTCOME_RETRY_MS,
+                    )
                 missing += counts[Outcome.UNKNOWN]
                 report.unsettled_messages += counts[Outcome.UNSETTLED]
                 report.messages -= min(report.messages, counts[Outcome.ABORTED] + counts[Outcome.UNSETTLED])

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Collection, Iterable
 
+from magnetar.bookie.deleted.expiry import LEFT_SHARE_WANTED, SMALL_BUDGET_BYTES
 from magnetar.metadata.model.records import BookieRegistration, BookieState
 from magnetar.repair.space import UNLIMITED, file_systems, headroom_bytes, room_bytes
 
@@ -59,10 +60,19 @@ def fits(bookies: Collection[BookieRegistration], size_bytes: int, replicas: int
 
 
 def kept_bytes_max(bookies: Collection[BookieRegistration], disk_share: float, replicas: int) -> int:
-    """Returns the size above which bookies certainly do not keep all of a deleted topic, or 0 if that is unknown."""
+    """Estimates the size above which bookies do not keep all of a deleted topic. 0 means that it is unknown."""
     by_name = {one.bookie_id: one for one in bookies}
-    totals = [by_name[names[0]].disk_total_bytes for names in file_systems(by_name)]
-    return int(disk_share * sum(totals) / min(replicas, len(bookies))) if totals and all(totals) else 0
+    if not bookies or not all(one.disk_total_bytes for one in bookies):
+        return 0
+    kept_bytes = 0.0
+    for names in file_systems(by_name):
+        first, spare_bytes = by_name[names[0]], sum(by_name[name].disk_kept_bytes for name in names)
+        share_bytes = disk_share * first.disk_total_bytes
+        is_filling = (
+            first.disk_free_bytes + spare_bytes - first.disk_reserve_bytes < LEFT_SHARE_WANTED * first.disk_total_bytes
+        )
+        kept_bytes += min(share_bytes, SMALL_BUDGET_BYTES) if is_filling else share_bytes
+    return int(kept_bytes / min(replicas, len(bookies)))
 
 
 def _writable(bookies: Iterable[BookieRegistration]) -> list[BookieRegistration]:

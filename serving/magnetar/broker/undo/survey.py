@@ -33,11 +33,17 @@ from magnetar.wire.names import restored_name, schedule_of
 
 @dataclass(frozen=True, slots=True)
 class ShardPlan:
-    """A shard to copy, and the cursors of its copy. `shift` is added to the offsets of its messages."""
+    """A shard to copy, and the cursors of its copy.
+
+    Attributes:
+        shift: What is added to the offsets of its messages.
+        awaits_outcomes: Whether the copy must not leave out the messages of open transactions.
+    """
 
     source: OldShard
     cursors: CursorTable
     shift: int = 0
+    awaits_outcomes: bool = False
 
 
 @dataclass(frozen=True, slots=True)
