@@ -2,8 +2,6 @@
 
 An address is not an identity: a tunnel, a load balancer or an old DNS record can lead it to another server. The check
 travels with the call, so that it costs no round trip, and the wrong server rejects the call before acting on it.
-
-Pure: this module does no I/O.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 The application's *configured* addresses define the cluster. Any cluster may answer there, so that a client continues
 when its server is recreated, restored or replaced by another region. All other addresses were learned from a cluster,
 and only the broker that this cluster means may answer there.
-
-Pure: this module does no I/O.
 """
 
 from __future__ import annotations
