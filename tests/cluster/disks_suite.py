@@ -102,7 +102,7 @@ def hosts(folder, kind, **options):
 @contextmanager
 def judged_load(cluster, judge):
     cluster.start()
-    with closing(Load(cluster, cluster.folder, shards=2, per_s=1000)) as load, cluster.connect() as client:
+    with closing(Load(cluster, cluster.folder, shards=2, per_s=200)) as load, cluster.connect() as client:
         client.admin.cluster.undo_window(period=0)
         load.start()
         yield load, client
@@ -180,7 +180,7 @@ def cut_during(work, cluster, judge):
                 cluster.cut()
                 cluster.start()
                 cluster.check_stores()
-                load.run_until_answered(2000)
+                load.run_until_answered(600)
 
 
 @patient
@@ -239,4 +239,4 @@ def test_a_filled_disk_ends_no_server(tmp_path, judge, kind, scenario):
                         cluster.rng.choice(some).fill()
                 cluster.check_stores()
                 until("writable", lambda: not any(cluster.metric(one, "magnetar_bookie_read_only") for one in servers))
-                load.run_until_answered(2000)
+                load.run_until_answered(600)

@@ -54,9 +54,9 @@ from magnetar.bookie.storage.entry_store import (
     StoreUnopenable,
     may_be_of_the_disk,
 )
+from magnetar.bookie.storage.full_disk.resuming import ResumingStore
 from magnetar.bookie.storage.options import MEMTABLE_SHARE
 from magnetar.bookie.storage.rack import check_rack
-from magnetar.bookie.storage.resuming import ResumingStore
 from magnetar.bookie.storage.upgrade import upgrade_if_allowed, upgrade_when_allowed
 from magnetar.bookie.storage.wal_directory import WalLost, WalUnusable, declare_lost
 from magnetar.bookie.storage.watermark import OldMetadata, Watermark, is_disk_behind
@@ -223,8 +223,6 @@ class Bookie:
             MetadataUnavailable: The metadata store is unavailable.
         """
         stack = Stack()
-        wal_dir = Path(settings.wal_dir) if settings.wal_dir else None
-        open_store = open_store or partial(ResumingStore.open, wal_dir=wal_dir)
         try:
             store = await _open(settings, stack, open_store, lock, partial(is_declared_lost, metadata, keyspace))
             if replaces_lost:
@@ -682,12 +680,13 @@ class Bookie:
 async def _open(
     settings: BookieSettings,
     stack: Stack,
-    open_store: OpenStore,
+    open_store: OpenStore | None,
     lock: Callable[[Path], Lock],
     is_disk_lost: Callable[[str], Awaitable[bool]],
 ) -> EntryStore:
     """Locks the data directory and opens the store in it. Raises BookieStartError."""
     directory = settings.data_dir
+    open_store = open_store or partial(ResumingStore.open, wal_dir=Path(settings.wal_dir) if settings.wal_dir else None)
     try:
         held = lock(directory)
     except DirectoryInUse as error:

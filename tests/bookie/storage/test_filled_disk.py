@@ -11,8 +11,6 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 import pytest
 
 from magnetar.bookie.space import rewrite_goal
-from magnetar.bookie.storage import resuming
-from magnetar.bookie.storage.ballast import free_bytes
 from magnetar.bookie.storage.disk import gauge_of
 from magnetar.bookie.storage.entry_store import (
     EntryQuery,
@@ -23,7 +21,9 @@ from magnetar.bookie.storage.entry_store import (
     StoreStalled,
     is_lack_of_space,
 )
-from magnetar.bookie.storage.resuming import ResumingStore
+from magnetar.bookie.storage.full_disk import resuming
+from magnetar.bookie.storage.full_disk.ballast import free_bytes
+from magnetar.bookie.storage.full_disk.resuming import ResumingStore
 from testing.disk_images import Disk
 from testing.rocks_store import commit
 

@@ -140,7 +140,7 @@ class DiskState:
     def update(self, usage: DiskUsage, log_usage: DiskUsage | None = None, *, is_suspended: bool = False) -> None:
         """Applies a measurement of the data disk, and one of the write-ahead log's disk if the log has its own.
 
-        While the store is suspended (see `resuming.py`), the disk counts as full.
+        While the store is suspended (see `full_disk/resuming.py`), the disk counts as full.
         """
         share, unit = usage.used_share, self._unit_bytes
         free = -1 if is_suspended else min(usage.free_bytes, (log_usage or usage).free_bytes)

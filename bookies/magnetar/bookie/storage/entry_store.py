@@ -226,7 +226,7 @@ class StoreUsage:
 
 
 class Shortage(NamedTuple):
-    """What a measurement of the disk does not show (see `resuming.py`).
+    """What a measurement of the disk does not show (see `full_disk/resuming.py`).
 
     Attributes:
         is_suspended: Whether the store accepts no writes, because one has run out of space.

@@ -23,7 +23,6 @@ from typing import TypeVar
 
 import structlog
 
-from magnetar.bookie.storage.ballast import Ballast, free_bytes
 from magnetar.bookie.storage.entry_store import (
     EntryQuery,
     EntryRead,
@@ -40,6 +39,7 @@ from magnetar.bookie.storage.entry_store import (
     Value,
     is_lack_of_space,
 )
+from magnetar.bookie.storage.full_disk.ballast import Ballast, free_bytes
 from magnetar.bookie.storage.rocksdb import RocksEntryStore
 
 CHECK_S = 0.5

@@ -1,0 +1,1 @@
+"""Lets the store outlast a disk that runs out of space. Read `resuming.py` first."""
