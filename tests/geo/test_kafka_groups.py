@@ -26,6 +26,7 @@ from testing.geo_links import restart
 from testing.geo_subscriptions import trim
 from testing.geo_world import Regions, Site, two_regions
 from testing.kafka_client import GROUP, GroupClient, IncrementalClient
+from testing.kafka_offsets_view import ViewReader
 
 NAMESPACE = "public/default"
 TOPIC = "public/default/orders"
@@ -133,6 +134,21 @@ async def test_a_switch_copies_a_commit_that_was_made_just_before(sides: tuple[S
     assert await west.commit(11) is ErrorCode.NONE
     await west.geo.switch(NAMESPACE, "east")
     assert await east.committed() == 11
+
+
+async def test_the_replication_factor_and_the_view_of_commits_follow_a_switch(sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    asked = [{"name": "orders", "partitions": [{"partition_index": 0, "replicas": [1]}]}]
+    async with east.member() as at_east, west.member() as at_west:
+        for member, code in ((at_west, ErrorCode.POLICY_VIOLATION), (at_east, ErrorCode.NONE)):
+            response = await member.ask(ApiKey.ALTER_PARTITION_REASSIGNMENTS, topics=asked)
+            assert response["responses"][0]["partitions"][0]["error_code"] == code
+        assert await east.commit(7) is ErrorCode.NONE
+        await east.geo.switch(NAMESPACE, "west")
+        assert (await west.site.broker.topics.get(TOPIC)).replication_factor == 1
+        assert await west.committed() == 7
+        assert await ViewReader(at_east).read() == []
+        assert await ViewReader(at_west).read() == [(GROUP, "orders", 0, 7)]
 
 
 async def test_a_reset_is_copied_even_if_the_coordinator_fails_right_after_it(

@@ -13,6 +13,7 @@ from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.records import LostTail
 from testing.broker_world import eventually
 from testing.kafka_client import GROUP
+from testing.kafka_offsets_view import ViewReader
 from testing.kafka_reader import KafkaReader
 from testing.log_world import come_back
 
@@ -51,6 +52,7 @@ async def test_a_group_resumes_at_the_remaining_end_until_it_commits_again(reade
     client.member_id = ""
     await client.enter()
     assert await client.committed() == 1
+    assert await ViewReader(client).read() == [(GROUP, "orders", 0, 1)]
     assert await client.commit(2) == ErrorCode.NONE
     assert await client.committed() == 2
 
