@@ -246,6 +246,7 @@ async def test_a_topic_has_its_own_policies_and_one_that_is_not_honoured_is_refu
     quota = {"limitSize": 1 << 30, "policy": "consumer_backlog_eviction"}
     for path, body in ("messageTTL?messageTTL=7", None), ("deduplicationEnabled", True), ("backlogQuota", quota):
         assert await ask(f"POST {ORDERS}/{path}", body) == 204
+    assert await ask(f"POST {ORDERS}/backlogQuota", quota | {"limitSize": str(1 << 30)}) == 204
     policy = await native.admin.topics.policy(TOPIC)
     assert (policy.ttl.seconds, policy.pulsar_deduplication, policy.quota_bytes) == (7, "on", 1 << 30)
     assert quota.items() <= (await ask(f"GET {ORDERS}/backlogQuotaMap"))["destination_storage"].items()
@@ -288,8 +289,17 @@ async def test_messages_are_peeked_at_and_skipped_in_one_partition(ask, http, ra
 
 
 async def test_stats_have_the_figures_of_monitors_also_for_a_caller_that_may_only_view(ask, http, raw, native):
-    await raw.producer(NAME, name="shop")
-    await raw.ask("subscribe", topic=NAME, subscription="a#0", type="SHARED", consumer_name="ann")
+    await raw.producer(
+        NAME, name="shop", labels=[{"name": b"team", "value": b"sales"}, {"name": b"x", "value": bytes(2000)}]
+    )
+    await raw.ask(
+        "subscribe",
+        topic=NAME,
+        subscription="a#0",
+        type="SHARED",
+        consumer_name="ann",
+        labels=[{"name": b"a", "value": b"b"}],
+    )
     raw.tell("permits", count=9)
     await raw.publish(b"later", deliver_at_ms=1 << 45)
     await raw.publish([b"x", b"y"])
@@ -299,7 +309,9 @@ async def test_stats_have_the_figures_of_monitors_also_for_a_caller_that_may_onl
     await native.admin.access.grant("token:operator", "*/*/*", ["operate"])
     await native.admin.access.grant("anonymous", "orders", ["produce", "consume"])
     await native.admin.access.tokens.create("operator", expires=timedelta(hours=1))
-    assert (await ask(f"GET {ORDERS}/stats"))["publishers"] == [{"producerName": "shop"}]
+    stats = await ask(f"GET {ORDERS}/stats")
+    assert [(one["producerName"], one["metadata"]) for one in stats["publishers"]] == [("shop", {"team": "sales"})]
+    assert stats["subscriptions"]["a#0"]["consumers"][0]["metadata"] == {"a": "b"}
     await native.admin.access.mode("enforce")
     http.headers["authorization"] = f"Bearer {monitor.secret}"
     stats = await ask(f"GET {ORDERS}/stats")
@@ -308,8 +320,36 @@ async def test_stats_have_the_figures_of_monitors_also_for_a_caller_that_may_onl
     assert expected.items() <= found.items()
     assert stats["msgInCounter"] == 3
     assert min(stats["msgRateIn"], stats["bytesInCounter"], found["msgRateOut"], found["lastConsumedTimestamp"]) > 0
-    assert not any(one["consumerName"] for one in found["consumers"])
+    assert stats["publishers"] == [{"producerName": ""}]
+    assert not any(one["consumerName"] or one["metadata"] for one in found["consumers"])
     assert (await ask(f"GET {TOPICS}"), await ask(f"GET {ORDERS}/partitions")) == ([NAME], {"partitions": 0})
+
+
+async def test_a_message_is_found_by_its_id_and_counted_in_the_internal_stats(ask, http, raw):
+    await raw.producer(NAME)
+    await ask(f"PUT {BILLING}")
+    single, batch = await raw.publish(b"first"), await raw.publish([b"second", b"third"])
+    path = f"{ORDERS}/ledger/{single.ledger}/entry"
+    found = [await http.get(f"{path}/{entry}") for entry in (single.entry, batch.entry + 12, batch.entry)]
+    assert [one.content for one in found[:2]] == [b"first", b"third"]
+    assert [one.headers.get("X-Pulsar-num-batch-message") for one in found] == [None, None, "2"]
+    for absent in (f"{path}/0", f"{path}/{batch.entry + 8}", f"{path}/{'9' * 19}", f"{ORDERS}/ledger/1/entry/2"):
+        assert await ask(f"GET {absent}") == 404
+    await ask(f"POST {BILLING}/skip_all")
+    stats = await ask(f"GET {ORDERS}/internalStats")
+    assert stats["entriesAddedCounter"] == 3
+    assert stats["cursors"]["billing"]["markDeletePosition"] == stats["lastConfirmedEntry"]
+
+
+async def test_the_permissions_on_a_namespace_are_grants(ask, native):
+    path = f"{NAMESPACE}/permissions"
+    for role, actions in (("ann", ["produce"]), ("user:b@c", ["consume", "produce"]), ("ann", ["consume"])):
+        assert await ask(f"POST {path}/{role}", actions) == 204
+    assert (await ask(f"POST {path}/ann", ["functions"]), await ask(f"POST {path}/a.*", ["consume"])) == (501, 412)
+    assert await ask(f"GET {path}") == {"ann": ["consume"], "user:b@c": ["consume", "produce"]}
+    assert await ask(f"DELETE {path}/user:b@c") == 204
+    [left] = await native.admin.access.list()
+    assert (left.principal, left.topics, left.actions) == ("token:ann", "public/default/*", ("consume",))
 
 
 def requests(topic):
@@ -319,7 +359,8 @@ def requests(topic):
     bodies |= {"deduplicationEnabled": True, "backlogQuota": {"limitSize": 9, "policy": "producer_request_hold"}}
     for template, handlers in ROUTES.items():
         names = {"domain": "persistent", "tenant": "public", "namespace": "default", "subscription": "s"}
-        path = template.format(**names, topic=topic, time=1, version=0, position=1, count=1, age=1)
+        names |= {"cluster": "test", "role": "ann"}
+        path = template.format(**names, topic=topic, time=1, version=0, position=1, count=1, age=1, ledger=1, entry=2)
         for method in handlers:
             yield f"{method} {path}", bodies.get(path.rpartition("/")[2])
 

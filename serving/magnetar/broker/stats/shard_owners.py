@@ -19,7 +19,7 @@ from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
 from magnetar.broker.stats.blockers import causes_in_shard, failed_read_in_shard, quota_in_shard, transaction_in_shard
 from magnetar.broker.stats.describe import describe_position, describe_shard, describe_subscription, oldest_age_s
 from magnetar.broker.stats.idle_description import describe_idle
-from magnetar.broker.stats.traffic import describe_traffic, last_batch
+from magnetar.broker.stats.traffic import batch_at, describe_traffic, last_batch
 from magnetar.catalog.drained_records import AncestorState
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, not_owner, rpc_error_of, topic_name, topic_of_shard
 from magnetar.ledger.transport.bookie_rpc import Bookies
@@ -152,6 +152,8 @@ class ShardOwners:
             response.traffic.CopyFrom(describe_traffic(shard, request.subscriptions))
         if request.last_batch and (found := await last_batch(shard)) is not None:
             response.last_batch.CopyFrom(found)
+        if request.HasField("batch_at"):
+            response.batch_at.CopyFrom(await batch_at(shard, request.batch_at))
         return response
 
     def why_blocked(self, metadata: ShardMetadata) -> str:

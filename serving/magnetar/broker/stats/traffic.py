@@ -15,6 +15,8 @@ from magnetar.managed_log.errors import OffsetTrimmed
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.work import ShardWork
 from magnetar.v1 import admin_pb2 as pb
+from magnetar.wire import selection
+from magnetar.wire.batch import only_subscription
 
 WINDOW_S = 60.0
 PRODUCERS_MAX = 1_000
@@ -58,6 +60,10 @@ def describe_traffic(shard: ServedShard, subscriptions: Sequence[str]) -> pb.Sha
         producers=[
             getattr(one, "name", "") or one.producer_id.hex() for one in islice(shard.open_producers, PRODUCERS_MAX)
         ],
+        producer_details=[
+            pb.ProducerDetails(software=getattr(one, "software", ""), labels=getattr(one, "labels", None))
+            for one in islice(shard.open_producers, PRODUCERS_MAX)
+        ],
         created_us=shard.log.record.created_us,
         lost_ends=shard.log.record.lost_ends,
     )
@@ -84,3 +90,20 @@ async def last_batch(shard: ServedShard) -> pb.PeekedBatch | None:
                 return pb.PeekedBatch(first_offset=entry.batches[-1].first_offset, batch=bytes(entry.batches[-1].batch))
             end = entry.first_offset
     return None
+
+
+async def batch_at(shard: ServedShard, offset: int) -> pb.PeekedBatch:
+    """Returns the batch that has this offset, and lists those of its messages that readers can get."""
+    await shard.check_end()
+    found = pb.PeekedBatch(shard_id=shard.shard_id)
+    if not shard.log.start_offset <= offset < shard.log.stable_offset:
+        return found
+    with suppress(OffsetTrimmed):
+        entry = await shard.log.read_entry(offset)
+        for batch in entry.batches:
+            if batch.first_offset <= offset < batch.end_offset and not only_subscription(batch.batch, batch.count):
+                found.first_offset, found.publish_time_us = batch.first_offset, entry.publish_time_us
+                found.batch = bytes(batch.batch)
+                for index in selection.indices(batch.present, batch.count):
+                    found.messages.add(index=index)
+    return found

@@ -158,7 +158,13 @@ class Call:
         return value
 
 
+def unquoted(value: object) -> object:
+    """Returns the number in a string, as Pulsar's JSON parser does, and any other value as it is."""
+    return int(value) if isinstance(value, str) and re.fullmatch("-?[0-9]{1,19}", value) else value
+
+
 def number_from(least: int, value: object, what: str) -> int:
+    value = unquoted(value)
     if type(value) is not int or not least <= value <= NUMBER_MAX:
         raise HttpProblem(f"{what} must be a whole number from {least} to {NUMBER_MAX}")
     return value

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from datetime import UTC, datetime, timedelta
 from http import HTTPStatus
 
 from magnetar.node.authorization import Resource, Rule
+from magnetar.node.rpc import unavailable
 from magnetar.pulsar import ids
 from magnetar.pulsar.admin.call import Binary, Call, HttpProblem
 from magnetar.pulsar.protocol.frames import parse_content
@@ -54,19 +56,39 @@ async def peek(call: Call) -> Binary:
         left, request.first_offset = left - len(found), found[-1][0].first_offset + found[-1][1] + 1
 
 
-def _message(batch: pb.PeekedBatch, index: int, ledger: int) -> Binary:
+async def by_id(call: Call) -> Binary:
+    """Returns the message that has an id, or all messages of a batch if the id is that of the batch."""
+    call.context.check(Rule.CONSUME, Resource(call.name.topic))
+    if not all(re.fullmatch("[0-9]{1,19}", call.variables[name]) for name in ("ledger", "entry")):
+        raise HttpProblem("the ledger id and the entry id must be whole numbers of at most 19 digits")
+    ledger, entry, shard_id = int(call.variables["ledger"]), int(call.variables["entry"]), await call.only_shard_id()
+    found = await call.ask_owner(shard_id, batch_at=ids.offset_of(entry))
+    if not found.HasField("batch_at"):
+        raise unavailable("the owner of the partition runs an older version: upgrade it")
+    batch = found.batch_at
+    index, present = ids.offset_of(entry) - batch.first_offset, {one.index for one in batch.messages}
+    if ledger == _ledger(shard_id, found) and index in present:
+        if ids.is_lone(entry):
+            return _message(batch, index, ledger)
+        if ids.is_whole(entry) and index == 0 and len(present) == count_of(batch.batch):
+            return _message(batch, index, ledger, as_sent=True)
+    raise HttpProblem("the topic has no message with this id, or a part of its batch was removed", HTTPStatus.NOT_FOUND)
+
+
+def _message(batch: pb.PeekedBatch, index: int, ledger: int, *, as_sent: bool = False) -> Binary:
     try:
         outgoing = Outgoing(batch.batch, batch.publish_time_us, 2 * BODY_BYTES_MAX)
-        envelope, payload = parse_content(memoryview(outgoing.lone(index)))
+        envelope, payload = parse_content(memoryview(outgoing.whole() if as_sent else outgoing.lone(index)))
     except MalformedBatch as error:
         raise HttpProblem(f"the message cannot be shown: {error}") from None
     if envelope.encryption_keys or envelope.chunk_count > 1:
         raise HttpProblem("the message is encrypted or chunked: use a reader")
-    is_whole = outgoing.is_send and not outgoing.batch_size
+    is_whole = as_sent or (outgoing.is_send and not outgoing.batch_size)
     entry = (ids.whole_entry if is_whole else ids.lone_entry)(batch.first_offset + index)
     pairs = map(commands_pb2.MessageProperty.FromString, envelope.properties)
     headers = {
         "Message-ID": f"{ledger}:{entry}",
+        "num-batch-message": str(outgoing.batch_size) if as_sent and outgoing.batch_size else "",
         "publish-time": _time(envelope.publish_time_ms),
         "event-time": _time(envelope.event_time_ms),
         "deliver-at-time": _time(envelope.deliver_at_ms),

@@ -14,9 +14,12 @@ from magnetar.catalog.policy import FIELDS
 from magnetar.metadata.model.levels import PULSAR_EXTRAS
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import unavailable
+from magnetar.node.settings import is_every_interface
 from magnetar.pulsar.admin import policies, topics
 from magnetar.pulsar.admin.call import Call, HttpProblem, unsupported
 from magnetar.pulsar.protocol.names import shown
+from magnetar.rpc.address import split_address
+from magnetar.rpc.version import VERSION
 from magnetar.v1 import admin_pb2 as pb
 
 DEFAULT_NAMESPACE = "public/default"
@@ -36,6 +39,20 @@ _WITHOUT_EFFECT = ("bundles", "replication_clusters", "is_allow_auto_update_sche
 async def clusters(call: Call) -> list[str]:
     call.context.check(Rule.DESCRIBE, Resource())
     return [call.broker.settings.cluster]
+
+
+async def cluster(call: Call) -> dict[str, str]:
+    if call.variables["cluster"] not in await clusters(call):
+        raise HttpProblem(f"the cluster does not exist: use {call.broker.settings.cluster}", HTTPStatus.NOT_FOUND)
+    found = sorted(split_address(one.pulsar_address) for one in call.broker.lookup.brokers() if one.pulsar_address)
+    own_host = split_address(call.request.local)[0]
+    addresses = ",".join(f"{own_host if is_every_interface(host) else host}:{port}" for host, port in found)
+    return {"serviceUrl": f"http://{call.request.local}", "brokerServiceUrl": f"pulsar://{addresses}"}
+
+
+async def version(call: Call) -> bytes:
+    call.context.check(Rule.DESCRIBE, Resource())
+    return VERSION.encode()
 
 
 async def set_clusters(call: Call) -> None:

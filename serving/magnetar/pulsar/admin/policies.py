@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from magnetar.catalog.policy import TIME_MAX_US
 from magnetar.node.authorization import Resource, Rule
-from magnetar.pulsar.admin.call import Call, HttpProblem, number_from, unsupported
+from magnetar.pulsar.admin.call import Call, HttpProblem, number_from, unquoted, unsupported
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1.metadata_pb2 import QUOTA_ACTION_DROP_OLDEST, QUOTA_ACTION_WAIT, KeepingPolicy
 from magnetar.wire.pulsar.policy import SCHEMA_RULE_DEFAULT, SCHEMA_RULES
@@ -69,7 +69,7 @@ def _shown_quota(policy: KeepingPolicy) -> dict[str, object]:
 
 
 def _quota(given: Mapping[str, object]) -> dict[str, Any]:
-    size = given.get("limitSize") or given.get("limit")
+    size = unquoted(given.get("limitSize")) or unquoted(given.get("limit"))
     action = next((one for one, name in _QUOTA_ACTIONS.items() if name == given.get("policy")), None)
     if action is None:
         raise unsupported(f"a backlog quota cannot have this policy: use {' or '.join(_QUOTA_ACTIONS.values())}")

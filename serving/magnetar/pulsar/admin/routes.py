@@ -18,7 +18,7 @@ from starlette.routing import compile_path
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.node.rpc import Context
-from magnetar.pulsar.admin import messages, namespaces, policies, schemas, stats, subscriptions, topics
+from magnetar.pulsar.admin import messages, namespaces, permissions, policies, schemas, stats, subscriptions, topics
 from magnetar.pulsar.admin.call import AdminRequest, Call, HttpProblem, unsupported
 from magnetar.pulsar.protocol.errors import ErrorCode, refusal_of
 from magnetar.v1 import common_pb2
@@ -52,6 +52,8 @@ _POLICIES: dict[str, dict[str, Handler]] = {
 ROUTES: Mapping[str, Mapping[str, Handler]] = {
     "/lookup/v2/topic/{domain}/{tenant}/{namespace}/{topic}": {"GET": topics.lookup},
     "/admin/v2/clusters": {"GET": namespaces.clusters},
+    "/admin/v2/clusters/{cluster}": {"GET": namespaces.cluster},
+    "/admin/v2/brokers/version": {"GET": namespaces.version},
     "/admin/v2/brokers/health": {"GET": namespaces.health},
     "/admin/v2/brokers/ready": {"GET": namespaces.health},
     "/admin/v2/tenants": {"GET": namespaces.tenants},
@@ -70,6 +72,8 @@ ROUTES: Mapping[str, Mapping[str, Handler]] = {
     _NAMESPACE + "/autoTopicCreation": _fixed({"allowAutoTopicCreation": True, "topicType": "non-partitioned"}),
     _NAMESPACE + "/isAllowAutoUpdateSchema": _fixed(True),
     _NAMESPACE + "/schemaValidationEnforced": _fixed(False),
+    _NAMESPACE + "/permissions": {"GET": permissions.listing},
+    _NAMESPACE + "/permissions/{role}": {"POST": permissions.grant, "DELETE": permissions.revoke},
     _NAMESPACE + "/topics": {"GET": topics.listing},
     _TOPICS: {"GET": topics.listing},
     _TOPICS + "/partitioned": {"GET": topics.partitioned},
@@ -83,6 +87,8 @@ ROUTES: Mapping[str, Mapping[str, Handler]] = {
     _TOPIC + "/stats": {"GET": stats.of_topic},
     _TOPIC + "/partitioned-stats": {"GET": stats.of_partitions},
     _TOPIC + "/lastMessageId": {"GET": messages.last_id},
+    _TOPIC + "/internalStats": {"GET": stats.internal},
+    _TOPIC + "/ledger/{ledger}/entry/{entry}": {"GET": messages.by_id},
     _TOPIC + "/unload": {"PUT": topics.unload},
     _TOPIC + "/compaction": {"GET": topics.compaction, "PUT": topics.compact},
     _TOPIC + "/subscriptions": {"GET": subscriptions.listing},

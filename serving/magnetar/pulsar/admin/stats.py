@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from http import HTTPStatus
+from itertools import zip_longest
 from typing import Any
 
 from magnetar.catalog.partitions import partition_shards
@@ -16,6 +17,7 @@ from magnetar.catalog.policy import policy_of
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType, TopicRecord
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import unavailable
+from magnetar.pulsar import ids
 from magnetar.pulsar.admin.call import Call, HttpProblem
 from magnetar.pulsar.protocol.names import shown
 from magnetar.pulsar.topics import names_of, partition_count
@@ -47,6 +49,33 @@ async def of_partitions(call: Call) -> dict[str, Any]:
             str(names[one.shard.shard_id]): _stats(call, record, subscriptions, [one])
             for one in each
             if one.shard.shard_id in names
+        },
+    }
+
+
+async def internal(call: Call) -> dict[str, Any]:
+    """Shows the partition as the one ledger that its message ids name. Each message counts as an entry."""
+    records, [found] = await _described(call, [await call.only_shard_id()])
+    shard = found.shard
+    ledger = ids.ledger_id_of(shard.shard_id, found.traffic.created_us, found.traffic.lost_ends)
+    entries = shard.end_offset - shard.start_offset
+    size_bytes = shard.evicted_bytes + sum(one.bytes for one in shard.segments)
+    return {
+        "entriesAddedCounter": shard.end_offset,
+        "numberOfEntries": entries,
+        "totalSize": size_bytes,
+        "currentLedgerEntries": entries,
+        "currentLedgerSize": size_bytes,
+        "lastConfirmedEntry": f"{ledger}:{ids.entry_before(shard.end_offset)}",
+        "state": "WriteFailed" if shard.stalled_because else "LedgerOpened",
+        "ledgers": [{"ledgerId": ledger, "entries": entries, "size": size_bytes}],
+        "cursors": {
+            shown(record.name): {
+                "markDeletePosition": f"{ledger}:{ids.entry_before(cursor.floor)}",
+                "messagesConsumedCounter": cursor.floor + cursor.acked_above_floor,
+            }
+            for record, subscription in zip(records, found.subscriptions, strict=True)
+            for cursor in subscription.shards
         },
     }
 
@@ -87,9 +116,18 @@ def _stats(call: Call, topic: TopicRecord, records: Sequence[SubscriptionRecord]
         "earliestMsgPublishTimeInBacklogs": _time_ms(call, ages.get(oldest, 0)),
         "deduplicationStatus": "Enabled" if keeping.pulsar_deduplication else "Disabled",
         "ownerBroker": shards[0].shard.owner if len(shards) == 1 else None,
-        "publishers": [{"producerName": name * has_names} for one in shards for name in one.traffic.producers],
+        "publishers": [publisher for one in shards for publisher in _publishers(one.traffic, has_names)],
         "subscriptions": described,
     }
+
+
+def _publishers(traffic: pb.ShardTraffic, has_names: bool) -> list[dict[str, object]]:
+    """An owner that runs an older version sends no details."""
+    return [
+        {"producerName": name * has_names}
+        | ({"clientVersion": details.software, "metadata": dict(details.labels)} if has_names and details else {})
+        for name, details in zip_longest(traffic.producers, traffic.producer_details)
+    ]
 
 
 def _subscription(
@@ -127,6 +165,7 @@ def _subscription(
             {
                 "consumerName": one.consumer * has_names,
                 "clientVersion": one.client * has_names,
+                "metadata": dict(one.labels) if has_names else {},
                 "availablePermits": one.credit_messages,
                 "unackedMessages": one.unacked_messages,
                 "blockedConsumerOnUnackedMsgs": is_queue and one.unacked_messages >= CONSUMER_UNACKED_MAX,

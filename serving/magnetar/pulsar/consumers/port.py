@@ -24,6 +24,7 @@ from magnetar.pulsar import ids
 from magnetar.pulsar.consumers.outbox import Outbox, Translations
 from magnetar.pulsar.protocol.client import PulsarClient
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
+from magnetar.pulsar.protocol.labels import labels_of
 from magnetar.pulsar.protocol.names import Name
 from magnetar.pulsar.unloading import closers_at
 from magnetar.shard.dispatch.dispatcher import Deliver
@@ -75,6 +76,7 @@ class PulsarPort:
         self.id, self.type, self.priority, self.opening = request.consumer_id, request.type, request.priority, opening
         self.name = request.consumer_name[: NAME_CHARACTERS_MAX // 2] or "pulsar"
         self.client = f"{connection.software} {connection.peer}".strip()
+        self.labels = labels_of(request.labels)
         self.state = PortState.OPENING
         self.outbox = Outbox(connection, translations, self)
         self.outbox.template.consumer_id = self.id

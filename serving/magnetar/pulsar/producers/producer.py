@@ -96,6 +96,7 @@ class Producer:
         held_bytes: HeldBytes,
     ) -> None:
         self.request, self.name, self.shard, self.client = request, request.name, shard, client
+        self.software, self.labels = client.software, dict[str, str]()
         self.producer_id = table_id(request.name)
         self.opening = broker.publishing.next_opening()
         self.tenant = shard.topic.partition("/")[0]

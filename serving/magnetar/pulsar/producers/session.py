@@ -23,6 +23,7 @@ from magnetar.pulsar.producers.producer import Producer, table_id
 from magnetar.pulsar.protocol.client import Handlers, PulsarClient
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
 from magnetar.pulsar.protocol.frames import WrongChecksum, frame, parse_content
+from magnetar.pulsar.protocol.labels import labels_of
 from magnetar.pulsar.protocol.names import Name, native_name
 from magnetar.pulsar.schemas.service import Schemas
 from magnetar.pulsar.topics import Partition, Topics
@@ -137,6 +138,7 @@ class ProducerSession:
                 producer_id=number, name=request.name, named_by_user=request.named_by_user, attempt=request.attempt
             )
             producer = Producer(self._all.broker, self._client, kept, partition, shard, self._all.held_bytes)
+            producer.labels = labels_of(request.labels)
             epoch = await self._all.access.admit(producer, request, partial(self._check_wanted, request))
             self._check_wanted(request)
             self._all.claim_name(producer)

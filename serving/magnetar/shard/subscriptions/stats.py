@@ -62,6 +62,7 @@ class SubscriptionFacts:
                 credit_messages=max(0, core.consumers[consumer].credits.messages),
                 credit_bytes=max(0, core.consumers[consumer].credits.size_bytes),
                 client=attached.client,
+                labels=getattr(attached, "labels", None),
             )
             for consumer, attached in self.attached.items()
         ]

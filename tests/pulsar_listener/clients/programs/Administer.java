@@ -18,6 +18,7 @@ public class Administer {
             namespaces(admin);
             topics(admin, client);
             pairs(admin, client);
+            details(admin, client);
         }
         System.out.println("done");
     }
@@ -78,6 +79,29 @@ public class Administer {
         }
         expect(SchemaType.KEY_VALUE, admin.schemas().getSchemaInfo(ORDERS).getType());
         admin.topics().delete(ORDERS);
+    }
+
+    static void details(PulsarAdmin admin, PulsarClient client) throws Exception {
+        expect(true, admin.brokers().getVersion().contains("."));
+        var cluster = admin.clusters().getCluster(admin.clusters().getClusters().get(0));
+        expect(true, cluster.getBrokerServiceUrl().startsWith("pulsar://"));
+        admin.namespaces().grantPermissionOnNamespace(NAMESPACE, "ann", Set.of(AuthAction.consume));
+        expect(Map.of("ann", Set.of(AuthAction.consume)), admin.namespaces().getPermissions(NAMESPACE));
+        admin.namespaces().revokePermissionsOnNamespace(NAMESPACE, "ann");
+        var topic = "persistent://shop/eu/notes";
+        try (var consumer = client.newConsumer().topic(topic).subscriptionName("s").property("a", "b").subscribe();
+             var producer = client.newProducer().topic(topic).property("c", "d")
+                 .batchingMaxPublishDelay(1, TimeUnit.MINUTES).create()) {
+            producer.sendAsync("x".getBytes());
+            var id = (MessageIdAdv) producer.send("y".getBytes());
+            var found = admin.topics().getMessagesById(topic, id.getLedgerId(), id.getEntryId());
+            expect(List.of("x", "y"), found.stream().map(one -> new String(one.getData())).toList());
+            var stats = admin.topics().getStats(topic);
+            expect(Map.of("a", "b"), stats.getSubscriptions().get("s").getConsumers().get(0).getMetadata());
+            expect(Map.of("c", "d"), stats.getPublishers().get(0).getMetadata());
+            expect(true, stats.getPublishers().get(0).getClientVersion().contains("Java"));
+            expect(2L, admin.topics().getInternalStats(topic).entriesAddedCounter);
+        }
     }
 
     static long backlog(PulsarAdmin admin) throws Exception {
