@@ -29,8 +29,11 @@ suite-pulsar-differential: $(VENV)/.dev ## Download Pulsar, and compare the mess
 suite-gateway-clients: $(VENV)/.dev ## Download gRPC for Go and Node.js and schemathesis, and test the gateway with them
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/gateway/clients)
 
-suite-celery: $(VENV)/.dev ## Run Celery tasks while workers, gateways and brokers are killed, and check a worker's memory with delayed tasks; TASKS=5000, DELAYED=100000, ONLY=memory
-	TASKS=$(TASKS) DELAYED=$(DELAYED) $(BIN)/python -m pytest -s tests/celery_transport/faults_suite.py -k '$(ONLY)'
+suite-celery: $(VENV)/.dev ## Run Celery tasks while workers, gateways and brokers are killed, and measure delayed tasks and idle workers; TASKS=5000, DELAYED=100000, WORKERS=200, ONLY=memory
+	TASKS=$(TASKS) DELAYED=$(DELAYED) WORKERS=$(WORKERS) $(BIN)/python -m pytest -s tests/celery_transport/faults_suite.py -k '$(ONLY)'
+
+suite-celery-programs: $(VENV)/.dev ## Download Airflow, Flower and django-celery-beat, and run them on the transport for Celery; ONLY=airflow
+	$(BIN)/python -m pytest tests/celery_transport/programs_suite.py -k '$(ONLY)'
 
 suite-pulsar-admin: $(VENV)/.dev ## Download pulsar-admin and Pulsar's Java admin client, and run them against the HTTP routes
 	$(BIN)/python -m pytest tests/pulsar_listener/clients/admin_suite.py

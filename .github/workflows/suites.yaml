@@ -23,7 +23,8 @@ jobs:
           - {suite: pulsar-clients, packages: default-jdk-headless maven golang}
           - {suite: pulsar-differential, packages: default-jdk-headless maven}
           - {suite: gateway-clients, packages: golang nodejs npm haproxy}
-          - {suite: celery}
+          - {suite: celery, options: WORKERS=100}
+          - {suite: celery-programs}
           - {suite: pulsar-admin, packages: default-jdk-headless maven}
           - {suite: kubernetes, packages: bubblewrap}
           - {suite: packaging, packages: debootstrap systemd-container docker.io docker-registry}
@@ -39,6 +40,7 @@ jobs:
           - {suite: mirror}
           - {suite: migrations}
           - {suite: geo-roles}
+          - {suite: disks, packages: e2fsprogs xfsprogs eatmydata}
     # The tests use Debian's packages, create network namespaces and mount small file systems.
     container:
       image: debian:12
