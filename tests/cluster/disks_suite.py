@@ -28,6 +28,7 @@ INCOMPLETE = "the store may have lost entries"
 BOOKIE = {"memory_bytes": "16MiB", "gc_interval_s": 1, "lease_s": 10}
 """The small memory makes a bookie flush and reuse its logs often."""
 
+pytestmark = pytest.mark.together
 on_both = pytest.mark.parametrize("kind", ["ext4", "xfs"])
 patient = pytest.mark.timeout(300 + 200 * FAULTS)
 

@@ -134,6 +134,12 @@ bench-celery: $(VENV)/.dev ## Compare Celery's tasks per second with those on De
 	$(BIN)/python -m pip install -q 'celery[redis]'
 	$(BIN)/python tests/performance/celery_rate.py --tasks $(or $(TASKS),5000) --data-dir $(or $(DATA_DIR),.)
 
+bench-memory: $(VENV)/.dev ## Check the peak memory of saturated brokers and bookies against the sizing page, with fast and slow disks
+	$(BIN)/python tests/performance/memory.py --data-dir $(or $(DATA_DIR),.)
+
+bench-cold-replay: $(VENV)/.dev ## Count the disk reads that replaying a busy and a quiet topic takes; needs root
+	$(BIN)/python tests/performance/cold_replay.py
+
 bench-filters: $(VENV)/.dev ## Compare a subscription's filter with discarding messages in the consumer
 	$(BIN)/python tests/performance/filters.py --data-dir $(or $(DATA_DIR),.)
 
