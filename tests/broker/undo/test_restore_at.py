@@ -122,7 +122,8 @@ async def test_a_shard_from_after_the_undone_seek_delivers_in_order(cluster):
     await cluster.admin.topics.restore("t", at, as_topic="u")
     async with cluster.client.stream_consumer("u", subscription="s") as consumer:
         for payload in (b"0", b"1"):
-            assert (message := await consumer.receive(timeout=20)).payload == payload
+            message = await consumer.receive(timeout=20)
+            assert message.payload == payload
             await consumer.ack(message)
 
 
