@@ -16,12 +16,14 @@ from itertools import count, islice
 
 import pytest
 
+from magnetar import client as aio
 from magnetar.client import Backoff, ClientClosed, ConsumerStopped, DeadLetter, testing
 from magnetar.client._core.acks import CreditBudget
 from magnetar.client._core.inbox import Inbox
 from magnetar.client._core.portal import Portal
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
 from magnetar.client.app import shared
+from magnetar.client.sync import connect
 from testing.interrupts import interrupted_at
 
 pytestmark = pytest.mark.process
@@ -160,7 +162,8 @@ def test_a_burst_of_sends_shares_its_hand_overs_and_builds_no_futures(server, to
 @pytest.mark.parametrize("form", ["with", "worker"])
 @pytest.mark.parametrize("reason", ["slow jobs", "prefetch=1", "redelivered"])
 def test_an_ack_is_applied_before_the_next_job_begins(client, topic, run_lasts, form, reason):
-    fill(client, topic, 8)
+    client.admin.topics.create(topic, partitions=8)  # Even with prefetch=1, each partition buffers a message.
+    fill(client, topic, 8, keys=8)
     if reason == "slow jobs":
         run_lasts(0.01)
     elif reason == "redelivered":
@@ -192,7 +195,7 @@ def test_a_run_stops_before_a_redelivered_message(client, topic):
 
 
 @pytest.mark.parametrize("form", ["with", "worker"])
-def test_an_ack_does_not_wait_for_the_end_of_the_next_job(client, topic, run_lasts, form):
+def test_an_ack_does_not_wait_for_the_end_of_the_next_job(server, client, topic, run_lasts, form):
     run_lasts(0.2)
     fill(client, topic, 20)
     confirmed = []
@@ -202,7 +205,8 @@ def test_an_ack_does_not_wait_for_the_end_of_the_next_job(client, topic, run_las
             until(lambda: client.admin.subscriptions.describe(topic, "s").backlog_messages == 10)
             confirmed.append(True)
 
-    with queue_of(client, topic) as queue:
+    # The queue needs its own client, because any blocking call would send the acks.
+    with connect(server.address) as other, queue_of(other, topic) as queue:
         if form == "worker":
             run_until(queue, 12, handle, concurrency=1)
         for message in islice(queue, 12):
@@ -246,7 +250,7 @@ def test_no_prefetched_message_overtakes_a_failed_one_of_its_key(client, topic, 
 
 
 @pytest.mark.parametrize("form", ["receive", "worker"])
-def test_only_a_message_whose_job_has_begun_times_out(client, topic, run_lasts, form):
+def test_only_a_message_whose_job_has_begun_times_out(client, topic, run_lasts, caplog, form):
     run_lasts(0.1)
     fill(client, topic, 30)
     attempts, repeated = [], threading.Event()
@@ -268,6 +272,7 @@ def test_only_a_message_whose_job_has_begun_times_out(client, topic, run_lasts, 
             else:
                 queue.ack(message)
     assert sorted(attempts) == sorted([(10, 1), *((number, 0) for number in range(30))])
+    assert caplog.text.count("not acknowledged in time") == 1
 
 
 def test_a_worker_that_stalls_in_a_run_releases_the_rest(client, topic, monkeypatch):
@@ -384,6 +389,24 @@ def test_each_job_of_a_run_has_a_span_that_covers_its_returned_work(client, topi
     assert len(spans) == 30
     for id, (span, was_open) in spans.items():
         assert (span.attributes["messaging.message.id"], was_open, span.is_recording()) == (id, True, False)
+
+
+async def test_a_nack_through_the_loop_precedes_the_next_job_of_its_key(server, client, topic):
+    fill(client, topic, 20)
+    call, done = asyncio.get_running_loop().call_soon_threadsafe, []
+
+    def handle(message):
+        if (message.payload, message.redelivery_count) == (b"10", 0):
+            call(time.sleep, 0.05)
+            call(queue.nack, message, 0.01)
+        else:
+            done.append(message)
+        if message.payload == b"19":
+            call(queue.stop)
+
+    async with aio.connect(server.address) as other, queue_of(other, topic, key_ordered=True) as queue:
+        await queue.run(handle, stop_on=())
+    assert numbers(done) == list(range(20))
 
 
 def test_jobs_that_begin_to_block_get_all_threads(client, topic):
