@@ -1,7 +1,7 @@
 """Passes a worker's handlers from one message of a run to the next, without the event loop.
 
 Handler threads and the event loop share the worker's `Workload` under one lock. A thread never waits for that lock,
-because threads that queue up for it would then switch on every message. It returns to the event loop instead.
+because threads that queue up for it would then switch on every message. It waits for the event loop instead.
 """
 
 from __future__ import annotations
@@ -22,6 +22,10 @@ from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client.errors import MagnetarError
 from magnetar.client.message import Message
 
+REFILL_WAIT_S = 1.0
+REFILLS_MAX = 100
+"""A thread ends its job if the event loop does not respond in time, or if other threads keep taking all messages."""
+
 
 class Job:
     """One of the places that a worker's concurrency allows, with the message that is being handled there.
@@ -33,7 +37,7 @@ class Job:
         context: The context that a plain handler gets a copy of. With tracing, it holds the message's span.
     """
 
-    __slots__ = ("_span", "context", "has_started", "is_finished", "message", "run", "slot", "task")
+    __slots__ = ("context", "has_started", "is_finished", "message", "run", "slot", "span", "task")
     task: asyncio.Task[None]
     context: Context
 
@@ -42,7 +46,7 @@ class Job:
         self.slot = slot
         self.run = run
         self.has_started = self.is_finished = False
-        self._span: AbstractContextManager[object] | None = None
+        self.span: AbstractContextManager[object] | None = None
 
     def begin_span(self, context: Context) -> None:
         """Starts the span of a plain handler. It has its own context, because another thread may have to end it."""
@@ -50,7 +54,7 @@ class Job:
         if hooks.messages is not None:
             self.context, span = context.copy(), hooks.messages.processing(self.message)
             self.context.run(span.__enter__)
-            self._span = span
+            self.span = span
 
     def adopt_span(self) -> None:
         """Makes the span current in this task, for a coroutine that the handler has returned."""
@@ -58,7 +62,7 @@ class Job:
             variable.set(value)
 
     def end_span(self, error: BaseException | None = None) -> None:
-        span, self._span = self._span, None
+        span, self.span = self.span, None
         if span is not None and error is None:
             self.context.run(span.__exit__, None, None, None)
         elif span is not None and error is not None:
@@ -87,7 +91,7 @@ class JobFeed:
         """
 
     def advance(self, job: Job, context: Context | None = None) -> bool:
-        """Gives a job whose handler has succeeded its next message. Returns False if the job has to end instead.
+        """Gives a job whose handler has succeeded its next message. Returns False if its run has none.
 
         Args:
             context: For a plain handler, the context in which the next message's span begins.
@@ -96,27 +100,44 @@ class JobFeed:
             return False
         try:
             run, inbox = job.run, self._core.runs.inbox
-            if run is None or inbox.clock() >= run.ends:
+            if run is None:
                 return False
-            if self._has_hidden_calls:
-                inbox.add((inbox.loop.call_soon, (self._finish_and_unblock, job.message, job.slot)), run)
-            else:
-                inbox.add((self.finish, (job.message,)), run)
-                if job.slot is not None:
-                    self._workload.unblock(job.slot)
-            job.slot = None
+            if not job.is_finished:
+                if self._has_hidden_calls:
+                    inbox.add((inbox.loop.call_soon, (self._finish_and_unblock, job.message, job.slot)), run)
+                else:
+                    inbox.add((self.finish, (job.message,)), run)
+                    if job.slot is not None:
+                        self._workload.unblock(job.slot)
+                job.slot, job.is_finished = None, True
+                if job.span is not None:
+                    job.end_span()
             if not self._take(job, run):
-                job.is_finished = True
                 return False
+            job.is_finished = False
             if context is not None and (hooks.messages is not None or job.context is not context):
-                job.end_span()
                 job.begin_span(context)
             return True
         finally:
             self.lock.release()
 
+    def advance_in_next_run(self, job: Job, context: Context) -> bool:
+        """Like `advance`, for a thread that waits while the event loop prefetches. A new job would cost far more."""
+        for _ in range(REFILLS_MAX):
+            refilled = threading.Lock()
+            refilled.acquire()
+            if job.run is None or not self._core.runs.inbox.post(self._refill, job, refilled):
+                break
+            if not refilled.acquire(timeout=REFILL_WAIT_S):
+                break
+            if self.advance(job, context):
+                return True
+        return False
+
     def _take(self, job: Job, run: Run) -> bool:
         workload = self._workload
+        if self._core.key_ordered and self._core.runs.inbox.clock() >= run.ends:
+            return False
         while self._core.key_ordered and (message := workload.next_unblocked()) is not None:
             if is_fresh(message._batch):
                 self.restart_timeout(message, run)
@@ -141,6 +162,16 @@ class JobFeed:
         self._core.runs.inbox.add((method, (message.batch.source, message.batch, message.index)), window)
 
     # --- called in the event loop ---
+
+    def _refill(self, job: Job, refilled: threading.Lock) -> None:
+        core, workload = self._core, self._workload
+        is_usable = core.failure is None and core.lifetime.over is None and not core.stopped.is_set()
+        with self.lock:
+            run = core.runs.refill() if is_usable and job.run is not None else None
+            has_more = workload.has_unblocked or (core.receive_queue.fetched and workload.accepts_more)
+            job.run = run if has_more else None
+        # The connection's writer goes first, because the loop may not get the GIL back before the run ends.
+        core.runs.inbox.loop.call_soon(refilled.release)
 
     def detach(self, job: Job) -> None:
         """Makes the job's current message its last one."""

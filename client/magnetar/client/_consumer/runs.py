@@ -37,9 +37,10 @@ class Run(Window):
     Attributes:
         messages: The messages whose acknowledgements may wait for the run's end.
         taken: About how many messages the application has taken without the event loop.
+        joined: How often the event loop has let a thread or a handler join the run.
     """
 
-    __slots__ = ("_clock", "_has_deadlines", "_queue", "_status", "messages", "taken")
+    __slots__ = ("_clock", "_has_deadlines", "_queue", "_status", "joined", "messages", "taken")
 
     def __init__(self, queue: ReceiveQueue, status: ConsumerStatus, *, has_deadlines: bool = False) -> None:
         super().__init__()
@@ -48,7 +49,7 @@ class Run(Window):
         self._has_deadlines = has_deadlines
         self._clock = monotonic_clock()
         self.messages: set[Message] = set()
-        self.taken = 0
+        self.taken = self.joined = 0
 
     def take(self) -> Message | None:
         """Returns the next message, or None if the caller has to ask the event loop."""
@@ -96,22 +97,28 @@ class Runs:
         if is_redelivery(message.batch) or not self.messages_max:
             self.current.ends = 0.0
             return None
+        run = self.refill()
+        run.messages.add(message)
+        return run
+
+    def refill(self) -> Run:
+        """Returns the current run, after starting a new one or prefetching more messages if that is needed."""
         run, queue = self.current, self._queue
         if (left_s := run.ends - self.inbox.clock()) <= 0:
             run, size = self._begin(), self._size
         elif not queue.fetched:
             # This many messages last until the end of the run, but a few quick ones prove little.
-            size = 1 + int(run.taken * min(2.0, left_s / max(self.length_s - left_s, 1e-6)))
+            size = run.joined + int(run.taken * min(2.0, left_s / max(self.length_s - left_s, 1e-6)))
         else:
             size = 0
-        run.messages.add(message)
+        run.joined += 1
         if size:
             queue.prefetch(min(size, self.messages_max))
             run.messages.update(queue.fetched.copy())
         return run
 
     def _begin(self) -> Run:
-        self._size = max(self.current.taken * 5 // 4 + 1, self._size * 3 // 4)
+        self._size = max((self.current.taken + self.current.joined) * 5 // 4 + 1, self._size * 3 // 4)
         self.current.close()
         self.inbox.wake()
         run = self.current = Run(self._queue, self._status, has_deadlines=self._has_deadlines)

@@ -77,6 +77,10 @@ class Workload(Generic[MessageT]):
         return not self._stopped and self._waiting < WAITING_MAX
 
     @property
+    def has_unblocked(self) -> bool:
+        return bool(self._unblocked)
+
+    @property
     def has_waiting(self) -> bool:
         return self._waiting > 0
 

@@ -316,7 +316,7 @@ class WorkerTask:
             self._failed(job, error)
         else:
             following = Job(job.message, job.slot, job.run)
-            if self._feed.advance(following):
+            if self._is_quick and self._feed.advance(following):
                 self._start(following)
             else:
                 self._succeeded(following if following.is_finished else job)
@@ -450,16 +450,16 @@ class WorkerTask:
 
     def _handle_run(self, job: Job) -> object:
         """Calls the handler for each message that the job gets, in a thread. Returns any work of the last call."""
-        began, has_advanced = self._inbox.clock(), False
+        clock, feed = self._inbox.clock, self._feed
         while True:
+            began = clock()
             result = job.context.copy().run(_call_for_loop, self._handle, job.message)
             if result is not None and not is_plain_value(result):
                 self._is_quick = False
                 return result
-            if not self._feed.advance(job, self._context):
-                self._is_quick = has_advanced or self._inbox.clock() - began < self._core.runs.length_s
+            self._is_quick = is_quick = clock() - began < self._core.runs.length_s
+            if not (is_quick and (feed.advance(job, self._context) or feed.advance_in_next_run(job, self._context))):
                 return None
-            has_advanced = True
 
     def _failed(self, job: Job, error: BaseException) -> None:
         message = job.message
