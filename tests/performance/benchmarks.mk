@@ -130,9 +130,9 @@ bench-backlog: $(VENV)/.dev ## Measure the CPU time that a pipeline needs to pro
 bench-catch-up: $(VENV)/.dev ## Check that consumers of a backlog in 100 and 1,000 partitions make the bookies read little more than they get; ONLY='kafka converted native pulsar' selects consumers
 	$(BIN)/python tests/performance/catch_up.py $(if $(ONLY),--only $(ONLY)) --data-dir $(or $(DATA_DIR),.)
 
-bench-celery: $(VENV)/.dev ## Compare Celery's tasks per second with those on Debian's redis-server with appendfsync always; TASKS=5000
+bench-celery: $(VENV)/.dev ## Compare Celery's tasks per second with those on Debian's redis-server with appendfsync always; TASKS=5000, ONLY=mixes times short and long tasks in each pool
 	$(BIN)/python -m pip install -q 'celery[redis]'
-	$(BIN)/python tests/performance/celery_rate.py --tasks $(or $(TASKS),5000) --data-dir $(or $(DATA_DIR),.)
+	$(BIN)/python tests/performance/celery_rate.py $(ONLY) --tasks $(or $(TASKS),5000) --data-dir $(or $(DATA_DIR),.)
 
 bench-memory: $(VENV)/.dev ## Check the peak memory of saturated brokers and bookies against the sizing page, with fast and slow disks
 	$(BIN)/python tests/performance/memory.py --data-dir $(or $(DATA_DIR),.)
