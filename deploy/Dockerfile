@@ -22,10 +22,10 @@ LABEL org.opencontainers.image.title="magnetar" \
       org.opencontainers.image.description="A streaming platform in Python: brokers, bookies, metadata server, command" \
       org.opencontainers.image.licenses="Apache-2.0"
 # The user id is fixed, so that a new image can use existing volumes. The directories are created with that owner
-# because a new named volume inherits the owner of its mount point.
+# because a new named volume inherits the owner of its mount point. Any other user id can enter the working directory.
 RUN groupadd --system --gid 65530 magnetar \
     && useradd --system --uid 65530 --gid magnetar --home-dir /var/lib/magnetar --shell /usr/sbin/nologin magnetar \
-    && install --directory --owner magnetar --group magnetar --mode 0750 /var/lib/magnetar /var/lib/magnetar-failure
+    && install --directory --owner magnetar --group magnetar --mode 0755 /var/lib/magnetar /var/lib/magnetar-failure
 COPY --from=build /opt/magnetar /opt/magnetar
 ENV PATH=/opt/magnetar/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \

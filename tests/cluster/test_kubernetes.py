@@ -34,7 +34,7 @@ def in_a_sentence(command: str) -> str:
     return command
 
 
-INSTALL, HEALTH, PRODUCTION, OUTSIDE, TEAM, TAINT, EMPTY_METADATA, RESTORE, START_SERVERS = (
+INSTALL, HEALTH, PRODUCTION, OUTSIDE, TEAM, TAINT, REPLACE_MEMBER, EMPTY_METADATA, RESTORE, START_SERVERS = (
     block.text.replace("REGISTRY", "registry.example") for page in PAGES for block in blocks_of(page)
 )
 IN_THE_CONSOLE = "kubectl exec deploy/magnetar-console --"
@@ -61,7 +61,7 @@ class Terminal:
         folder.mkdir()
         (folder / "deploy").symlink_to(ROOT / "deploy")
         network.add("operator")
-        self._folder, self._nodes = folder, nodes
+        self._folder, self.nodes = folder, nodes
         self._shell = [
             *network.inside("operator"), *ENDING_WITH_THE_TEST,
             "sh", "-c", 'mount --bind "$0" /etc/resolv.conf && exec "$@"', str(nodes.resolver),
@@ -75,7 +75,7 @@ class Terminal:
 
     def run(self, commands: str) -> str:
         ran = self.attempt(commands)
-        assert ran.returncode == 0, f"{ran.stdout}{ran.stderr}{self._nodes.logs()}"
+        assert ran.returncode == 0, f"{ran.stdout}{ran.stderr}{self.nodes.logs()}"
         return ran.stdout
 
     def newest_backup(self) -> str:
@@ -83,7 +83,7 @@ class Terminal:
 
     def lose_node_of(self, pod: str) -> str:
         node = self.node_of(pod)
-        self._nodes.lose(node)
+        self.nodes.lose(node)
         return node
 
     def node_of(self, pod: str) -> str:
@@ -184,6 +184,7 @@ def test_a_first_installation_serves_and_its_metadata_is_restored(terminal: Term
 def test_an_installation_for_production_serves_clients_outside_and_a_team(terminal: Terminal, tmp_path: Path) -> None:
     terminal.run(PRODUCTION)
     terminal.run(OUTSIDE)
+    terminal.run(f"{ALL_COPIED}\n{REPLACE_MEMBER}")
     terminal.run(TEAM)
     assert 'name="token"' in terminal.run(AS_THE_INGRESS)
     before = replicas(terminal)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
 import subprocess
 from functools import reduce
 from operator import getitem
@@ -25,6 +26,7 @@ from magnetar.rpc.address import split_address
 from magnetar.rpc.version import VERSION
 from testing.command_tree import command_tree
 from testing.helm import CHART, HELM, VARIANTS, environment, rendered, run, workloads
+from testing.released_version import unpack_released
 
 pytestmark = pytest.mark.skipif(not HELM.exists(), reason="Helm is missing: run `make helm`")
 every_variant = pytest.mark.parametrize("variant", VARIANTS)
@@ -71,6 +73,8 @@ def test_servers_have_settings_that_they_take_and_ports_that_they_open(variant: 
             getattr(settings, "tls_listen", ""),
             getattr(settings, "kafka_listen", ""),
             getattr(settings, "pulsar_listen", ""),
+            getattr(settings, "pulsar_relay_listen", ""),
+            getattr(settings, "kafka_listeners", "").partition("://")[2],
         )
         if address
     }
@@ -157,7 +161,7 @@ def commands_of_the_manual() -> str:
 
 def test_helm_accepts_the_commands_of_the_manual() -> None:
     calls = re.findall(r"^helm (install|upgrade) (.*)$", commands_of_the_manual(), re.MULTILINE)
-    assert len(calls) == 4
+    assert len(calls) == 6
     values = yaml.safe_load((CHART / "values.yaml").read_text())
     for verb, arguments in calls:
         for name in re.findall(r"--set ([\w.]+)=", arguments):
@@ -297,11 +301,14 @@ def test_values_that_cannot_work_are_refused() -> None:
     assert "endpoints" in refusal("image.repository=r/m", "metadata.kind=external")
     assert "replica" in refusal("image.repository=r/m", "bookies.replica=4")
     assert "needs security.issuer" in refusal("image.repository=r/m", "outside.domain=mq.example.com")
+    assert "needs security.issuer" in refusal("image.repository=r/m", "outside.host=mq.example.com")
     assert "needs security.issuer" in refusal("image.repository=r/m", "console.url=https://console.example.com")
 
 
 def test_pods_trust_only_the_ca_of_their_release_and_cannot_read_its_key():
     for role, pod, _ in workloads("production"):
+        if role == "backup-volume":
+            continue
         (volume,) = (one for one in pod["volumes"] if one["name"] == "tls")
         files = {
             item["path"]: (source["secret"]["name"], item["key"])
@@ -385,3 +392,73 @@ def test_only_brokers_and_the_backup_job_get_the_credentials_of_the_bucket() -> 
         if "bucket-" in str(pod)
     }
     assert given == dict.fromkeys(("broker", "backup"), ("bucket-user", [{"secretRef": {"name": "bucket-keys"}}]))
+
+
+def manifests(*arguments, chart=CHART):
+    found = yaml.safe_load_all(run("template", "magnetar", str(chart), "--namespace", "n", *arguments))
+    return {(one["kind"], one["metadata"]["name"]): one for one in found if one}
+
+
+def balancers(resources):
+    return {
+        one["metadata"]["annotations"]["external-dns.alpha.kubernetes.io/hostname"]: {
+            port["port"] for port in one["spec"]["ports"]
+        }
+        for one in resources
+        if one.get("spec", {}).get("type") == "LoadBalancer"
+    }
+
+
+def test_only_kafkas_clients_need_a_balancer_for_each_broker_and_clients_inside_use_none():
+    values = "security.issuer=ca,outside.host=mq.example.com,brokers.pulsar=true"
+    assert balancers(manifests("--set", values).values()) == {"mq.example.com": {7750, 6651}}
+    assert balancers(rendered("one balancer")) == {
+        "mq.example.com": {7750, 6651, 9094},
+        "magnetar-broker-0.mq.example.com": {9094},
+        "magnetar-broker-1.mq.example.com": {9094},
+    }
+    settings = settings_of("one balancer", "broker")
+    inside, outside = settings.all_kafka_listeners
+    assert (outside.host, outside.port, outside.requires_tls) == ("magnetar-broker-0.mq.example.com", 9094, True)
+    assert {settings.tls_host, settings.pulsar_host, inside.host} == {"magnetar-broker-0.magnetar-broker.n.svc"}
+    names = of_kind("one balancer", "Certificate")["magnetar-broker"]["spec"]["dnsNames"]
+    assert {"mq.example.com", "*.mq.example.com", "magnetar", "magnetar.n.svc.cluster.local"} <= set(names)
+
+
+def test_every_pod_gets_the_platforms_values_unless_its_role_has_others():
+    for role, pod, _ in workloads("one balancer"):
+        assert (pod["priorityClassName"], pod["tolerations"]) == ("high", [{"operator": "Exists"}])
+        assert pod["nodeSelector"] == ({"disk": "fast"} if role in ("bookie", "pipeline") else {"pool": "shared"})
+    for addition in "'note': 'a: #b'", "'team': 'data'":
+        assert str(rendered("one balancer")).count(addition) == len(list(workloads("one balancer")))
+
+
+def test_the_user_id_is_chosen_or_left_to_the_platform(tmp_path):
+    for user, expected in (1000680000, {"1000680000"}), ("platform", set()):
+        (tmp_path / "values.yaml").write_text(f"security: {{userId: {user}}}")
+        text = run("template", "magnetar", str(CHART), "--values", str(tmp_path / "values.yaml"))
+        assert set(re.findall(r"(?:runAsUser|runAsGroup|fsGroup): (.*)", text)) == expected
+
+
+def test_the_schema_registry_is_open_to_clients_and_to_no_other_namespace():
+    clients, http = of_kind("default", "NetworkPolicy")["magnetar-broker"]["spec"]["ingress"]
+    assert http == {"ports": [{"port": "http"}], "from": clients["from"]}
+    assert {"name": "schemas", "port": 7651} in of_kind("default", "Service")["magnetar"]["spec"]["ports"]
+
+
+def test_a_bookie_knows_its_node():
+    container = next(container for role, _, container in workloads("default") if role == "bookie")
+    assert environment(container, "pod", "node-1")["MAGNETAR_BOOKIE__NODE"] == "node-1"
+
+
+@pytest.mark.parametrize("variant", ["production", "outside", "secured gateways", "pipelines"])
+def test_a_release_of_0_4_upgrades_with_its_values_and_keeps_every_immutable_field(variant, tmp_path):
+    unpack_released(tmp_path, "deploy", release="77dbe906")
+    old, new = tmp_path / "deploy/helm/magnetar", shutil.copytree(CHART, tmp_path / "new")
+    shutil.copy(old / "values.yaml", new)  # With --reuse-values, the new defaults do not apply.
+    before, after = (manifests(*VARIANTS[variant], chart=chart) for chart in (old, new))
+    for name, resource in before.items():
+        for field in "selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates", "clusterIP", "type":
+            assert after[name].get("spec", {}).get(field) == resource.get("spec", {}).get(field), name
+    assert balancers(after.values()) == balancers(before.values())
+    assert [one for one in after.values() if one["kind"] != "Secret" and one not in rendered(variant)] == []

@@ -41,6 +41,14 @@ VARIANTS: dict[str, list[str]] = {
         "outside.domain=mq.example.com,outside.networks={203.0.113.0/24},outside.annotations.kind=internal,"
         "console.url=https://console.example.com,console.ingress.tlsSecret=console",
     ],
+    "one balancer": [
+        "--set",
+        "security.issuer=ca,outside.host=mq.example.com,brokers.kafka=true,brokers.pulsar=true,gateway.replicas=1,"
+        "ipFamilyPolicy=PreferDualStack,monitoringNamespaces={metrics},pods.priorityClassName=high,"
+        "pods.tolerations[0].operator=Exists,pods.nodeSelector.pool=shared,bookies.pods.nodeSelector.disk=fast,"
+        "pods.annotations.note=a: #b,pods.labels.team=data,pipelines.counts.code=pass,pipelines.counts.tokenSecret=t,"
+        "pipelines.counts.pods.nodeSelector.disk=fast",
+    ],
     "log volume": ["--set", "bookies.walVolume.size=10Gi,bookies.walVolume.storageClass=fast"],
     "gateways": ["--set", "gateway.replicas=2"],
     "secured gateways": [
@@ -77,11 +85,12 @@ def workloads(variant: str) -> Iterator[tuple[str, dict[str, Any], dict[str, Any
             yield labels["labels"]["app.kubernetes.io/component"], pod, container
 
 
-def environment(container: dict[str, Any], pod: str) -> dict[str, str]:
+def environment(container: dict[str, Any], pod: str, node: str = "") -> dict[str, str]:
     """As the kubelet sets it. A label that the pod does not have is empty."""
     found: dict[str, str] = {}
     for one in container.get("env", []):
-        value = one.get("value", pod if one["name"] == "POD_NAME" else "")
+        field = one.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
+        value = one.get("value", {"metadata.name": pod, "spec.nodeName": node}.get(field, ""))
         found[one["name"]] = value.replace("$(POD_NAME)", found.get("POD_NAME", ""))
     return found
 

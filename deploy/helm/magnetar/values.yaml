@@ -12,6 +12,23 @@ image:
 # The cluster's name in the metadata store. It cannot be changed later.
 cluster: magnetar
 
+# Additions to every pod. The sections metadata, bookies, brokers, console, gateway, backup and pipelines.NAME accept
+# `pods` too, where each key replaces the one here, as in bookies.pods.nodeSelector.
+pods:
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  annotations: {}
+  labels: {}
+
+# The DNS domain of the Kubernetes cluster, for the names in certificates.
+clusterDomain: cluster.local
+# How long DNS may take to return a pod's new address. Brokers and etcd members become ready only after this time, so
+# that an upgrade or a node drain does not stop the next one too early. CoreDNS usually caches for 30 seconds.
+dnsDelaySeconds: 35
+# Pods listen on IPv4 and IPv6. With PreferDualStack or RequireDualStack, the Services for clients have both too.
+ipFamilyPolicy: ""
+
 metadata:
   # `etcd` runs three etcd members. `external` uses an existing etcd. `single` runs one `magnetar metadata`, for trials.
   kind: etcd
@@ -20,6 +37,8 @@ metadata:
   endpoints: []
   # The etcd image, if kind is `etcd`. Older versions can return stale data.
   image: quay.io/coreos/etcd:v3.5.36
+  # Set this to `existing` only while you replace an etcd member: see docs/operations/kubernetes-recovery.md.
+  initialClusterState: new
   # The resources of each metadata pod, if kind is `etcd` or `single`.
   volume: {size: 10Gi, storageClass: ""}
   memory: 1Gi
@@ -46,8 +65,8 @@ brokers:
   settings: {}
   # If true, Kafka clients can connect to port 9092.
   kafka: false
-  # If true, Pulsar's clients can connect to port 6650. The HTTP port then has Pulsar's admin routes, so the network
-  # policy opens it only to the namespaces of clients. Label the namespace of Prometheus as one of them.
+  # If true, Pulsar's clients can connect to port 6650, or with `kubectl port-forward` to port 6651 of a broker's pod.
+  # The HTTP port then has Pulsar's admin routes, so Prometheus needs monitoringNamespaces.
   pulsar: false
   # If autoscale.replicas is above `replicas`, brokers are added up to that number while their CPU usage exceeds
   # `cpuPercent` of `cpu`. This needs the Kubernetes metrics server.
@@ -63,10 +82,16 @@ security:
   # and only network policies protect them.
   issuer: ""
   issuerKind: Issuer
+  # The user and group id of all pods. With `platform`, the chart sets none, so that OpenShift can assign them.
+  userId: 65530
 
 # Access for clients outside this Kubernetes cluster. Requires security.issuer.
 outside:
-  # If set, each broker gets a load balancer and a name in this domain, such as magnetar-broker-0.DOMAIN.
+  # The name of one load balancer for all brokers, such as mq.example.com. Its ports are 7750, 6651 for Pulsar's clients
+  # and 9094 for Kafka's. With brokers.kafka, each broker also gets its own, such as magnetar-broker-0.mq.example.com.
+  host: ""
+  # If set, each broker gets a load balancer and a name in this domain, such as magnetar-broker-0.DOMAIN. All clients are
+  # sent to these names, even those inside Kubernetes. Python clients before 0.5.0 need this instead of `host`.
   domain: ""
   # The networks that may connect, such as 203.0.113.0/24. If empty, all networks may connect.
   networks: []
@@ -129,6 +154,9 @@ backup:
 
 # If true, installs the scrape configuration, the alert rules and the Grafana dashboard. Needs the Prometheus operator.
 monitoring: false
+# The namespaces, besides those of clients, that may reach the brokers' HTTP port. It has the metrics, but also the schema
+# registry. If empty, `monitoring` admits the pods labelled as Prometheus in any namespace, unless brokers.pulsar is true.
+monitoringNamespaces: []
 
 # If true, a job checks each upgrade or rollback first, and rejects it if it would remove replicas of messages.
 upgradeCheck: true

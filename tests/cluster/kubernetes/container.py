@@ -31,15 +31,17 @@ ENDING_WITH_THE_TEST = ("unshare", "--pid", "--mount-proc", "--kill-child")
 class Container:
     """`mounts` has, for each path in the container, its source on this machine and whether it is writable."""
 
-    def __init__(self, pod: Resource, network: Network, mounts: Mapping[str, tuple[Path, bool]], logs: Path) -> None:
-        name, host = pod["metadata"]["name"], pod["metadata"]["uid"][:8]
+    def __init__(
+        self, pod: Resource, network: Network, host: str, mounts: Mapping[str, tuple[Path, bool]], logs: Path
+    ) -> None:
+        name, self.host = pod["metadata"]["name"], host
         (self.spec,) = pod["spec"]["containers"]
-        self.address = network.add(host)
+        self.address = network.address(host)
         user = pod["spec"]["securityContext"]
         self._as_its_user = [
             "setpriv", f"--reuid={user['runAsUser']}", f"--regid={user['runAsGroup']}", "--clear-groups",
             "--no-new-privs", "env", "-i", f"PATH={PATH}",
-            *(f"{key}={value}" for key, value in environment(self.spec, name).items()),
+            *(f"{key}={value}" for key, value in environment(self.spec, name, pod["spec"]["nodeName"]).items()),
         ]  # fmt: skip
         confined = [*ENDING_WITH_THE_TEST, "bwrap", "--unshare-pid", "--as-pid-1", "--proc", "/proc", "--dev", "/dev"]
         image = {path: (Path(path), False) for path in (*IMAGE_PATHS, sys.base_prefix, str(ROOT), sys.prefix)}

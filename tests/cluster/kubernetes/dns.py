@@ -6,6 +6,7 @@ address is its full name, which matters because etcd compares that name with the
 
 import socket
 import struct
+import time
 from socketserver import BaseRequestHandler, UDPServer
 
 DOMAIN = "cluster.local"
@@ -15,9 +16,18 @@ TTL_S = 1
 
 
 class DnsServer(UDPServer):
+    """Repeats each answer about a pod for `cache_s`, as CoreDNS does, and does not respond while `is_down`.
+
+    The names of Services are not cached, because they stand for addresses that never change.
+    """
+
     def __init__(self, address):
         super().__init__((address, 53), _Handler)
-        self.records = {}
+        self.records, self._cache = {}, {}
+        self.cache_s, self.is_down = 0.0, False
+
+    def verify_request(self, _request, _address):
+        return not self.is_down
 
     def resolver_settings(self, namespace):
         """Returns the /etc/resolv.conf of a pod."""
@@ -31,9 +41,11 @@ class DnsServer(UDPServer):
             address = ".".join(labels[3::-1])
             pods = [one for one, addresses in records.items() if addresses == [address] and one.count(".") == 5]
             return [_encoded(pod) for pod in pods] or None
-        if name not in records:
+        if name.count(".") != 5 or self._cache.get(name, (0,))[0] <= time.monotonic():
+            self._cache[name] = time.monotonic() + self.cache_s, records.get(name)
+        if (addresses := self._cache[name][1]) is None:
             return None
-        return [socket.inet_aton(address) for address in records[name]] if kind == A else []
+        return [socket.inet_aton(address) for address in addresses] if kind == A else []
 
 
 class _Handler(BaseRequestHandler):

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.kubernetes.add_ons import by_name, dns_records, files_of, issue_certificates
+from cluster.kubernetes.addresses import PodAddresses
 from cluster.kubernetes.container import Container
 from cluster.kubernetes.control_plane import NAMESPACE, ControlPlane, Resource
 from cluster.kubernetes.dns import DnsServer
@@ -37,6 +38,7 @@ class Pod:
     is_ready: bool = False
     kill_at: float | None = None
     due: float = 0.0
+    probed_from: float = 0.0
     reported: Resource | None = None
 
 
@@ -49,13 +51,14 @@ class Nodes:
         """By uid."""
         self._streams = StreamServer(network.outside_address, plane.tls, self._container_of)
         self._closed = threading.Event()
+        self._addresses = PodAddresses(network)
         self._lost: set[str] = set()
         self._threads = ThreadPoolExecutor(3)
-        self._dns = DnsServer(network.outside_address)
+        self.dns = DnsServer(network.outside_address)
         self.resolver, self._hosts = folder / "resolv.conf", folder / "hosts"
-        self.resolver.write_text(self._dns.resolver_settings(NAMESPACE))
+        self.resolver.write_text(self.dns.resolver_settings(NAMESPACE))
         self._hosts.write_text("127.0.0.1 localhost\n")
-        self._threads.submit(self._dns.serve_forever)
+        self._threads.submit(self.dns.serve_forever)
         self._threads.submit(self._streams.serve_forever)
         self._running = self._threads.submit(self._run)
 
@@ -63,9 +66,9 @@ class Nodes:
         """Raises what has ended the nodes' thread."""
         self._closed.set()
         self._streams.shutdown()
-        self._dns.shutdown()
+        self.dns.shutdown()
         self._threads.shutdown()
-        self._dns.server_close()
+        self.dns.server_close()
         self._streams.server_close()
         self._running.result()
 
@@ -86,7 +89,7 @@ class Nodes:
             self._register()
             while not self._closed.wait(TIME_SLICE_S):
                 issue_certificates(self._plane)
-                self._dns.records = dns_records(self._plane)
+                self.dns.records = dns_records(self._plane)
                 secrets = by_name(self._plane.all("v1", "secrets"))
                 for pod in self._plane.all("v1", "pods"):
                     node, known = pod["spec"].get("nodeName"), self._pods.get(pod["metadata"]["uid"])
@@ -136,8 +139,13 @@ class Nodes:
             if is_deleted:
                 self._plane.remove(resource)
             elif all(has_secrets):
-                container = Container(resource, self._network, self._mounts(resource), self._folder / "logs")
-                self._pods[metadata["uid"]] = Pod(metadata["name"], container)
+                host = self._addresses.assign(metadata["name"])
+                container = Container(resource, self._network, host, self._mounts(resource), self._folder / "logs")
+                # The delay only waits for DNS, so tests without a DNS cache save that time.
+                delay_s = container.spec.get("readinessProbe", {}).get("initialDelaySeconds", 0) * bool(
+                    self.dns.cache_s
+                )
+                self._pods[metadata["uid"]] = Pod(metadata["name"], container, probed_from=time.monotonic() + delay_s)
                 container.start()
             return
         process, is_restarted = pod.container.process, spec["restartPolicy"] == "Always" and not is_deleted
@@ -148,7 +156,7 @@ class Nodes:
         if pod.kill_at is not None and time.monotonic() >= pod.kill_at:
             process.kill()
         if time.monotonic() >= pod.due:
-            pod.is_ready = is_alive and pod.container.is_ready()
+            pod.is_ready = is_alive and time.monotonic() >= pod.probed_from and pod.container.is_ready()
             pod.due = time.monotonic() + (RESTART_AFTER_S if pod.is_ready or not is_alive else PROBE_EVERY_S)
             if not is_alive and is_restarted:
                 pod.container.start()
@@ -158,6 +166,7 @@ class Nodes:
             pod.reported = status
         if is_deleted and not is_alive:
             self._plane.remove(resource)
+            self._addresses.release(self._pods.pop(metadata["uid"]).container.host, pod.name)
 
     def _mounts(self, pod: Resource) -> dict[str, tuple[Path, bool]]:
         claims = by_name(self._plane.all("v1", "persistentvolumeclaims"))

@@ -51,7 +51,43 @@ app.kubernetes.io/managed-by: {{ .root.Release.Service }}
 {{- printf "%s.%s.svc:%s" $name .Release.Namespace (ternary "7850" "7650" (ne .Values.security.issuer "")) }}
 {{- end }}
 
+{{/* The name of the one load balancer for external clients, or empty if there is none. */}}
+{{- define "magnetar.outsideHost" -}}
+{{- if and .Values.outside.host (not .Values.security.issuer) }}
+{{- fail "outside.host needs security.issuer: without TLS and tokens, everyone could read and delete messages" }}
+{{- end }}
+{{- .Values.outside.host | default "" }}
+{{- end }}
+
+{{/* The values under `pods` as JSON, in which those of the role replace the shared ones key by key. With
+`helm upgrade --reuse-values`, a release of an older chart has neither. */}}
+{{- define "magnetar.podValues" -}}
+{{- $sections := dict "metadata" "metadata" "bookie" "bookies" "broker" "brokers" "console" "console" "gateway" "gateway" "backup" "backup" }}
+{{- $own := .values | default (get .root.Values (get $sections .role)) | default dict }}
+{{- $pods := deepCopy (.root.Values.pods | default dict) }}
+{{- range $key, $value := $own.pods }}{{ $_ := set $pods $key $value }}{{ end }}
+{{- toJson $pods }}
+{{- end }}
+
+{{/* The labels and annotations of a pod. The chart's own, including "labels" and "annotations", take precedence. */}}
+{{- define "magnetar.podMetadata" -}}
+{{- $pods := include "magnetar.podValues" . | fromJson -}}
+labels:
+  {{- merge (include "magnetar.labels" . | fromYaml) (.labels | default dict) ($pods.labels | default dict) | toYaml | nindent 2 }}
+{{- with merge (dict) (.annotations | default dict) ($pods.annotations | default dict) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- define "magnetar.ipFamilies" -}}
+{{- with .Values.ipFamilyPolicy }}
+  ipFamilyPolicy: {{ . }}
+{{- end }}
+{{- end }}
+
 {{- define "magnetar.pod" -}}
+{{- $pods := include "magnetar.podValues" . | fromJson -}}
 enableServiceLinks: false
 automountServiceAccountToken: false
 {{- with .root.Values.image.pullSecrets }}
@@ -60,11 +96,19 @@ imagePullSecrets:
   - name: {{ . }}
   {{- end }}
 {{- end }}
+{{- range $key := list "nodeSelector" "tolerations" "priorityClassName" }}
+{{- with get $pods $key }}
+{{ $key }}: {{ toJson . }}
+{{- end }}
+{{- end }}
 securityContext:
   runAsNonRoot: true
-  runAsUser: 65530
-  runAsGroup: 65530
-  fsGroup: 65530
+  {{- $user := .root.Values.security.userId | default 65530 }}
+  {{- if ne (toString $user) "platform" }}
+  runAsUser: {{ int64 $user }}
+  runAsGroup: {{ int64 $user }}
+  fsGroup: {{ int64 $user }}
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
@@ -166,6 +210,10 @@ spec:
   resources: {requests: {storage: {{ .size }}}}
 {{- end }}
 
+{{- define "magnetar.dnsDelay" -}}
+{{- ternary .Values.dnsDelaySeconds 35 (hasKey .Values "dnsDelaySeconds") }}
+{{- end }}
+
 {{/* The probes on a role's HTTP port. Startup may take 10 minutes if a large log must be replayed after a crash. */}}
 {{- define "magnetar.probes" -}}
 startupProbe:
@@ -179,6 +227,9 @@ livenessProbe:
   failureThreshold: 3
 readinessProbe:
   httpGet: {path: {{ .ready | quote }}, port: http}
+  {{- with .delay }}
+  initialDelaySeconds: {{ . }}
+  {{- end }}
   periodSeconds: 5
   timeoutSeconds: 5
 {{- end }}

@@ -1,3 +1,21 @@
+{{- define "magnetar.bindingPod" -}}
+metadata:
+  {{- include "magnetar.podMetadata" . | nindent 2 }}
+spec:
+  {{- include "magnetar.pod" . | nindent 2 }}
+  restartPolicy: Never
+  containers:
+    - name: bind
+      image: {{ include "magnetar.image" .root }}
+      imagePullPolicy: {{ .root.Values.image.pullPolicy }}
+      command: [test, -w, /backup]
+      {{- include "magnetar.confined" . | nindent 6 }}
+      {{- include "magnetar.resources" (dict "cpu" "10m" "memory" "32Mi") | nindent 6 }}
+      volumeMounts:
+        - {name: backup, mountPath: /backup}
+  volumes:
+    - {name: backup, persistentVolumeClaim: {claimName: {{ include "magnetar.name" .root }}-backup}}
+{{- end }}
 {{- if .Values.backup.schedule }}
 {{- $name := include "magnetar.name" . }}
 {{- $part := dict "root" . "role" "backup" }}
@@ -19,6 +37,20 @@ spec:
   {{- end }}
   resources: {requests: {storage: {{ .Values.backup.volume.size }}}}
 ---
+{{- $binding := dict "root" . "role" "backup-volume" "values" .Values.backup }}
+{{- $pod := include "magnetar.bindingPod" $binding }}
+# Most storage classes create a volume only for a pod. Without this job, `helm install --wait` would wait for the first
+# backup. The pod of a job cannot be changed, so the job's name changes with it.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-backup-volume-{{ sha256sum $pod | trunc 8 }}
+  labels:
+    {{- include "magnetar.labels" $binding | nindent 4 }}
+spec:
+  template:
+    {{- $pod | nindent 4 }}
+---
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -36,8 +68,7 @@ spec:
       activeDeadlineSeconds: 3600
       template:
         metadata:
-          labels:
-            {{- include "magnetar.labels" $part | nindent 12 }}
+          {{- include "magnetar.podMetadata" $part | nindent 10 }}
         spec:
           {{- include "magnetar.pod" $part | nindent 10 }}
           {{- with (.Values.tier).serviceAccount }}

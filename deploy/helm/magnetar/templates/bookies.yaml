@@ -47,8 +47,7 @@ spec:
       {{- include "magnetar.selector" $part | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "magnetar.labels" $part | nindent 8 }}
+      {{- include "magnetar.podMetadata" $part | nindent 6 }}
     spec:
       {{- include "magnetar.pod" $part | nindent 6 }}
       {{- include "magnetar.spread" $part | nindent 6 }}
@@ -60,6 +59,10 @@ spec:
           args: [bookie]
           env:
             {{- include "magnetar.podName" . | nindent 12 }}
+            {{- if not (hasKey .Values.bookies.settings "node") }}
+            - name: MAGNETAR_BOOKIE__NODE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            {{- end }}
             # Kubernetes 1.35 and newer set this label. On older versions, the rack is empty.
             - name: MAGNETAR_BOOKIE__RACK
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
@@ -68,7 +71,7 @@ spec:
             {{- if .Values.bookies.walVolume }}
             {{- $_ := set $settings "wal_dir" "/var/lib/magnetar-wal/bookie" }}
             {{- end }}
-            {{- $_ := set $settings "http_listen" "0.0.0.0:7661" }}
+            {{- $_ := set $settings "http_listen" "[::]:7661" }}
             {{- if .Values.backup.schedule }}
             {{- $_ := set $settings "keep_deleted_s" .Values.backup.keepDeletedSeconds }}
             {{- end }}
@@ -84,7 +87,7 @@ spec:
           ports:
             - {name: bookie, containerPort: {{ $port }}}
             - {name: http, containerPort: 7661}
-          # A rolling upgrade continues once this bookie has copied all missing replicas that it can obtain.
+          # A rolling upgrade continues once the brokers reach this bookie, and it has copied its missing replicas.
           {{- include "magnetar.probes" (dict "ready" "/readyz?for=rollout") | nindent 10 }}
           {{- include "magnetar.confined" . | nindent 10 }}
           {{- include "magnetar.resources" .Values.bookies | nindent 10 }}

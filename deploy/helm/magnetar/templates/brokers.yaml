@@ -2,6 +2,8 @@
 {{- $part := dict "root" . "role" "broker" }}
 {{- $secure := ne .Values.security.issuer "" }}
 {{- $domain := include "magnetar.domain" . }}
+{{- $outside := include "magnetar.outsideHost" . }}
+{{- $relays := or $outside (ne (toString .Values.brokers.settings.relay) "false") }}
 {{- range $headless := list false true }}
 apiVersion: v1
 kind: Service
@@ -10,9 +12,10 @@ metadata:
   labels:
     {{- include "magnetar.labels" $part | nindent 4 }}
 spec:
+  {{- include "magnetar.ipFamilies" $ }}
   {{- if $headless }}
   clusterIP: None
-  # A broker that cannot reach the metadata store is not ready, but still serves its open shards.
+  # A broker that is not ready may still serve its open shards.
   publishNotReadyAddresses: true
   {{- end }}
   selector:
@@ -30,47 +33,9 @@ spec:
     {{- if $.Values.brokers.pulsar }}
     - {name: pulsar, port: 6650}
     {{- end }}
-    {{- if $headless }}
-    - {name: http, port: 7651}
-    {{- end }}
+    # Prometheus scrapes the Service that calls this port `http`.
+    - {name: {{ ternary "http" "schemas" $headless }}, port: 7651}
 ---
-{{- end }}
-{{- if $domain }}
-{{- range $n := until (int (max .Values.brokers.replicas .Values.brokers.autoscale.replicas)) }}
-{{- $pod := printf "%s-broker-%d" $name $n }}
-apiVersion: v1
-kind: Service
-metadata:
-  name: {{ $pod }}-outside
-  labels:
-    {{- include "magnetar.labels" $part | nindent 4 }}
-  annotations:
-    external-dns.alpha.kubernetes.io/hostname: {{ $pod }}.{{ $domain }}
-    {{- range $key, $value := $.Values.outside.annotations }}
-    {{ $key }}: {{ $value | quote }}
-    {{- end }}
-spec:
-  type: LoadBalancer
-  publishNotReadyAddresses: true
-  {{- with $.Values.outside.networks }}
-  loadBalancerSourceRanges:
-    {{- range . }}
-    - {{ . | quote }}
-    {{- end }}
-  {{- end }}
-  selector:
-    {{- include "magnetar.selector" $part | nindent 4 }}
-    statefulset.kubernetes.io/pod-name: {{ $pod }}
-  ports:
-    - {name: clients, port: 7750}
-    {{- if $.Values.brokers.kafka }}
-    - {name: kafka, port: 9092}
-    {{- end }}
-    {{- if $.Values.brokers.pulsar }}
-    - {name: pulsar, port: 6650}
-    {{- end }}
----
-{{- end }}
 {{- end }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -101,8 +66,7 @@ spec:
       {{- include "magnetar.selector" $part | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "magnetar.labels" $part | nindent 8 }}
+      {{- include "magnetar.podMetadata" $part | nindent 6 }}
     spec:
       {{- include "magnetar.pod" $part | nindent 6 }}
       {{- with (.Values.tier).serviceAccount }}
@@ -127,7 +91,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             {{- end }}
             {{- $settings := dict "id" "$(POD_NAME)" "cluster" .Values.cluster "metadata" (include "magnetar.metadata" .) }}
-            {{- $_ := set $settings "http_listen" "0.0.0.0:7651" }}
+            {{- $_ := set $settings "http_listen" "[::]:7651" }}
             {{- $_ := set $settings "stop_s" "110" }}
             {{- if eq .Values.metadata.kind "etcd" }}
             {{- $_ := set $settings "metadata_quota_bytes" "8589934592" }}
@@ -148,11 +112,19 @@ spec:
             {{- $_ := set $settings "advertised_address" (printf "%s:7650" $host) }}
             {{- end }}
             {{- if .Values.brokers.kafka }}
-            {{- $_ := set $settings "kafka_listen" "0.0.0.0:9092" }}
+            {{- $_ := set $settings "kafka_listen" "[::]:9092" }}
             {{- $_ := set $settings "kafka_advertised_address" (printf "%s:9092" $clients) }}
+            {{- if $outside }}
+            {{- $_ := set $settings "kafka_listeners" "outside://[::]:9094" }}
+            {{- $_ := set $settings "kafka_advertised_listeners" (printf "outside://$(POD_NAME).%s:9094" $outside) }}
+            {{- $_ := set $settings "kafka_tls_listeners" "outside" }}
+            {{- end }}
             {{- end }}
             {{- if .Values.brokers.pulsar }}
-            {{- $_ := set $settings "pulsar_listen" "0.0.0.0:6650" }}
+            {{- $_ := set $settings "pulsar_listen" "[::]:6650" }}
+            {{- if $relays }}
+            {{- $_ := set $settings "pulsar_relay_listen" "[::]:6651" }}
+            {{- end }}
             {{- $_ := set $settings "pulsar_advertised_address" (printf "%s:6650" $clients) }}
             {{- end }}
             {{- if (.Values.jwt).kubernetes }}
@@ -170,12 +142,20 @@ spec:
             {{- end }}
             {{- if .Values.brokers.kafka }}
             - {name: kafka, containerPort: 9092}
+            {{- if $outside }}
+            - {name: kafka-outside, containerPort: 9094}
+            {{- end }}
             {{- end }}
             {{- if .Values.brokers.pulsar }}
             - {name: pulsar, containerPort: 6650}
+            {{- if $relays }}
+            - {name: pulsar-relay, containerPort: 6651}
+            {{- end }}
             {{- end }}
             - {name: http, containerPort: 7651}
-          {{- include "magnetar.probes" (dict "ready" "/readyz") | nindent 10 }}
+          {{- /* A single broker does not wait for DNS, because no other broker hands its shards to it. */}}
+          {{- $delay := ternary (include "magnetar.dnsDelay" .) "" (gt (int .Values.brokers.replicas) 1) }}
+          {{- include "magnetar.probes" (dict "ready" "/readyz?for=clients" "delay" $delay) | nindent 10 }}
           {{- include "magnetar.confined" . | nindent 10 }}
           {{- include "magnetar.resources" .Values.brokers | nindent 10 }}
           volumeMounts:

@@ -46,8 +46,17 @@ spec:
     # to the addresses of all members, whatever the domain is. Prometheus also verifies it.
     - {{ $name }}-{{ $role }}.{{ $namespace }}.svc
     {{- if eq $role "broker" }}
+    - {{ $name }}
+    - {{ $name }}.{{ $namespace }}
     - {{ $name }}.{{ $namespace }}.svc
-    {{- with include "magnetar.domain" $ }}
+    - {{ $name }}.{{ $namespace }}.svc.{{ $.Values.clusterDomain | default "cluster.local" }}
+    - "*.{{ $name }}-broker.{{ $namespace }}.svc.{{ $.Values.clusterDomain | default "cluster.local" }}"
+    # This name is for `kubectl port-forward`.
+    - localhost
+    {{- with include "magnetar.outsideHost" $ }}
+    - {{ . }}
+    {{- end }}
+    {{- range list (include "magnetar.domain" $) (include "magnetar.outsideHost" $) | compact | uniq }}
     - "*.{{ . }}"
     {{- end }}
     {{- end }}

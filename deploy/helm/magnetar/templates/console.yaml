@@ -18,8 +18,7 @@ spec:
       {{- include "magnetar.selector" $part | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "magnetar.labels" $part | nindent 8 }}
+      {{- include "magnetar.podMetadata" $part | nindent 6 }}
     spec:
       {{- include "magnetar.pod" $part | nindent 6 }}
       containers:
@@ -35,7 +34,7 @@ spec:
             - --port
             - "7640"
             - --host
-            - 0.0.0.0
+            - "::"
             - --url
             - {{ $url }}
             - --token-file
@@ -92,6 +91,7 @@ metadata:
   labels:
     {{- include "magnetar.labels" $part | nindent 4 }}
 spec:
+  {{- include "magnetar.ipFamilies" . }}
   selector:
     {{- include "magnetar.selector" $part | nindent 4 }}
   ports:

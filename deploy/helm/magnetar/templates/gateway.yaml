@@ -7,7 +7,7 @@
 {{- $secure := ne .Values.security.issuer "" }}
 {{- $service := printf "%s-gateway" $name }}
 {{- $qualified := printf "%s.%s.svc" $service $namespace }}
-{{- $hosts := concat (list $service (printf "%s.%s" $service $namespace) $qualified (printf "%s.cluster.local" $qualified)) ($gateway.hosts | default list) }}
+{{- $hosts := concat (list $service (printf "%s.%s" $service $namespace) $qualified (printf "%s.%s" $qualified (.Values.clusterDomain | default "cluster.local"))) ($gateway.hosts | default list) }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -21,8 +21,7 @@ spec:
       {{- include "magnetar.selector" $part | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "magnetar.labels" $part | nindent 8 }}
+      {{- include "magnetar.podMetadata" $part | nindent 6 }}
     spec:
       {{- include "magnetar.pod" $part | nindent 6 }}
       topologySpreadConstraints:
@@ -39,7 +38,7 @@ spec:
           args:
             - gateway
             - --host
-            - 0.0.0.0
+            - "::"
             - --server
             - {{ $name }}.{{ $namespace }}.svc:{{ ternary "7750" "7650" $secure }}
             {{- if $secure }}
@@ -83,6 +82,7 @@ metadata:
   labels:
     {{- include "magnetar.labels" $part | nindent 4 }}
 spec:
+  {{- include "magnetar.ipFamilies" . }}
   selector:
     {{- include "magnetar.selector" $part | nindent 4 }}
   # Affinity keeps named producers open. Below feature level 8, `nack` and `extend` over HTTP depend on it.

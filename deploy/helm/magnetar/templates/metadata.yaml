@@ -57,8 +57,7 @@ spec:
       {{- include "magnetar.selector" $part | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "magnetar.labels" $part | nindent 8 }}
+      {{- include "magnetar.podMetadata" $part | nindent 6 }}
     spec:
       {{- include "magnetar.pod" $part | nindent 6 }}
       {{- include "magnetar.spread" $part | nindent 6 }}
@@ -86,12 +85,17 @@ spec:
             {{- end }}
             - {name: ETCD_INITIAL_CLUSTER, value: "{{ join "," $members }}"}
             - {name: ETCD_INITIAL_CLUSTER_TOKEN, value: {{ $name }}}
-            - {name: ETCD_INITIAL_CLUSTER_STATE, value: new}
+            - {name: ETCD_INITIAL_CLUSTER_STATE, value: {{ .Values.metadata.initialClusterState | default "new" }}}
             # Old revisions are removed after an hour. Otherwise the store grows to its quota, and then refuses writes.
             - {name: ETCD_AUTO_COMPACTION_MODE, value: periodic}
             - {name: ETCD_AUTO_COMPACTION_RETENTION, value: 1h}
             - {name: ETCD_QUOTA_BACKEND_BYTES, value: "8589934592"}
+            # These variables let `kubectl exec` run etcdctl.
+            - {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://$(POD_NAME).{{ $name }}-metadata.{{ .Release.Namespace }}.svc:2379"}
             {{- if $secure }}
+            - {name: ETCDCTL_CACERT, value: /etc/magnetar/tls/ca.crt}
+            - {name: ETCDCTL_CERT, value: /etc/magnetar/tls/tls.crt}
+            - {name: ETCDCTL_KEY, value: /etc/magnetar/tls/tls.key}
             {{- range $who := list "" "PEER_" }}
             - {name: ETCD_{{ $who }}CERT_FILE, value: /etc/magnetar/tls/tls.crt}
             - {name: ETCD_{{ $who }}KEY_FILE, value: /etc/magnetar/tls/tls.key}
@@ -110,6 +114,7 @@ spec:
             failureThreshold: 120
           readinessProbe:
             httpGet: {path: /health, port: http}
+            initialDelaySeconds: {{ include "magnetar.dnsDelay" . }}
             periodSeconds: 5
             timeoutSeconds: 5
           {{- else }}
@@ -118,7 +123,7 @@ spec:
           args: [metadata]
           env:
             {{- include "magnetar.podName" . | nindent 12 }}
-            {{- $settings := dict "data_dir" "/var/lib/magnetar/metadata" "http_listen" "0.0.0.0:2380" }}
+            {{- $settings := dict "data_dir" "/var/lib/magnetar/metadata" "http_listen" "[::]:2380" }}
             {{- $host := printf "$(POD_NAME).%s-metadata.%s.svc" $name .Release.Namespace }}
             {{- if $secure }}
             {{- $_ := set $settings "internal_listen" "0.0.0.0:2381" }}

@@ -46,18 +46,28 @@ spec:
     # The load balancers enforce outside.networks, because a pod does not see the client's original address.
     - ports: [{port: clients}{{ if .Values.brokers.kafka }}, {port: kafka}{{ end }}{{ if .Values.brokers.pulsar }}, {port: pulsar}{{ end }}]
     {{- end }}
+    {{- if include "magnetar.outsideHost" . }}
+    - ports: [{port: clients}{{ if .Values.brokers.kafka }}, {port: kafka-outside}{{ end }}{{ if .Values.brokers.pulsar }}, {port: pulsar-relay}{{ end }}]
+    {{- end }}
     {{- if $secure }}
     - from:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: magnetar, app.kubernetes.io/instance: {{ .Release.Name }}}
       ports: [{port: internal}]
     {{- end }}
+    # Besides the metrics, this port has the schema registry, and Pulsar's admin routes, which can delete topics.
     - ports: [{port: http}]
-      {{- if .Values.brokers.pulsar }}
-      # Pulsar's admin routes on this port can delete topics.
       from:
         - podSelector: {}
         - namespaceSelector:
             matchLabels: {"{{ $name }}-client": "true"}
-      {{- end }}
+        {{- range .Values.monitoringNamespaces }}
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: {{ . | quote }}}
+        {{- end }}
+        {{- if and .Values.monitoring (not .Values.monitoringNamespaces) (not .Values.brokers.pulsar) }}
+        - namespaceSelector: {}
+          podSelector:
+            matchExpressions: [{key: app.kubernetes.io/name, operator: In, values: [prometheus, prometheus-agent]}]
+        {{- end }}
 {{- end }}

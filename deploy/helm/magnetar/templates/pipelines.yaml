@@ -37,14 +37,12 @@ spec:
       {{- $selector | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "magnetar.labels" $part | nindent 8 }}
-        magnetar/pipeline: {{ $key | quote }}
-      annotations:
-        # A change of the code replaces the pods.
-        checksum/code: {{ $pipeline.code | sha256sum | quote }}
+      {{- /* A change of the code replaces the pods. */}}
+      {{- $checksum := dict "checksum/code" (sha256sum $pipeline.code) }}
+      {{- $pod := dict "root" $ "role" "pipeline" "values" $pipeline "labels" (dict "magnetar/pipeline" $key) "annotations" $checksum }}
+      {{- include "magnetar.podMetadata" $pod | nindent 6 }}
     spec:
-      {{- include "magnetar.pod" (dict "root" $) | nindent 6 }}
+      {{- include "magnetar.pod" $pod | nindent 6 }}
       {{- with $pipeline.serviceAccount }}
       serviceAccountName: {{ . | quote }}
       {{- end }}
@@ -64,7 +62,7 @@ spec:
             - run
             - /etc/magnetar/pipeline/pipeline.py
             - --http-host
-            - 0.0.0.0
+            - "::"
             - --http-port
             - "7620"
             # The default of this option is a quarter of the node's memory, which may exceed the pod's limit.

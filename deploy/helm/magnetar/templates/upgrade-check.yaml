@@ -14,8 +14,7 @@ spec:
   activeDeadlineSeconds: 300
   template:
     metadata:
-      labels:
-        {{- include "magnetar.labels" $part | nindent 8 }}
+      {{- include "magnetar.podMetadata" $part | nindent 6 }}
     spec:
       {{- include "magnetar.pod" $part | nindent 6 }}
       restartPolicy: Never

@@ -3,11 +3,8 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ include "magnetar.name" . }}-test
-  labels:
-    {{- include "magnetar.labels" $part | nindent 4 }}
-  annotations:
-    helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+  {{- include "magnetar.podMetadata" (set $part "annotations" $hook) | nindent 2 }}
 spec:
   {{- include "magnetar.pod" $part | nindent 2 }}
   restartPolicy: Never
