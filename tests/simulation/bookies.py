@@ -28,6 +28,8 @@ from magnetar.ledger.transport.bookie_rpc import (
     ReadGroup,
     ReadResult,
 )
+from magnetar.ledger.transport.copy_rpc import CopyRpc, CopyUnavailable
+from magnetar.ledger.transport.probe import NO_LEDGER
 
 CALL_TIMEOUT_S = 5.0
 AGAIN_S_MAX = 8.0
@@ -39,6 +41,7 @@ class Reachable:
 
     def __init__(self) -> None:
         self.handlers: dict[str, tuple[Process, BookieHandlers]] = {}
+        self.copies: dict[str, CopyRpc] = {}
         self.again_chance = 0.0
         """That a call arrives twice."""
         self.boundaries: Boundaries | None = None
@@ -52,6 +55,7 @@ class SimulatedBookie:
         self._adds = _ShardProducer(network, process, bookie_id, reachable, "add", _no_add)
         self._reads = _ShardProducer(network, process, bookie_id, reachable, "read", _no_read)
         self._lacs = _ShardProducer(network, process, bookie_id, reachable, "read_lac", _no_lac)
+        self.metadata_copy = _Copy(self, reachable)
 
     @property
     def bookie_id(self) -> str:
@@ -69,6 +73,23 @@ class SimulatedBookie:
     def close(self) -> None:
         for shard_producer in (self._adds, self._reads, self._lacs):
             shard_producer.close()
+
+
+class _Copy:
+    """Implements `CopyRpc`. A probe precedes each call, so that the call has the delays and faults of the network."""
+
+    def __init__(self, bookie: SimulatedBookie, reachable: Reachable) -> None:
+        self._bookie = bookie
+        self._reachable = reachable
+
+    def __getattr__(self, method: str) -> Any:
+        async def call(*arguments: Any) -> Any:
+            probe = await self._bookie.read_lac(LacQuery(NO_LEDGER, 0, b""))
+            if probe.message.startswith(("connection ", "the bookie did not answer")):
+                raise CopyUnavailable(probe.message)
+            return await getattr(self._reachable.copies[self._bookie.bookie_id], method)(*arguments)
+
+        return call
 
 
 class _ShardProducer:

@@ -119,7 +119,10 @@ class Bucket:
                 self._fail(f"objects: {by} changed an object: {name}")
             return False
         parsed = parse_name(name)
-        if parsed is not None and parsed.shard_id and (record := self.record(parsed.shard_id)) is not None:
+        is_live = (
+            parsed is not None and parsed.shard_id and not self.world.boundaries.lineages.restoring.get(parsed.shard_id)
+        )
+        if is_live and (record := self.record(parsed.shard_id)) is not None:
             if parsed.kind is NameKind.OBJECT:
                 self.uploads += 1
                 self._check_ancestors(record)

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import combinations
 
 from simulation.feature import Feature
-from simulation.features import cluster, core, detection_drills, geo_drills, races, tier_drills
+from simulation.features import cluster, core, defaults, detection_drills, geo_drills, races, tier_drills
 from simulation.features.availability import Availability
 from simulation.features.balancing import Balancing
 from simulation.features.compaction import Compaction
@@ -34,6 +34,7 @@ from simulation.features.tiers import Tiers
 from simulation.features.transaction_drills import TransactionDrills
 from simulation.features.transactions import Transactions
 from simulation.features.ttl import Ttl
+from simulation.features.undo import Undo
 
 FEATURES: dict[str, type[Feature]] = {
     kind.name: kind
@@ -72,6 +73,8 @@ FEATURES: dict[str, type[Feature]] = {
         Detection,
         Merging,
         Rebuild,
+        Undo,
+        defaults.Defaults,
     )
 }
 """A run calls its features in this order, so each comes after those that it needs."""
@@ -123,6 +126,7 @@ REFUSED = {
     ("resharding", "kafka"): "a topic with partitions is not split or merged",
     ("resharding", "pulsar"): "a topic with partitions is not split or merged",
     ("geo", "pulsar"): "Pulsar's clients cannot use a replicated topic",
+    ("geo", "undo"): "a topic is not restored into a replicated namespace",
 }
 """The pairs that the product refuses with an error."""
 EXCLUDED = {
@@ -168,15 +172,18 @@ def problem_with(names: Sequence[str]) -> str:
 
 def draw(seed: int, named: Sequence[str]) -> list[str]:
     """Returns the names of a seed's features. Naming exactly these gives the same run."""
+    has_defaults = (not named or ANY in named) and random.Random(f"defaults {seed}").random() < defaults.SEEDS
     named = named or random.Random(f"mix {seed}").choices(list(MIX), list(MIX.values()))
-    names = [name for name in named if name != ANY]
+    names = [name for name in named if name != ANY] + [defaults.Defaults.name] * has_defaults
     if ANY in named:
         # Each feature has its own random numbers, so that a new feature does not change what the others draw.
         rolls = {name: random.Random(f"draw {name} {seed}").random() / FEATURES[name].share for name in DRAWN}
         for name in sorted(DRAWN, key=rolls.__getitem__):
             if rolls[name] < 1 and not conflicts([*names, name], EXCLUDED):
                 names.append(name)
-    return [name for name in NAMES if name in names] or [Shared.name]
+    if with_needed(names).isdisjoint(WORKLOADS):
+        names.append(Shared.name)
+    return [name for name in NAMES if name in names]
 
 
 def resolve(names: Collection[str]) -> tuple[list[type[Feature]], list[str]]:

@@ -127,6 +127,10 @@ class History:
         for sent in self.sent:
             sent.offsets.pop(site, None)
 
+    def forget_ids(self) -> None:
+        """Notes that the topic was restored, which gives its messages new ids."""
+        self._ids.clear()
+
     # --- what consumers see ---
 
     def seen(self, site: str, number: int, key: str, value: bytes | None, offset: int) -> Sent:

@@ -24,10 +24,13 @@ class Lineages:
         self._highest_seen: dict[int, int] = {}
         self._parents: dict[int, tuple[int, ...]] = {}
         self._layouts: dict[str, frozenset[int]] = {}
+        self.restoring: dict[int, bool] = {}
+        """The shards that a restore has created, and whether it is still filling them unseen."""
 
     def put(self, record: ShardRecord) -> None:
         shard = record.shard_id
-        if shard not in self._starts:
+        if shard not in self._starts or self.restoring.get(shard):
+            self._ends.pop(shard, None)
             self._begin(record)
         if record.state is ShardState.DELETING:
             return
@@ -57,6 +60,8 @@ class Lineages:
     def put_topic(self, record: TopicRecord) -> None:
         """The open shards have each slot once. A shard leaves the topic after its parents: no client would see them."""
         present = {shard.shard_id for shard in record.shards}
+        restored = present if record.restoring else present & self.restoring.keys()
+        self.restoring.update(dict.fromkeys(restored, bool(record.restoring)))
         for shard in self._layouts.get(record.topic, frozenset()) - present:
             if not record.deleting and not present.isdisjoint(self._parents.get(shard, ())):
                 self._fail(f"layout: a shard was retired before its parent: shard={shard} {self._parents[shard]}")
@@ -71,7 +76,8 @@ class Lineages:
     def check(self) -> None:
         """At the end of each transaction."""
         for shard, parents in self._parents.items():
-            if parents and self._starts[shard] != max(self._ends.get(parent, -1) for parent in parents):
+            gap = self._starts[shard] - max(self._ends.get(parent, -1) for parent in parents) if parents else 0
+            if gap < 0 or (gap and shard not in self.restoring):  # A copy begins where its source was trimmed.
                 self._fail(f"offsets: a child does not begin at its parents' highest end: shard={shard}")
 
     def was_cut(self, topic: str) -> bool:

@@ -32,6 +32,7 @@ from simulation import (
     planted_schedules,
     planted_tiers,
     planted_transactions,
+    planted_undo,
 )
 
 from magnetar.bookie import reads
@@ -334,6 +335,7 @@ PLANTS: dict[str, Callable[[], None]] = {
     **planted_detection.PLANTS,
     **planted_cuts.PLANTS,
     **planted_merging.PLANTS,
+    **planted_undo.PLANTS,
     **planted_rebuild.PLANTS,
     **planted_returns.PLANTS,
     **planted_leases.PLANTS,

@@ -17,6 +17,7 @@ RUNS = (
     "failover,schedules,compaction,resharding,ttl,filters",
     "rejoin,schedules,kafka,seeks",
     "rejoin,resting",
+    "undo,kafka,schedules,idempotency",
     "pulsar,transactions,compaction,filters",
     "rejoin,compaction",
     "transactions,drop-oldest",

@@ -30,6 +30,7 @@ from simulation.rpc import Listeners, SimulatedChannel, SimulatedRpc, server_at
 from simulation.transcript import Transcript
 
 from magnetar.bookie.bookie import Bookie
+from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.broker.broker import Broker
@@ -91,6 +92,8 @@ class Shape:
     has_copies: bool = False
     """Whether bookies copy the metadata and brokers wait for those copies, which slows a run down."""
     merges: bool = False
+    keeps_deleted: bool = False
+    """Whether bookies keep deleted ledgers for undo, which hides wrong deletions."""
     has_peer: bool = False
     """Whether the run has a second cluster of the same shape."""
 
@@ -408,7 +411,9 @@ class World:
             lock=NoLock,
             copy=self.copies[name] if shape.has_copies else None,
         )
-        bookie.collector.kept.find_origins = None  # Keeping ledgers for undo would hide wrong deletions.
+        if not shape.keeps_deleted:
+            bookie.collector.kept.find_origins = None
+        self.reachable.copies[name] = CopyService(name, self.copies[name])
         self.reachable.handlers[name] = (process, bookie.handlers)
         return bookie if self.with_workers is None else await self.with_workers(name, process, bookie)
 

@@ -27,7 +27,7 @@ class Idempotency(TopicFeature):
     def attach(self) -> None:
         self._sent: list[Sent] = []
         self._ids: dict[int, MessageId] = {}
-        self._repeats = 0
+        self._repeats = self._undeleted = 0
         idempotency.CHUNK_KEYS = 3
 
     @property
@@ -54,6 +54,10 @@ class Idempotency(TopicFeature):
     async def exercise(self, site: Site, client: Client, producer: Producer) -> None:
         new = [self._new(site, delay_s) for delay_s in (0, 0, 0.3)]
         await asyncio.gather(*(self._send(producer, sent) for sent in (*new, *self._repeatable(site))))
+
+    def on_undeleted(self) -> None:
+        """A repeat still returns its first id, whereas consumers see the id in the new topic."""
+        self._undeleted = len(self.history.sent)
 
     async def check(self) -> None:
         """Each cluster has the messages with their idempotency keys, also after they were due or compacted."""
@@ -93,6 +97,7 @@ class Idempotency(TopicFeature):
         self.history.ended([sent], Outcome.CONFIRMED)
         self._repeats += sent.number in self._ids
         if id.offset is not None:
-            self.history.identified(sent, str(id))
+            if sent.number >= self._undeleted:
+                self.history.identified(sent, str(id))
             if (first := self._ids.setdefault(sent.number, id)) != id:
                 self.fail(f"idempotency: {sent} was confirmed as {first} and as {id}")

@@ -26,6 +26,7 @@ from magnetar.metadata.model.records import Segment, ShardRecord
 
 class Merging(Feature):
     name = "merging"
+    share = 0.3
 
     def shape(self, shape: Shape) -> Shape:
         gc_interval_s = min(shape.gc_interval_s, self.rng.choice([0.5, 5.0]))

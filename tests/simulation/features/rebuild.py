@@ -32,6 +32,7 @@ DISASTERS_MAX = 3
 
 class Rebuild(Feature):
     name = "rebuild"
+    share = 0.2
 
     def shape(self, shape: Shape) -> Shape:
         if shape.bookies == 1 and self.rng.random() < 0.5:
@@ -128,7 +129,7 @@ class Rebuild(Feature):
             past.applied(by, operations)
         for name in ("ledgers", "tasks", "owners", "history", "operations", "moves", "_carried", "_arrived"):
             setattr(observers.copies, name, getattr(past.copies, name))
-        for name in ("_starts", "_ends", "_parents", "_layouts"):
+        for name in ("_starts", "_ends", "_parents", "_layouts", "restoring"):
             setattr(observers.lineages, name, getattr(past.lineages, name))
         observers._store, observers._ledgers, observers._shards = store, past._ledgers, {}
         for item in (await store.range(world.keyspace.shards_prefix())).items:

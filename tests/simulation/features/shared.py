@@ -74,6 +74,9 @@ class TopicFeature(Feature):
     async def drain(self) -> None:
         """Consumes everything that the feature's subscriptions have."""
 
+    def on_undeleted(self) -> None:
+        """Notes that the topic was deleted and restored, which gives its messages new ids."""
+
     def on_delivery(self, subscription: str, sent: Sent, opened_s: float) -> None:
         """Checks a message that a native consumer has received."""
 
@@ -155,12 +158,15 @@ class Shared(TopicFeature):
         self.width = self.rng.choice([1, 2])
         unit = "partitions" if any(feature.needs_partitions for feature in self.features) else "shards"
         await client.admin.topics.create(TOPIC, **{unit: self.width})
-        policy = {name: value for feature in self.features for name, value in feature.policy().items()}
-        await client.admin.topics.policy(TOPIC, **policy)
+        await self.set_policy(client)
         for name, kind in self.subscriptions.items():
             await client.admin.subscriptions.create(
                 TOPIC, name, type=kind, start=EARLIEST, where=self.filters.get(name)
             )
+
+    async def set_policy(self, client: Client) -> None:
+        policy = {name: value for feature in self.features for name, value in feature.policy().items()}
+        await client.admin.topics.policy(TOPIC, **policy)
 
     async def absence(self, client: Client) -> str:
         return "" if TOPIC in await client.admin.topics.list() else "a cluster lacks the topic"
