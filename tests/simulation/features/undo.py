@@ -36,6 +36,10 @@ class Undo(TopicFeature):
         self._copying = asyncio.create_task(self._copy(at, first))
 
     async def _moment(self) -> datetime:
+        async def obstacle(client: Client) -> str:
+            return "" if await client.admin.topics.undo_time() else "no bookie keeps deleted data"
+
+        await self.run.site.until(partial(self.run.site.call, obstacle))
         await asyncio.sleep(SETTLED_S)
         return await self.run.site.call(lambda client: client.admin.topics.undo_time())
 
