@@ -99,6 +99,12 @@ async def test_a_reader_below_the_start_gets_every_current_commit_with_its_time(
     assert reader.times_ms["orders"] - reader.times_ms["idle"] == pytest.approx(3_600_000, abs=60_000)
 
 
+async def test_a_monitor_that_starts_waits_for_a_partition_to_be_opened(client, monkeypatch):
+    monkeypatch.setattr("magnetar.kafka.partitions.lookup.OPEN_S", 0)
+    response = await client.ask(ApiKey.LIST_OFFSETS, **topic_requests(VIEW)[ApiKey.LIST_OFFSETS])
+    assert response["topics"][0]["partitions"][0]["error_code"] == OK
+
+
 async def test_the_view_is_internal_unlisted_and_read_only(client):
     assert await client.commit(1) == OK
     [view] = await described(client, name=VIEW)

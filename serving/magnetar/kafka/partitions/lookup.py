@@ -13,7 +13,7 @@ import structlog
 
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import rpc_error_of, topic_name
-from magnetar.catalog.internal_topics import OFFSETS_VIEW
+from magnetar.catalog.internal_topics import KAFKA_GROUPS, OFFSETS_VIEW
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.partitions.epochs import ServedEpochs
 from magnetar.kafka.partitions.offsets_view import is_view, viewed_topic
@@ -119,7 +119,7 @@ class ReadablePartitions:
                 shard.used_at = now_s
                 found[number] = shard
         if closed:
-            opened = await asyncio.gather(*(self._opened(full_name, shards[number], due_s) for number in closed))
+            opened = await asyncio.gather(*(self._opened(request, full_name, shards[one], due_s) for one in closed))
             found.update(zip(closed, opened, strict=True))
         if not await self.epochs.learn(record, [one for one in found.values() if not isinstance(one, ErrorCode)]):
             return dict.fromkeys(numbers, ErrorCode.NOT_LEADER_OR_FOLLOWER)
@@ -139,8 +139,10 @@ class ReadablePartitions:
         self._known[record.topic] = record, shards
         return shards
 
-    async def _opened(self, topic: str, shard_id: int, due_s: float) -> ServedShard | ErrorCode:
+    async def _opened(self, request: KafkaRequest, topic: str, shard_id: int, due_s: float) -> ServedShard | ErrorCode:
         wait_s = OPEN_AGAIN_S if shard_id in self._late else OPEN_S
+        if topic == KAFKA_GROUPS and request.key == ApiKey.LIST_OFFSETS:
+            wait_s = inf  # Burrow exits after two errors, and is often the first client to need these shards.
         self._late.discard(shard_id)
         try:
             async with asyncio.timeout_at(min(asyncio.get_running_loop().time() + wait_s, due_s)):
