@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from magnetar.bookie.deleted import origins
 from magnetar.bookie.deleted.origins import Origins
-from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.bookie.metadata_copy.versions import Record, Update, next_values
 from magnetar.metadata.model.codec import decode_topic, encode_ledger, encode_shard, encode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import LayoutShard, ShardRecord, ShardState, TopicRecord
+from testing.memory_copy_store import MemoryCopyStore
 from testing.snapshots import ledger
 
 KEYS = Keyspace("test")

@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 
 import pytest
 
-from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.client import LATEST, OrderRefused
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from testing.broker_world import eventually
@@ -15,6 +14,7 @@ from testing.geo_admin import topic_when, until
 from testing.geo_links import drained, publish
 from testing.geo_subscriptions import BILLING, acknowledge, has_backlog, record_of, subscribe
 from testing.geo_world import TOPIC
+from testing.memory_copy_store import MemoryCopyStore
 
 pytestmark = pytest.mark.slow
 

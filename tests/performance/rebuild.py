@@ -23,7 +23,6 @@ from magnetar.bookie.metadata_copy.follower import CopyFollower, Surroundings
 from magnetar.bookie.metadata_copy.rebuilding import Options, Sources, rebuild
 from magnetar.bookie.metadata_copy.rocksdb import RocksCopyStore
 from magnetar.bookie.metadata_copy.service import CopyService
-from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.ledger.transport.copy_rpc import GrpcCopy
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.cluster.instance import join_cluster
@@ -35,6 +34,7 @@ from magnetar.node.server import serve
 from magnetar.rpc.channel import open_channel
 from magnetar.runtime.clock import wall_clock_us
 from testing.etcd_programs import etcd_program
+from testing.memory_copy_store import MemoryCopyStore
 from testing.ports import free_ports
 from testing.snapshots import ledger
 

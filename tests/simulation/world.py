@@ -31,7 +31,6 @@ from simulation.transcript import Transcript
 
 from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.metadata_copy.service import CopyService
-from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.broker.broker import Broker
 from magnetar.broker_api.api import ProtocolHandler
@@ -54,6 +53,7 @@ from magnetar.placement.peers import Peers
 from magnetar.roles.schedule_client import ScheduleClient
 from magnetar.shard.geo.peer import OpenTransport
 from magnetar.v1 import admin_pb2
+from testing.memory_copy_store import MemoryCopyStore
 
 CLUSTER = "simulated"
 MIB = 1 << 20

@@ -11,7 +11,6 @@ from google.protobuf.message_factory import GetMessageClass
 
 from magnetar.bookie.metadata_copy.rebuilding import Options, Sources, rebuild
 from magnetar.bookie.metadata_copy.service import CopyService
-from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.metadata.cluster.backup_task import back_up, restore
 from magnetar.metadata.model.records import LinkState, TopicRecord
 from magnetar.metadata.store import Put, RangeResult
@@ -21,6 +20,7 @@ from magnetar.v1 import geo_admin_pb2
 from testing.broker_world import PATIENCE_S, Calls, refusal
 from testing.faulty_store import FaultyStore
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
+from testing.memory_copy_store import MemoryCopyStore
 from testing.memory_store import MemoryStore
 
 RESEED_RETRIES = 3

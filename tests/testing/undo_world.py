@@ -10,11 +10,11 @@ from datetime import UTC, datetime
 
 from magnetar.bookie.metadata_copy.rebuilding import Options, Sources, rebuild
 from magnetar.bookie.metadata_copy.service import CopyService
-from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.client import LATEST, Client
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from testing.broker_world import PATIENCE_S, eventually
 from testing.faulty_store import FaultyStore
+from testing.memory_copy_store import MemoryCopyStore
 from testing.memory_store import MemoryStore
 from testing.tier_world import Tiered
 

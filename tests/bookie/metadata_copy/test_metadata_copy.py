@@ -11,7 +11,7 @@ import pytest
 from magnetar.bookie.metadata_copy import follower, versions
 from magnetar.bookie.metadata_copy.rocksdb import FOLDER, RocksCopyStore
 from magnetar.bookie.metadata_copy.service import CopyService
-from magnetar.bookie.metadata_copy.store import CopyFailed, MemoryCopyStore
+from magnetar.bookie.metadata_copy.store import CopyFailed
 from magnetar.ledger.transport.bookie_rpc import LacQuery
 from magnetar.ledger.transport.copy_rpc import CopyUnavailable, copy_of, read_versions
 from magnetar.ledger.transport.grpc_bookie import GrpcBookie
@@ -19,6 +19,7 @@ from magnetar.ledger.transport.probe import NO_LEDGER
 from magnetar.metadata.forwarding import ForwardingStore
 from magnetar.metadata.model.codec import decode_bookie
 from magnetar.metadata.store import Delete, DeletePrefix, MetadataUnavailable, Put
+from testing.memory_copy_store import MemoryCopyStore
 from testing.memory_store import MemoryStore
 
 ROOT = "/magnetar/test/"

@@ -14,7 +14,6 @@ from magnetar.bookie.metadata_copy.choosing import newest
 from magnetar.bookie.metadata_copy.rebuilding import Options, Sources
 from magnetar.bookie.metadata_copy.rocksdb import RocksCopyStore
 from magnetar.bookie.metadata_copy.service import CopyService
-from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.client import EARLIEST, LATEST, connect
 from magnetar.ledger import barrier
@@ -35,6 +34,7 @@ from magnetar.v1.bookie_pb2 import CopiedBookie, CopyHeader, CopyStatus
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Cluster, eventually
 from testing.certificate_files import write_certificate
 from testing.faulty_store import FaultyStore
+from testing.memory_copy_store import MemoryCopyStore
 from testing.memory_store import MemoryStore
 
 NAMES = ("bookie0", "bookie1", "bookie2")

@@ -15,7 +15,6 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.auth.grants import ALL_TOPICS, allowing, denial_message
 from magnetar.bookie.metadata_copy.service import CopyService
-from magnetar.bookie.metadata_copy.store import MemoryCopyStore
 from magnetar.bookie.service import BookieService
 from magnetar.metadata.model.access_records import Action, GrantRecord
 from magnetar.metadata.server.server import MetadataServer
@@ -25,6 +24,7 @@ from magnetar.node.server import serve
 from magnetar.rpc.channel import error_of
 from magnetar.v1 import common_pb2
 from testing.broker_world import Cluster
+from testing.memory_copy_store import MemoryCopyStore
 
 NONE, PRODUCE, CONSUME, ADMIN, VIEW, OPERATE = "anonymous", "produce", "consume", "admin", "view", "operate"
 OPERATOR, BROKER, BOOKIE, METADATA = "operator:ann", "broker", "bookie", "metadata"
