@@ -285,7 +285,9 @@ def delete(
         return
     deleted = run_with_client(server, timeout, body)
     if output is Output.json:
-        emit_json({**plain(deleted), "dry_run": dry_run})
+        optional = "scheduled_messages", "evicted_bytes"
+        facts = {name: value for name, value in plain(deleted).items() if value or name not in optional}
+        emit_json({**facts, "dry_run": dry_run})
     else:
         note(
             f"{deleted.topic} {'would be' if dry_run else 'is'} deleted: {_count(deleted.shards, 'shard')}, "
