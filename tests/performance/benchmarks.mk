@@ -21,6 +21,9 @@ bench-transactions: $(VENV)/.dev ## Check transactions with real processes; RUN=
 bench-outbox: $(VENV)/.dev ## Check that an outbox's relay reaches half the rate at which PostgreSQL commits rows; DURATION=10 sets the seconds; needs root and Debian's postgresql
 	$(BIN)/python tests/performance/outbox.py --seconds $(or $(DURATION),10)
 
+bench-relay: $(VENV)/.dev ## Compare publishing through a relaying broker with direct publishing; needs root, and Debian's iproute2 and haproxy
+	$(BIN)/python tests/performance/relay.py
+
 bench-takeover: $(VENV)/.dev ## Measure how long the topics of a killed broker are unavailable; TOPICS=n sets the number of topics
 	$(BIN)/python tests/performance/takeover.py --topics $(or $(TOPICS),2000)
 
