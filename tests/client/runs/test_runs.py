@@ -5,9 +5,11 @@ Most tests make runs endless, so that neither their counts nor their interleavin
 
 import asyncio
 import concurrent.futures
+import gc
 import os
 import threading
 import time
+import weakref
 from collections import Counter
 from contextlib import suppress
 from contextvars import ContextVar
@@ -275,6 +277,33 @@ def test_only_a_message_whose_job_has_begun_times_out(client, topic, run_lasts, 
     assert caplog.text.count("not acknowledged in time") == 1
 
 
+def test_a_message_that_has_waited_for_its_key_keeps_its_extension(client, topic):
+    fill(client, topic, 20)
+    left_s = []
+
+    def handle(message):
+        if message.payload == b"19":
+            message.extend(3600)
+            portal = client._portal()
+            portal.run(asyncio.sleep(0))
+            left_s.append(message.batch.source._deadlines.next_s - portal.inbox.clock())
+            queue.stop()
+
+    with queue_of(client, topic, key_ordered=True, ack_timeout=WAIT_S) as queue:
+        queue.run(handle, stop_on=())
+    assert left_s[0] > WAIT_S
+
+
+def test_a_run_does_not_keep_what_a_reader_has_read(client, topic, monkeypatch):
+    monkeypatch.setattr("magnetar.client.consumer.READER_RUN_S", 3600.0)
+    for _ in range(3):
+        fill(client, topic, 10)
+    with client.reader(topic, stop="latest") as reader:
+        batches = [weakref.ref(message.batch) for message in reader]
+        gc.collect()
+        assert batches[0]() is None
+
+
 def test_a_worker_that_stalls_in_a_run_releases_the_rest(client, topic, monkeypatch):
     monkeypatch.setattr("magnetar.client._consumer.buffer_watch.RETURNED_AFTER_S", 0.3)
     fill(client, topic, 60)
@@ -407,6 +436,17 @@ async def test_a_nack_through_the_loop_precedes_the_next_job_of_its_key(server, 
     async with aio.connect(server.address) as other, queue_of(other, topic, key_ordered=True) as queue:
         await queue.run(handle, stop_on=())
     assert numbers(done) == list(range(20))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_worker_runs_with_eager_tasks_where_python_has_them(client, topic, caplog, is_async):
+    fill(client, topic)
+    seen = []
+    client._portal().inbox.loop.set_task_factory(getattr(asyncio, "eager_task_factory", None))
+    with queue_of(client, topic) as queue:
+        run_until(queue, 100, seen.append, is_async=is_async)
+    assert sorted(numbers(seen)) == list(range(100))
+    assert "AttributeError" not in caplog.text
 
 
 def test_jobs_that_begin_to_block_get_all_threads(client, topic):

@@ -88,7 +88,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.slot_messages_max = 0
         self.end_block: Callable[[Message, BaseException | None], None] | None = None
         self.receive_queue = receive_queue
-        self.runs = Runs(receive_queue, self, has_deadlines=has_deadlines)
+        self.runs = Runs(receive_queue, self, has_acks=bool(subscription), has_deadlines=has_deadlines)
         self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
         """One callback per worker (`QueueConsumer.run`).
 
@@ -350,6 +350,9 @@ class ConsumerCore(ConsumerStatus, ABC):
 
     def check_loop(self) -> None:
         self.lifetime.check_loop()
+
+    def run_posted_calls(self) -> None:
+        self.runs.inbox.drain()
 
     def expect(self, messages: int) -> None:
         if not self.has_deadlines:

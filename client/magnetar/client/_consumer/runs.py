@@ -77,9 +77,10 @@ class Runs:
         length_s: How long a run lasts. An application that finishes a message within this time is *quick*.
     """
 
-    def __init__(self, queue: ReceiveQueue, status: ConsumerStatus, *, has_deadlines: bool) -> None:
+    def __init__(self, queue: ReceiveQueue, status: ConsumerStatus, *, has_acks: bool, has_deadlines: bool) -> None:
         self._queue = queue
         self._status = status
+        self._has_acks = has_acks
         self._has_deadlines = has_deadlines
         self._size = queue.chunk_messages - 1
         self._is_stopped = False
@@ -98,7 +99,8 @@ class Runs:
             self.current.ends = 0.0
             return None
         run = self.refill()
-        run.messages.add(message)
+        if self._has_acks:
+            run.messages.add(message)
         return run
 
     def refill(self) -> Run:
@@ -114,7 +116,8 @@ class Runs:
         run.joined += 1
         if size:
             queue.prefetch(min(size, self.messages_max))
-            run.messages.update(queue.fetched.copy())
+            if self._has_acks:  # A reader's long run would keep all its messages in memory.
+                run.messages.update(queue.fetched.copy())
         return run
 
     def _begin(self) -> Run:

@@ -295,6 +295,8 @@ class WorkerTask:
 
     async def _work(self, job: Job) -> None:
         """Handles the job's message, and then passes the job's place on."""
+        if not hasattr(job, "task"):
+            await asyncio.sleep(0)  # An eager task factory runs this code before `_start` has recorded the task.
         job.has_started = True
         try:
             if self._threads is not None:

@@ -106,6 +106,7 @@ class AckTimeoutFetcher(QueueFetcher):
             self._loop.call_soon_threadsafe(self._extend, batch, index, seconds)
 
     def _extend(self, batch: MessageBatch, index: int, seconds: float) -> None:
+        self._core.run_posted_calls()  # A worker's restart of this timeout would otherwise undo the extension.
         if self.is_held(batch, index):  # Otherwise the deadline may belong to a later delivery of the message.
             self._change(batch.offsets[index], seconds)
 

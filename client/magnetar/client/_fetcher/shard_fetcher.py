@@ -54,6 +54,9 @@ class FetcherCore(Protocol):
     """Present if the application wants to know which shards of a stream are assigned to it."""
     end_block: Callable[[Message, BaseException | None], None] | None
 
+    def run_posted_calls(self) -> None:
+        """Runs the calls that are waiting for the end of a run."""
+
     def note_other_filter(self, topic: str, where: Filter) -> None:
         """Is called when the broker reports that the subscription's filter is not the consumer's."""
 
