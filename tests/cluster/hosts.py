@@ -143,8 +143,9 @@ def _stop(unit):
 
 if __name__ == "__main__":
     verb, *units = (word for word in sys.argv[1:] if not word.startswith("--"))
-    assert verb in ("daemon-reload", "restart") or (verb == "enable" and "--now" in sys.argv), sys.argv
+    assert verb in ("daemon-reload", "restart", "start", "stop") or (verb == "enable" and "--now" in sys.argv), sys.argv
     for one in units:
-        if verb == "restart":
+        if verb in ("restart", "stop"):
             _stop(one)
-        _start(one, waits="--no-block" not in sys.argv)
+        if verb != "stop":
+            _start(one, waits="--no-block" not in sys.argv)

@@ -12,6 +12,7 @@ from docs.manual import ROOT, blocks_of
 pytestmark = pytest.mark.together
 
 PAGE = ROOT / "docs/operations/hosts.md"
+*SET_UP, REBUILD = (block.text for block in blocks_of(PAGE))
 NAMES = ["host1", "host2", "host3", "host4"]
 PORTS = {
     int(port) for row in re.findall(r"^\| ([\d, ]+) \|", PAGE.read_text(), re.MULTILINE) for port in row.split(",")
@@ -19,8 +20,10 @@ PORTS = {
 
 
 def open_only(hosts, name, ports):
+    workstation = re.search(rf"(\S+) {WORKSTATION}", (hosts.folder / "hosts").read_text())[1]
+    private = f"ip saddr {workstation} tcp dport {{ 2379, 2380, 7960 }} reject with tcp reset"
     rule = f"tcp flags == syn tcp dport != {{ {', '.join(map(str, ports))} }} reject with tcp reset"
-    table = f"table inet wall {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}"
+    table = f"table inet wall {{ chain input {{ type filter hook input priority 0; {private}; {rule}; }}; }}"
     hosts.run(name, f"nft 'table inet wall; delete table inet wall; {table}'")
 
 
@@ -30,7 +33,7 @@ def as_admin(hosts, commands, check=True):
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    """The hosts after all commands of the page."""
+    """The hosts after the numbered steps of the page."""
     if os.geteuid():
         pytest.skip("network namespaces need root")
     hosts = Hosts(tmp_path_factory.mktemp("hosts"), NAMES)
@@ -43,7 +46,7 @@ def hosts(tmp_path_factory):
             shutil.copytree(ROOT / part, checkout / part)
         (checkout / "dist").mkdir()
         (checkout / "dist/magnetar-0.whl").touch()
-        print(hosts.run(WORKSTATION, "cd checkout\n" + "".join(block.text for block in blocks_of(PAGE))).stdout)
+        print(hosts.run(WORKSTATION, "cd checkout\n" + "".join(SET_UP)).stdout)
         yield hosts
     finally:
         hosts.close()
@@ -75,6 +78,17 @@ def test_prometheus_scrapes_every_server_and_sees_backlogs(hosts):
             sleep 2
         done""",
     )
+
+
+@pytest.mark.long
+def test_lost_metadata_is_rebuilt_behind_the_firewall(hosts):
+    restore = "magnetar cluster restore --from-bookies host1:7960 --metadata etcds://host1:2379"
+    assert (
+        "belongs to another user" in hosts.run("host1", f"{restore} --tls-dir /etc/magnetar/tls/bookie", False).stderr
+    )
+    assert "--accept-loss" not in as_admin(hosts, REBUILD).stdout
+    read = "magnetar read orders --server host4:7750 --ca pki/ca.crt --token-file shop.token"
+    assert hosts.run(WORKSTATION, read).stdout.split() == [str(number) for number in range(1, 1001)]
 
 
 def test_the_check_and_the_units_name_the_usual_mistakes(hosts):
