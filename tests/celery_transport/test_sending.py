@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextvars
+import itertools
 import json
 import time
 from contextlib import contextmanager
@@ -72,14 +73,22 @@ def test_socket_timeout_limits_each_request(tmp_path, proxy, state):
         world.send("work", "during")
 
 
-def test_only_celerys_default_retries_have_a_default_limit(tmp_path, proxy, monkeypatch):
-    monkeypatch.setattr(_calls, "RESPONSE_S", LIMIT_S)
+def test_a_call_without_a_time_limit_uses_its_retries_however_long_they_take(tmp_path, proxy, monkeypatch):
     with World(tmp_path, proxy.url) as world:
-        proxy.state = "hung"
-        with failing_soon():
-            world.send("work", "impatient")
-        proxy.state, proxy.responses_to_lose = "up", 4
-        world.send("work", "patient", retry_policy={"max_retries": 20})
+        with batch():
+            world.send("work", "first")
+        minutes = itertools.count()
+        monkeypatch.setattr(_calls, "monotonic", lambda: time.monotonic() + 60 * next(minutes))
+        proxy.responses_to_lose = 2
+        world.send("work", "patient")
+        assert world.backlog() == 2
+
+
+@pytest.mark.parametrize("state", ["hung", "without brokers"])
+def test_the_timeout_of_a_block_covers_connecting_and_declaring(tmp_path, proxy, state):
+    proxy.state = state
+    with World(tmp_path, proxy.url) as world, failing_soon(), batch(timeout=LIMIT_S):
+        world.send("work", "during")
 
 
 def names_in(client, topic):

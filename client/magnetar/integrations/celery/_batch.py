@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from kombu.exceptions import OperationalError
 
-from magnetar.integrations.celery._calls import Call
+from magnetar.integrations.celery._calls import Call, default_timeout_s
 from magnetar.integrations.celery._errors import GatewayUnavailable
 from magnetar.integrations.celery._gateways import RESPONSE_S, Gateways
 from magnetar.integrations.celery._retries import Retries
@@ -171,9 +171,11 @@ def batch(*, timeout: float = RESPONSE_S) -> Iterator[Batch]:
     if (outer := _current.get()) is not None:
         outer._wait(closes=False)  # This keeps the tasks in order.
     token = _current.set(current := Batch(timeout))
+    timeout_token = default_timeout_s.set(timeout)  # The calls themselves still connect and create queues.
     try:
         yield current
     finally:
+        default_timeout_s.reset(timeout_token)
         _current.reset(token)
         if (failure := current._wait(closes=True)) is not None:
             raise failure

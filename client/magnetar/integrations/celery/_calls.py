@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
@@ -19,10 +20,13 @@ from typing import Any
 from kombu.exceptions import OperationalError
 
 from magnetar.integrations.celery._errors import GatewayUnavailable
-from magnetar.integrations.celery._gateways import RESPONSE_S, deadline
+from magnetar.integrations.celery._gateways import deadline
 
 CALL = "magnetar call"
 """The key of the `Call` in a message's properties, which are the same dict in each of kombu's retries."""
+
+default_timeout_s: ContextVar[float] = ContextVar("magnetar default timeout", default=inf)
+"""The time limit of a call that has none of its own. Outside a `batch`, only its retry policy ends such a call."""
 
 
 @dataclass(slots=True)
@@ -72,17 +76,5 @@ def current_call() -> Call | None:
 
 def call_with(arguments: Mapping[str, Any]) -> Call:
     """Begins a call with these arguments of `Producer.publish`."""
-    timeout_s = arguments.get("confirm_timeout") or arguments.get("timeout") or _default_timeout_s(arguments)
+    timeout_s = arguments.get("confirm_timeout") or arguments.get("timeout") or default_timeout_s.get()
     return Call(monotonic() + timeout_s, bool(arguments.get("retry")))
-
-
-def _default_timeout_s(arguments: Mapping[str, Any]) -> float:
-    """Limits Celery's default retries, which assume that an attempt fails quickly.
-
-    An application's own policy says how long to keep trying. A running task gets no limit either, because nobody could
-    repeat its retry or the next step of its chain.
-    """
-    defaults, state = sys.modules.get("celery.app.defaults"), sys.modules.get("celery._state")
-    if defaults is None or state is None or state.get_current_worker_task() is not None:
-        return inf
-    return RESPONSE_S if arguments.get("retry_policy") == defaults.DEFAULTS["task_publish_retry_policy"] else inf

@@ -76,7 +76,7 @@ class Session:
                 )
             self.routes.event_exchanges.add(app.conf.event_exchange)
         self.gateways = Gateways(settings)
-        self._probe(current_call() or Call())
+        self._probe(current_call())
         self.sender = Sender(settings, self.gateways, self.routes, self._apps)
         self.audiences: dict[str, dict[str, Audience]] = {}
         self.transient: set[str] = set()
@@ -84,13 +84,13 @@ class Session:
         self._wakers: dict[int, Waker] = {}
         self._has_level = False
 
-    def _probe(self, call: Call) -> None:
+    def _probe(self, call: Call | None) -> None:
         """Raises GatewayUnavailable, which makes kombu pause before it connects again.
 
-        The first attempt of a call with a deadline has no probe, because that pause could take seconds.
+        The first attempt of a call with a time limit has no probe, because that pause could take seconds.
         """
-        if call.problem or call.deadline_s == inf:
-            with call.limited():
+        if call is None or call.problem or min(call.deadline_s, self.settings.publish_timeout_s) == inf:
+            with (call or Call()).limited():
                 self.gateways.send(Request("GET", "/readyz", timeout_s=self.settings.connect_timeout_s))
 
     @property
