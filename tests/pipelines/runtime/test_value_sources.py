@@ -25,6 +25,20 @@ PROGRAMS = {
     "imported function": "from tariff import f\npipeline.function(f)\n",
     "factory": "def add(rate):\n" + indent(FUNCTION.format("rate"), " ") + "add(VALUE)\n",
     "main": "def main():\n other = OTHER\n rate = VALUE\n" + indent(FUNCTION.format("rate"), " ") + "main()\n",
+    "passed pipeline": "def add(pipeline):\n rate = VALUE\n" + indent(FUNCTION.format("rate"), " ") + "add(pipeline)\n",
+    "built pipeline": "RATE = VALUE\ndef build():\n pipeline = Pipeline('p')\n"
+    + indent(FUNCTION.format("RATE"), " ")
+    + " return pipeline\npipeline = build()\n",
+    "local pipeline": "def add(p):\n rate = VALUE\n"
+    + indent(FUNCTION.format("rate").replace("pipeline", "p"), " ")
+    + "def main(p):\n add(p)\n p.view('v', 'SELECT OTHER')\nmain(pipeline)\n",
+    "same default": "rate = VALUE\ndef get(rate=rate):\n    return rate\n" + FUNCTION.format("get()"),
+    "logged": "import logging\ndef load():\n logging.debug('loading')\n return VALUE\nRATE = load()\n"
+    + "logging.debug('OTHER')\n"
+    + FUNCTION.format("RATE"),
+    "local": "rate = OTHER\nRATE = VALUE\n" + FUNCTION.format("(rate := RATE) * rate"),
+    "two files": "with open(__file__) as file:\n RATE = file and VALUE\nwith open(__file__) as file:\n other = OTHER\n"
+    + FUNCTION.format("RATE"),
     "partial": "def g(rate, x):\n    return x\npipeline.function(partial(g, VALUE), name='f', returns='BIGINT')\n",
 }
 TAIL = "UNUSED = OTHER\npipeline.sql('SELECT f(x) FROM a', to='b')\npipeline.sql('SELECT OTHER FROM a', to='c')\n"

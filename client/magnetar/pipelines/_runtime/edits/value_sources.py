@@ -20,11 +20,13 @@ from typing import Any
 
 from magnetar.pipelines._model.sql.call_sites import CallSite
 from magnetar.pipelines._runtime.edits.function_digests import is_own, package_of
+from magnetar.pipelines.pipeline import Pipeline
 
 LITERAL = "literal "
 """Begins the digest of statements that load nothing."""
 
 _FUNCTION = ast.FunctionDef | ast.AsyncFunctionDef
+_OUTPUT_CALLS = {"print", "debug", "info", "warning", "error", "exception", "critical", "basicConfig", "setLevel"}
 
 
 def sources_digest(sites: Sequence[CallSite]) -> str:
@@ -62,14 +64,15 @@ class _Search:
             except SyntaxError:  # The file has changed since it was imported.
                 body = []
             lines = [site.line for site in self._sites if site.file == file]
-            self.files[file] = {one: set(_set_names(one)) for one in _unnested(body, lines)}
+            pipelines = _pipeline_names(body, lines)
+            self.files[file] = {one: set(_set_names(one)) - pipelines for one in _unnested(body, lines)}
         return self.files[file]
 
     def _setters(
         self, file: str, variables: Mapping[str, Any], path: tuple[str, ...], seen: set[object]
     ) -> Iterator[tuple[str, Mapping[str, Any], ast.AST]]:
         """Yields the statements that set a dotted name such as `settings.RATE`."""
-        if not path or (file, path) in seen:
+        if not path or (file, path) in seen or issubclass(type(variables.get(path[0])), Pipeline):
             return
         seen.add((file, path))
         imported = [(variables.get(path[0]), path[1:])]
@@ -86,6 +89,13 @@ class _Search:
         for module, rest in imported:
             if type(module) is ModuleType:
                 yield from self._setters(vars(module).get("__file__") or module.__name__, vars(module), rest, seen)
+
+
+def _pipeline_names(body: Sequence[ast.AST], lines: Sequence[int]) -> set[str]:
+    """Returns the variables with which these lines register functions. They would lead to all steps of the pipeline."""
+    nodes = (one for statement in body for one in ast.walk(statement) if isinstance(one, ast.Attribute))
+    paths = (_path(one.value) for one in nodes if _is_registration(one) and one.lineno in lines)
+    return {path[0] for path in paths if len(path) == 1}
 
 
 def _unnested(body: Sequence[ast.AST], lines: Sequence[int]) -> Iterator[ast.AST]:
@@ -117,7 +127,7 @@ def _set_names(node: ast.AST) -> Iterator[str]:
         yield node.arg
     elif isinstance(getattr(node, "ctx", None), ast.Store | ast.Del):
         yield from _path(node)[:1]
-    elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and _path(node.value.func) != ("print",):
+    elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and not _is_output(node.value):
         called = node.value.func
         changed = (called, *node.value.args) if isinstance(called, ast.Name) else (called,)
         yield from (name for one in changed for name in _path(one)[:1])
@@ -133,13 +143,39 @@ def _read_paths(node: ast.AST) -> Iterator[tuple[str, ...]]:
         yield _path(node)
     if isinstance(node, _FUNCTION) and any(isinstance(one, ast.Global) for one in node.body):
         yield (node.name,)  # Its calls set the variables.
-    own = (
-        {one.arg for one in node.args.args[: len(node.args.args) - len(node.args.defaults)]}
-        if isinstance(node, _FUNCTION)
-        else ()
-    )
+    own = _own_names(node)
     for child in ast.iter_child_nodes(node):
-        yield from (path for path in _read_paths(child) if path and path[0] not in own)
+        is_outside = isinstance(child, ast.arguments)  # The enclosing scope computes the defaults.
+        yield from (path for path in _read_paths(child) if path and (is_outside or path[0] not in own))
+
+
+def _own_names(node: ast.AST) -> set[str]:
+    """Returns the variables of a function, a loop or a `with` block. Other statements may use the same names."""
+    parts: Sequence[ast.AST] = ()
+    if isinstance(node, _FUNCTION):
+        parts = node.args, *node.body
+    elif isinstance(node, ast.With):
+        parts = node.items
+    elif isinstance(node, ast.For):
+        parts = [node.target]
+    elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
+        parts = [one.target for one in node.generators]
+    own, shared, pending = set[str](), set[str](), list(parts)
+    while pending:
+        one = pending.pop()
+        if isinstance(one, ast.Name) and isinstance(one.ctx, ast.Store):
+            own.add(one.id)
+        elif isinstance(one, ast.arg):
+            own.add(one.arg)
+        elif isinstance(one, ast.Global | ast.Nonlocal):
+            shared.update(one.names)
+        elif not isinstance(one, _FUNCTION | ast.Lambda | ast.ClassDef | ast.comprehension):
+            pending += ast.iter_child_nodes(one)
+    return own - shared
+
+
+def _is_output(call: ast.Call) -> bool:
+    return not _OUTPUT_CALLS.isdisjoint(_path(call.func)[-1:])
 
 
 def _path(node: ast.AST) -> tuple[str, ...]:
