@@ -556,6 +556,35 @@ def test_rows_are_locked_in_the_order_in_which_the_flush_writes_them(postgres_ur
     assert (len(locked), locked) == (12, written)
 
 
+def test_rows_that_move_away_from_a_deleted_parent_after_a_send_keep_their_new_parent(url):
+    class Models(DeclarativeBase):
+        pass
+
+    class Member(Models):
+        __tablename__ = "members"
+        id = mapped_column(sqlalchemy.Integer, primary_key=True)
+        team = mapped_column(sqlalchemy.ForeignKey("teams.id"))
+
+    class Team(Models):
+        __tablename__ = "teams"
+        id = mapped_column(sqlalchemy.Integer, primary_key=True)
+        note = mapped_column(sqlalchemy.Text)
+        members = relationship(Member)
+
+    Models.metadata.create_all(engine := engine_of(url))
+    with Session(engine, autoflush=False) as session:
+        session.add_all([Team(id=1), Team(id=2), Member(id=1, team=1), Member(id=2, team=1)])
+        session.commit()
+        session.get(Team, 2).note = "merged"
+        session.delete(session.get(Team, 1))
+        Outbox("t").send(session, b"merged")
+        session.execute(sqlalchemy.update(Member).where(Member.id == 1).values(team=2))
+        session.commit()
+        teams = session.scalars(sqlalchemy.select(Member.team).order_by(Member.id)).all()
+    Models.metadata.drop_all(engine)
+    assert teams == [2, None]
+
+
 def test_sending_does_not_flush_objects_that_are_still_incomplete(url):
     with Session(with_an_account(url), autoflush=False) as session, session.begin():
         changed = session.get(Account, 1)

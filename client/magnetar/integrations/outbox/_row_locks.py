@@ -61,7 +61,8 @@ def _flush_order(session: Session) -> Iterator[InstanceState[Any]]:
         plan.register_object(sa.inspect(one))
     for one in session.deleted:
         plan.register_object(sa.inspect(one), isdelete=True)
-    actions = sorted(plan._generate_actions(), key=lambda action: action.sort_key)
+    with _forgetting_loads(session):
+        actions = sorted(plan._generate_actions(), key=lambda action: action.sort_key)
     for independent in topological.sort_as_subsets(plan.dependencies, actions):
         groups: dict[tuple[str, Any], list[InstanceState[Any]]] = {}
         for action in independent:
@@ -73,6 +74,17 @@ def _flush_order(session: Session) -> Iterator[InstanceState[Any]]:
                 groups.setdefault((kind, action.mapper), []).append(action.state)
         for (_, mapper), states in groups.items():
             yield from sorted((one for one in states if one.key), key=mapper._persistent_sortkey_fn)
+
+
+@contextmanager
+def _forgetting_loads(session: Session) -> Iterator[None]:
+    """A plan loads the children of deleted objects. The flush would detach them even if an UPDATE has moved them."""
+    states = [sa.inspect(one) for one in session.deleted]
+    unloaded = [(state, state.unloaded.intersection(state.mapper.relationships.keys())) for state in states]
+    yield
+    for state, names in unloaded:
+        if loaded := [name for name in names if name in state.dict and not state.attrs[name].history.has_changes()]:
+            session.expire(state.obj(), loaded)
 
 
 def _target_of(session: Session, state: InstanceState[Any]) -> tuple[Mapper[Any], sa.Connection]:
