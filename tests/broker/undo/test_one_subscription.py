@@ -13,6 +13,7 @@ from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.store import Put
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import Context, RpcError
+from magnetar.pulsar.topics import is_listed
 from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
 from testing.broker_world import TOPIC, eventually
 from testing.tier_world import URL
@@ -85,6 +86,7 @@ async def test_a_trimmed_backlog_is_copied_to_where_no_pattern_finds_it(cluster)
     await cluster.send("t", [21])
     assert await cluster.numbers(COPY) == list(range(5, 21))
     assert await cluster.backlog(f"{NS}/t*", "other", 2) == [20, 21]
+    assert [is_listed(await cluster.broker.topics.get(one)) for one in (f"{NS}/t", COPY)] == [True, False], "Pulsar"
     assert [one.subscription for one in await cluster.admin.subscriptions.list(COPY)] == ["s"]
     assert f"{COPY}.later" not in await topics.list()
     assert (sorted(await cluster.backlog(COPY, "s", 13)), await cluster.backlog("t", "s", 1)) == (READY, [21])
@@ -119,6 +121,14 @@ async def test_the_copy_waits_for_a_transaction_that_the_subscription_has_passed
     assert (await cluster.backlog(COPY, "s", 16), await cluster.backlog("t", "s", 0)) == (list(range(5, 21)), [])
 
 
+async def test_the_copy_after_a_skip_says_that_it_repeats_consumed_messages(cluster):
+    at = await with_backlog(cluster)
+    await cluster.admin.subscriptions.skip("t", "s", count=1)
+    await cluster.backlog("t", "s", 14)
+    planned = await cluster.admin.topics.restore("t", at, subscription="s", dry_run=True)
+    assert (planned.messages, sum("processed twice" in one for one in planned.notices)) == (15, 1)
+
+
 async def test_a_backlog_that_was_compacted_is_copied(cluster):
     at = await with_backlog(cluster)
     await cluster.admin.subscriptions.delete("t", "s")
@@ -139,7 +149,7 @@ async def test_the_copy_ends_where_the_present_subscription_began(cluster, mista
     await cluster.send("t", [20])
     assert await cluster.backlog("t", "s", 1) == [20]
     await cluster.send("t", [21])
-    await cluster.admin.topics.restore("t", at, subscription="s")
+    assert "processed twice" not in str((await cluster.admin.topics.restore("t", at, subscription="s")).notices)
     assert (await cluster.backlog(COPY, "s", 15), await cluster.backlog("t", "s", 1)) == (list(range(5, 20)), [21])
 
 

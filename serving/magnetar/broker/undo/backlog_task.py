@@ -80,7 +80,10 @@ class SubscriptionRestore:
         lost = [BitMap64() if is_retained else await self._lost(old, plan, now) for plan in old.shards]
         if now is not None and now.where != old.subscriptions[0].where:
             former = filter_text(old.subscriptions[0].where)[:500]
-            report.notices.append(f"{self._name} keeps its present filter in {self._topic} (former=`{former}`)")
+            report.notices.append(
+                f"{self._name} keeps its present filter in {self._topic}: change it with `magnetar subscriptions "
+                f"set-filter` (former=`{former}`)"
+            )
         if any(lost) or old.is_deleted:
             await self._copy_lost(old, lost, is_bounded=_has_former_filter(old, now))
         else:
@@ -151,15 +154,29 @@ class SubscriptionRestore:
         shard, then = plan.source, plan.cursors.cursors.get(self._name)
         if then is None:
             return BitMap64()
-        if now is None or not _has_former_filter(old, now):
+        if now is None:
             return backlog.waiting(then, shard.end_offset)
+        if not _has_former_filter(old, now):
+            return self._with_repeats(backlog.waiting(then, shard.end_offset), "that match its present filter")
         later = await shard.later_changes()
-        if backlog.has_restarted(then, later.table.cursors.get(self._name)) and not self._has_created(now):
+        lost = backlog.lost_offsets(then, shard.past, shard.end_offset, now, later)
+        if not backlog.has_restarted(then, later.table.cursors.get(self._name)):
+            return self._with_repeats(lost, "that it has consumed since that time")
+        if not self._has_created(now):
             add_notice(
                 self._report,
                 f"{self._name} was created or moved since that time: to undo a skip after that, choose a later time",
             )
-        return backlog.lost_offsets(then, shard.past, shard.end_offset, now, later)
+        return lost
+
+    def _with_repeats(self, lost: BitMap64, which: str) -> BitMap64:
+        if lost:
+            add_notice(
+                self._report,
+                f"the copy for {self._name} also has any messages {which}: skip those in the copy, or they are "
+                "processed twice",
+            )
+        return lost
 
     async def _check_copy(self) -> None:
         self._check_admin(self._request.topic)
