@@ -230,3 +230,13 @@ async def test_the_relay_is_limited_and_frees_what_callers_leave(site, monkeypat
     call.cancel()
     await eventually(lambda: not site.hops)
     await probe(b"", metadata=to(site.owner.tls_address))
+
+
+async def test_an_idle_hop_makes_room_for_another_caller(site, monkeypatch):
+    """An ingress may open a connection for each call."""
+    monkeypatch.setattr(relay, "HOPS_MAX", 2)
+    monkeypatch.setattr(relay, "IDLE_S", 60)
+    for _ in range(4):
+        async with open_channel(site.entry.address) as channel:
+            await channel.unary_unary(PROBE_METHOD)(b"", metadata=to(site.owner.address))
+    assert len(site.hops) == 2

@@ -8,10 +8,11 @@ import pytest
 
 from magnetar.client import EARLIEST, LATEST, ClusterUnavailable, connect
 from magnetar.client._admin import ports
-from magnetar.client._transport import routes
+from magnetar.client._transport import reconnect, routes
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.routed_rpc import RoutedRpc
 from magnetar.node import rpc as node_rpc
+from magnetar.runtime.backoff import ExponentialBackoff
 from testing.broker_world import eventually, sampled
 from testing.delaying_proxy import DelayingProxy
 from testing.hidden_brokers import network as network
@@ -103,6 +104,24 @@ async def test_a_tunnel_to_the_owner_is_kept_even_while_it_is_down(owner):
         await sending
 
 
+async def test_a_client_returns_to_a_mapped_port_without_a_search(owner, network, monkeypatch):
+    monkeypatch.setattr(routes, "is_loopback_address", lambda _: False)
+    monkeypatch.setattr(RoutedRpc, "probe", lambda *_: asyncio.sleep(60))
+    network.hide(owner.address)
+    async with (
+        DelayingProxy(owner.port, 0) as mapped,
+        connect(f"127.0.0.1:{mapped.port}", timeout=10) as client,
+        client.producer("t") as producer,
+    ):
+        await producer.send(b"")
+        mapped.is_down = True
+        mapped.reset()
+        sending = asyncio.ensure_future(producer.send(b""))
+        await eventually(lambda: client._parts.rpc._routes[owner.address].path == routes.DIRECT)
+        mapped.is_down = False
+        await sending
+
+
 @pytest.mark.parametrize("is_released", [False, True])
 async def test_a_client_goes_on_when_a_balancer_chooses_another_broker(owner, entry, monkeypatch, is_released):
     async with (
@@ -133,6 +152,19 @@ async def test_a_client_changes_to_another_relay(cluster, owner, entry, network)
         await cluster.kill(entry)
         await producer.send(b"")
         assert relayed(second)
+
+
+async def test_a_new_route_is_used_without_the_backoff_of_earlier_failures(owner, entry, network, monkeypatch):
+    def after_a_failure(uniform):
+        delays = ExponentialBackoff(uniform, first_s=600, max_s=600)
+        delays.next_s()
+        return delays
+
+    monkeypatch.setattr(reconnect, "ExponentialBackoff", after_a_failure)
+    monkeypatch.setattr(routes, "SEARCH_WAIT_S", 60)
+    network.hide(owner.address)
+    async with connect(entry.address, timeout=10) as client:
+        assert await publish(client) > 0
 
 
 async def test_a_search_for_a_relay_does_not_delay_the_error_of_a_crashed_broker(cluster, owner, entry, monkeypatch):

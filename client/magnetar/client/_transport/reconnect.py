@@ -279,6 +279,7 @@ class ShardLink(ABC, Generic[StreamT]):
         except BrokerError as error:
             if error.is_rerouted:
                 self._owner = self._connecting_to
+                self._delays.reset()  # The earlier failures say nothing about the new path.
                 return error
             if error.reason == UNAVAILABLE:
                 self._unreached_at = self._loop.time()

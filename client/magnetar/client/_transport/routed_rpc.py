@@ -62,6 +62,8 @@ class RoutedRpc(GrpcRpc):
         return super().responses(self._any_broker(address), method, request)
 
     def end_backoff(self, address: str) -> None:
+        if (route := self._routes.get(address)) is not None:
+            route.registered()
         super().end_backoff(address)
         super().end_backoff(self._any_broker(address))
 

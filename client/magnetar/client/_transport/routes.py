@@ -7,7 +7,7 @@
 A route starts as KEPT if the broker itself has answered at an entry, and as DIRECT otherwise. Calls never wait for a
 probe before they start, so a route that works costs no round trip. When a call fails without a response, or its
 connection takes SLOW_CONNECT_S, the route searches for an entry in the background. A crashed broker answers through no
-entry, and its route stays as it is.
+entry, and its route stays as it is. When it is back, a route that last worked as KEPT becomes KEPT again.
 
 A broker that advertises a loopback address and answers at an entry is never called directly. The entry may be a tunnel,
 and the server at that address on this host may be too old to reject the call, or a copy with the same identity.
@@ -91,7 +91,7 @@ class Route:
         self._network = network
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
-        self._has_worked = False
+        self._worked_on: Path | None = None
         self._connecting: set[asyncio.Timeout] = set()
         """Interrupts the direct calls that have no response yet."""
         self._search: asyncio.Task[None] | None = None
@@ -122,16 +122,22 @@ class Route:
             timer.cancel()
             self._connecting.discard(interruption)
         self.failed(path, refused.wrong_server)
-        if self.path == path and not self._has_worked and self._search is not None:
+        if self.path == path and self._worked_on is None and self._search is not None:
             await asyncio.wait({self._search}, timeout=min(SEARCH_WAIT_S, deadline - self._loop.time()))
         refused.is_rerouted = self.path != path
         raise refused
 
     def responded(self) -> None:
         """Records that the broker has responded."""
-        self._has_worked, self.relay_problem = True, ""
+        self._worked_on, self.relay_problem = self.path, ""
         if self.path.may_relay and not self._network.is_closed and (self._return is None or self._return.done()):
             self._return = self._tasks.spawn(self._return_to_direct(), f"probe {self.address}")
+
+    def registered(self) -> None:
+        """Records that the broker may have restarted. Its consumers must return sooner than a search would allow."""
+        kept = self._worked_on
+        if self.path == DIRECT and kept is not None and kept.entry and not kept.may_relay:
+            self._switch(kept)
 
     def failed(self, path: Path, wrong_server: bool = False) -> None:
         """Records that the broker did not answer on this path."""

@@ -159,7 +159,7 @@ class Relay:
     def _hop(self, stream: ServerStream) -> Iterator[Channel]:
         """Provides the channel for one call, and translates the call's errors."""
         key = stream.caller.port, stream.peer, stream.relay_to
-        if self._calls >= CALLS_MAX or (key not in self._hops and len(self._hops) >= HOPS_MAX):
+        if self._calls >= CALLS_MAX or not (key in self._hops or self._make_room()):
             raise self._failed("the broker relays too many clients: add brokers, or let clients connect directly")
         hop = self._hops[key] = self._hops.get(key) or _Hop(self._connect(stream))
         if hop.closing is not None:
@@ -181,6 +181,12 @@ class Relay:
                 hop.closing = asyncio.get_running_loop().call_later(IDLE_S, self._close, key, hop)
             elif not hop.calls:
                 self._close(key, hop)
+
+    def _make_room(self) -> bool:
+        """Returns whether another hop fits. An ingress that connects for each call leaves many idle hops behind."""
+        if len(self._hops) >= HOPS_MAX and (idle := next((k for k, hop in self._hops.items() if not hop.calls), None)):
+            self._close(idle, self._hops[idle])
+        return len(self._hops) < HOPS_MAX
 
     def _translated(self, error: grpc.aio.AioRpcError, key: _HopKey, hop: _Hop) -> Exception:
         sent = error_of(error)
