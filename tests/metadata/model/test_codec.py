@@ -218,6 +218,10 @@ CODECS: dict[str, st.SearchStrategy[Any]] = {
         *(st.none() | st.sampled_from(TopicPurpose), TEXT),
         *(U32, st.dictionaries(TEXT, TEXT, max_size=3).map(lambda found: tuple(sorted(found.items())))),
         st.booleans(),
+        replication_factor=st.integers(0, 100),
+        restored_from=tuples(NAME),
+        hidden_from_patterns=st.booleans(),
+        former_shards=tuples(st.builds(records.FormerShard, ID, U64, ID, U64)),
         exclusivity=EXCLUSIVITIES,
         lost_tails=tuples(st.builds(records.LostTail, ID, U64, U64, st.integers(0, (1 << 31) - 1))),
         geo=st.just(records.NEVER_LINKED)
@@ -283,6 +287,7 @@ def test_every_codec_is_in_this_test() -> None:
     parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy", "PlacementPolicy", "Replicas"}
     parts |= {"CopyOperation", "ShardOperation"}  # of which each Operation is one
     parts |= {"Exclusivity", "GeoPolicy", "TopicLink", "GeoSubscription", "Exchange", "RestoredEnd", "LostTail"}
+    parts |= {"FormerShard"}
     kinds = {name for name, value in vars(records).items() if isinstance(value, type) and is_dataclass(value)} - parts
     assert len(kinds) == len(set(CODECS) - {"page", "moves", "counter", "text"})
 
