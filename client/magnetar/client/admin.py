@@ -630,6 +630,20 @@ class Subscriptions(GroupOffsetCalls):
         Returns:
             The number of skipped messages.
         """
+        return (await self._skip(topic, subscription, count, until, id, dry_run=dry_run, needs_ranges=False))[0]
+
+    async def _skip(
+        self,
+        topic: str,
+        subscription: str,
+        count: int | None,
+        until: datetime | str | None,
+        id: MessageId | str | None,
+        *,
+        dry_run: bool,
+        needs_ranges: bool = True,
+    ) -> tuple[int, Sequence[admin_pb2.OffsetRange]]:
+        """Also returns the requested ranges. Those of the response would lack what an earlier attempt has skipped."""
         name = subscription if subscription == LINK else checked_name("subscription", subscription)
         request = admin_pb2.SkipMessagesRequest(topic=full_topic(topic), subscription=name, dry_run=dry_run)
         if [count, until, id].count(None) != 2:
@@ -640,16 +654,17 @@ class Subscriptions(GroupOffsetCalls):
             request.shard_id, request.offset = parsed_id(id).shard, start_position(id).offset
         elif count is not None:
             request.count = _checked_number("count", count)
-            if not dry_run:
-                # Resolve the count to offset ranges, so that a retried request does not skip further messages.
-                request.dry_run = True
-                planned = await self._ask("SkipMessages", request, admin_pb2.SkipMessagesResponse)
-                if not planned.messages:
-                    return 0
-                request.ClearField("count")
-                request.ranges.extend(planned.ranges)
-                request.dry_run = False
-        return (await self._call("SkipMessages", request, admin_pb2.SkipMessagesResponse)).messages
+        if not dry_run and (count is not None or (until is not None and needs_ranges)):
+            # Resolve the request to offset ranges, so that a retried request does not skip further messages.
+            request.dry_run = True
+            planned = await self._ask("SkipMessages", request, admin_pb2.SkipMessagesResponse)
+            if not planned.messages:
+                return 0, ()
+            request.ClearField("what")
+            request.ranges.extend(planned.ranges)
+            request.dry_run = False
+        skipped = await self._call("SkipMessages", request, admin_pb2.SkipMessagesResponse)
+        return skipped.messages, request.ranges if id is None else skipped.ranges
 
     async def seek(
         self, topic: str, subscription: str, position: Position, *, dry_run: bool = False

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -13,6 +13,11 @@ from magnetar.wire.names import SCHEDULE_SUBSCRIPTION, SCHEDULE_SUFFIX, restored
 if TYPE_CHECKING:
     from magnetar.client import TopicDeletion, UndoWindow
     from magnetar.client._admin.undo.topics import UndoPoint
+    from magnetar.v1.admin_pb2 import OffsetRange
+
+FILTER_SCOPE: Mapping[str, str] = {"former-filter": ""}
+RANGES_MAX = 256
+"""More ranges would not fit into a link. Without them, a restore also repeats consumed messages, and says so."""
 
 
 def time_text(at: datetime) -> str:
@@ -30,7 +35,24 @@ def topic_to_restore(topic: str, subscription: str) -> tuple[str, str]:
     return (topic.removesuffix(SCHEDULE_SUFFIX), "") if is_schedule else (topic, subscription)
 
 
-def undo_options(topic: str, subscription: str, point: UndoPoint, *, is_deleted: bool) -> tuple[str, dict[str, str]]:
+def skip_scope(ranges: Sequence[OffsetRange]) -> Mapping[str, str]:
+    """Returns the options that limit a restore to the skipped messages."""
+    parts = [
+        f"{one.shard_id}:{one.first_offset}-{one.end_offset - 1}".removesuffix(f"-{one.first_offset}") for one in ranges
+    ]
+    return {"only": ",".join(parts)} if 0 < len(parts) <= RANGES_MAX else {}
+
+
+def seek_scope(position: object) -> Mapping[str, str]:
+    """Returns the options that limit a restore to the shard in which a seek has moved the subscription."""
+    from magnetar.client import MessageId
+
+    return {"only": str(position.shard)} if isinstance(position, MessageId) else {}
+
+
+def undo_options(
+    topic: str, subscription: str, point: UndoPoint, scope: Mapping[str, str], *, is_deleted: bool
+) -> tuple[str, dict[str, str]]:
     """Returns the argument and the options of `topics restore` that undo a change. A flag has an empty value."""
     options = {"at": time_text(point.at)}
     if is_deleted and (point.restores_parts or not topic.endswith(SCHEDULE_SUFFIX)):
@@ -39,7 +61,7 @@ def undo_options(topic: str, subscription: str, point: UndoPoint, *, is_deleted:
         topic = topic.removesuffix(SCHEDULE_SUFFIX)
         return topic, options | {"as": restored_name(topic)}
     if subscription:
-        return topic, options | {"subscription": subscription}
+        return topic, options | {"subscription": subscription, **scope}
     return topic, options | {"as": restored_name(topic), "hide-from-patterns": ""}
 
 

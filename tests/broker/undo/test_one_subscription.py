@@ -8,7 +8,7 @@ import pytest
 from broker.undo.test_restore_at import NS, Model, begun, with_backlog
 
 from magnetar.broker.undo.backlog_task import SubscriptionRestore
-from magnetar.client import EARLIEST, LATEST, AlreadyExists, OrderRefused, SubscriptionNotFound
+from magnetar.client import EARLIEST, LATEST, AlreadyExists, InvalidArgument, OrderRefused, SubscriptionNotFound
 from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.store import Put
 from magnetar.node.authorization import Caller
@@ -127,6 +127,54 @@ async def test_the_copy_after_a_skip_says_that_it_repeats_consumed_messages(clus
     await cluster.backlog("t", "s", 14)
     planned = await cluster.admin.topics.restore("t", at, subscription="s", dry_run=True)
     assert (planned.messages, sum("processed twice" in one for one in planned.notices)) == (15, 1)
+
+
+@pytest.mark.parametrize("then", ["nothing", "seek", "another filter", "trim"])
+async def test_the_former_filter_returns_with_only_the_dropped_messages(cluster, then):
+    topics, subscriptions = cluster.admin.topics, cluster.admin.subscriptions
+
+    async def send(first):
+        for number, kind in enumerate("abc", first):
+            await cluster.send("t", [number], properties={"kind": kind})
+
+    await topics.create("t")
+    await subscriptions.create("t", "s", type="queue", where={"kind": ["a", "b"]})
+    await send(0)
+    at = await cluster.moment()
+    await subscriptions.set_filter("t", "s", {"kind": "a"}, allow_drop=True)
+    if then == "seek":
+        await subscriptions.seek("t", "s", EARLIEST)
+    await send(3)
+    assert await cluster.backlog("t", "s", 2) == [0, 3]
+    [shard] = cluster.broker.served.of_topic(f"{NS}/t")
+    await eventually(lambda: shard.log.cursors["s"].floor == 6)
+    await shard.log.ack("s")  # A dry run sees only the drops that are stored.
+    if then == "another filter":
+        await subscriptions.set_filter("t", "s", None)
+    elif then == "trim":
+        await trim(cluster)
+    before = (await subscriptions.describe("t", "s")).where
+    planned = await topics.restore("t", at, subscription="s", former_filter=True, dry_run=True)
+    assert (planned.messages, (await subscriptions.describe("t", "s")).where) == (2, before)
+    await send(6)  # The narrow filter may drop 7 at any moment, so that either topic can deliver it.
+    count = (await topics.restore("t", at, subscription="s", former_filter=True)).messages
+    await send(9)
+    found = await cluster.backlog(COPY, "s", count) + await cluster.backlog("t", "s", 6 - count)
+    assert sorted(found) == [1, 4, 6, 7, 9, 10]
+
+
+async def test_a_scope_that_does_not_fit_is_refused(cluster):
+    topics, at = cluster.admin.topics, await with_backlog(cluster)
+    for only in ("", "x", "1:5-4", "999"):
+        with pytest.raises(InvalidArgument, match="only"):
+            await topics.restore("t", at, subscription="s", only=only)
+    with pytest.raises(InvalidArgument, match="--subscription"):
+        await topics.restore("t", at, as_topic="u", former_filter=True)
+    with pytest.raises(OrderRefused, match="no change of the filter"):
+        await topics.restore("t", at, subscription="s", former_filter=True)
+    await cluster.admin.subscriptions.delete("t", "s")
+    with pytest.raises(OrderRefused, match="whole backlog"):
+        await topics.restore("t", at, subscription="s", former_filter=True)
 
 
 async def test_a_backlog_that_was_compacted_is_copied(cluster):

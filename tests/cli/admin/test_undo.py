@@ -12,6 +12,7 @@ import pytest
 
 from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.client._admin.undo.topics import UndoPoint
+from magnetar.client.sync import connect
 
 pytestmark = pytest.mark.process
 
@@ -74,6 +75,56 @@ def test_the_line_suits_the_change_and_the_cluster(capsys, topic, subscription, 
     hint._point = UndoPoint(datetime(2027, 1, 1, tzinfo=UTC), restores_parts, 100)
     hint.show(**change)
     assert capsys.readouterr().err.replace("2027-01-01T00:00:00Z", "T").endswith(f"{expected}\n")
+
+
+def undone(cluster, mistake):
+    return json.loads(cluster.call(*mistake.err.partition(", run: magnetar ")[2].split(), "--output", "json").out)
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "skip --id {first}",
+        "skip --count 1",
+        "skip --until {between}",
+        "seek --to {second}",
+        "set-filter --where a=b --allow-drop",
+    ],
+)
+def test_the_printed_line_repeats_nothing_that_was_consumed_since(cluster, mistake):
+    topic = "".join(mistake.split()[:2])
+    with connect(cluster.environment["MAGNETAR_SERVER"]) as client:
+
+        def consume(name, count):
+            with client.queue_consumer(name, subscription="s") as queue:
+                messages = [queue.receive(timeout=20) for _ in range(count)]
+                for one in messages:
+                    queue.ack(one)
+            return [int(one.payload) for one in messages]
+
+        client.admin.topics.create(topic, shards=2)
+        client.admin.subscriptions.create(topic, "s", type="queue")
+        with client.producer(topic) as producer:
+            first, between = producer.send(b"0", key="1"), datetime.now(UTC).isoformat()
+            ids = [producer.send(b"%d" % n, key=str(n), properties={"a": "b"}) for n in range(1, 15)]
+        assert len({one.shard for one in ids}) == 2
+        command, *options = mistake.format(first=first, second=ids[0], between=between).split()
+        ran = cluster.call("subscriptions", command, topic, "s", *options)
+        consumed = consume(topic, 14)
+        restored = undone(cluster, ran)
+        assert (restored["messages"], "twice" in str(restored["notices"])) == (1, False)
+        assert sorted(consumed + consume(restored["topic"], 1)) == list(range(15))
+        assert not client.admin.subscriptions.describe(topic, "s").where
+
+
+def test_a_skip_in_a_schedule_says_that_only_a_copy_gets_the_message(cluster):
+    with connect(cluster.environment["MAGNETAR_SERVER"]) as client, client.producer("timed") as producer:
+        producer.send(b"later", deliver_after=3600)
+    ran = cluster.call("subscriptions", "skip", "timed.later", "schedule", "--count", "1")
+    assert "cannot be undone in place; to copy the whole topic" in ran.err
+    restored = undone(cluster, ran)
+    assert restored["scheduled_messages"] == 1
+    assert "stay cancelled in public/default/timed," in str(restored["notices"])
 
 
 def test_a_restore_prints_the_command_for_the_former_policy(cluster):

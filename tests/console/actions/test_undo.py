@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from html import unescape
+from urllib.parse import parse_qsl
 
 import pytest
 
@@ -52,3 +53,22 @@ async def test_a_deleted_topic_is_restored_from_the_page_of_its_deletion(cluster
         while "restored 3 messages" not in await text_of(browser, "/topics/change/restores"):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
     assert await cluster.backlog("t", "s", 3) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("mistake", ["skip", "move", "filter"])
+async def test_the_link_restores_only_what_the_subscription_has_missed(cluster, browser, mistake):
+    await cluster.admin.topics.create("t", shards=2)
+    await cluster.admin.subscriptions.create("t", "s", type="queue")
+    await cluster.send("t", [0], properties={"a": "other"})
+    await cluster.send("t", range(1, 15), properties={"a": "b"})
+    first, second = (await cluster.admin.subscriptions.describe("t", "s")).shards
+    assert second.backlog_messages
+    values = {"skip": {"count": "1"}, "move": {"to": f"{first.shard}:1"}, "filter": {"where": "a=b"}}[mistake]
+    path = f"/topics/public/default/t/subscriptions/s/change/{mistake}"
+    planned = await browser.post(path, data={**forms_of(await browser.get(path))[0], **values}, headers=HERE)
+    done = await browser.post(path, data=forms_of(planned)[-1], headers=HERE)
+    consumed = await cluster.backlog("t", "s", 14)
+    [link] = re.findall(r'href="/topics/change/restore\?([^"]*)"', done.text)
+    planned, _ = await change(browser, "/topics/change/restore", **dict(parse_qsl(unescape(link))))
+    assert ("--former-filter" if mistake == "filter" else "--only") in planned
+    assert sorted(consumed + await cluster.backlog("t-s-restored", "s", 1)) == list(range(15))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated
 
@@ -27,6 +27,7 @@ from magnetar.cli.framework.output import emit_json, emit_table, note, number_of
 from magnetar.cli.framework.position import parse_position
 from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.message_json import described
+from magnetar.text.undo import skip_scope
 
 if TYPE_CHECKING:
     from magnetar.client import Client, MessageLocation, PeekedMessage
@@ -147,22 +148,23 @@ def skip(
 
     undo = UndoHint(topic, dry_run, subscription)
 
-    async def body(client: Client) -> int:
+    async def body(client: Client) -> tuple[int, Mapping[str, str]]:
         from magnetar.client import MessageId
 
         message_id = None if id is None else MessageId.parse(id)
         await undo.prepare(client)
-        return await client.admin.subscriptions.skip(
-            topic, subscription, count=count, until=time, id=message_id, dry_run=dry_run
+        skipped, ranges = await client.admin.subscriptions._skip(
+            topic, subscription, count, time, message_id, dry_run=dry_run
         )
+        return skipped, skip_scope(ranges)
 
-    messages = run_with_client(server, timeout, body)
+    messages, scope = run_with_client(server, timeout, body)
     if output is Output.json:
         emit_json({"topic": topic, "subscription": subscription, "messages": messages, "dry_run": dry_run})
     else:
         note(f"{'would skip' if dry_run else 'skipped'} {number_of(messages, 'message')} of {subscription}")
     if messages:
-        undo.show()
+        undo.show(scope=scope)
 
 
 def _parse_time(text: str) -> datetime:

@@ -31,6 +31,7 @@ from magnetar.cli.framework.position import parse_position, parse_where
 from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.format import at_least
 from magnetar.text.offset_changes import effect
+from magnetar.text.undo import FILTER_SCOPE, seek_scope
 from magnetar.wire.filters import filter_of, filter_text
 
 if TYPE_CHECKING:
@@ -198,7 +199,7 @@ def seek(
         for cursor in cursors:
             verb = "would move to" if dry_run else "is at"
             note(f"shard {cursor.shard} {verb} offset {cursor.floor:,} of {cursor.end_offset:,}")
-    undo.show()
+    undo.show(scope=seek_scope(position))
 
 
 @app.command("reset-offsets")
@@ -273,7 +274,7 @@ def set_filter(
         verb = "would change" if dry_run else "has changed"
         note(f"the filter of subscription {subscription} of {topic} {verb} from {old} to {new}")
     if filter_of(before) != filter_of(after):
-        undo.show()
+        undo.show(scope=FILTER_SCOPE)
 
 
 @app.command()

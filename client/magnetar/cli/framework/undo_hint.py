@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from magnetar.cli.framework.output import note
@@ -21,6 +22,7 @@ class UndoHint:
 
     def __init__(self, topic: str | None, dry_run: bool, subscription: str = "") -> None:
         self._topic, self._subscription = topic_to_restore(topic or "", subscription)
+        self._is_schedule = self._subscription != subscription
         self._is_wanted = not dry_run
         self._point: UndoPoint | None = None
 
@@ -29,8 +31,8 @@ class UndoHint:
 
         self._point = await undo_point_if_known(client.admin.topics, self._topic or None) if self._is_wanted else None
 
-    def show(self, *, is_deleted: bool = False, size_bytes: int = 0) -> None:
-        """`size_bytes` is what the change has deleted from the bookies."""
+    def show(self, *, is_deleted: bool = False, size_bytes: int = 0, scope: Mapping[str, str] | None = None) -> None:
+        """`size_bytes` is what the change has deleted from the bookies. `scope` says what it has covered."""
         if (point := self._point) is None:
             return
         if 0 < point.kept_bytes_max < size_bytes:
@@ -39,5 +41,8 @@ class UndoHint:
                 f"of the topic: see `magnetar cluster undo-window` (time=`{time_text(point.at)}`)"
             )
             return
-        arguments = undo_options(self._topic or "TOPIC", self._subscription, point, is_deleted=is_deleted)
-        note(f"to undo this, run: {undo_command(*arguments)}")
+        arguments = undo_options(self._topic or "TOPIC", self._subscription, point, scope or {}, is_deleted=is_deleted)
+        purpose = "to undo this"
+        if self._is_schedule:
+            purpose = "this cannot be undone in place; to copy the whole topic with its former schedule"
+        note(f"{purpose}, run: {undo_command(*arguments)}")

@@ -6,7 +6,8 @@ topic has a subscription with that name now, two parts of the backlog are not lo
 1. The messages that still wait in that subscription.
 2. If its cursor was created or moved since that time, the messages from the cursor's last starting point on.
 
-A skip looks like a consumer's acknowledgement, so the messages that were consumed after a skip count as lost.
+A skip looks like a consumer's acknowledgement, so the messages that were consumed after a skip count as lost, unless
+the request says what was skipped (see `scope.py`).
 
 Pure: this module does no I/O.
 """
@@ -54,15 +55,17 @@ def has_restarted(then: Cursor, now: Cursor | None) -> bool:
     return now is not None and (now.subscription_id, now.seeks, now.positions) != version
 
 
-def lost_offsets(then: Cursor, past: ShardPast, end: int, now: SubscriptionRecord, later: LaterChanges) -> BitMap64:
-    """Applies the two rules. The filter of `now` must match everything that the former filter matched."""
+def lost_offsets(
+    then: Cursor, past: ShardPast, end: int, now: SubscriptionRecord, later: LaterChanges, *, has_dropped: bool
+) -> BitMap64:
+    """Applies the two rules. The second does not hold if a filter `has_dropped` messages since the restored time."""
     lost, cursor = waiting(then, end), later.table.cursors.get(now.name)
     if not later.is_complete or cursor is None or cursor.subscription_id != now.subscription_id:
         return lost
     if cursor.seeks < now.seeks:
         return lost  # The shard has yet to apply a seek, which may skip the waiting messages.
     delivered = waiting(cursor, end)
-    if has_restarted(then, cursor):
+    if has_restarted(then, cursor) and not has_dropped:
         delivered |= offsets_between(later.starting_point(now.name), end)
     delivered.remove_range(0, compacted_below(past))
     return lost - delivered

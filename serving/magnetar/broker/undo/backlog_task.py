@@ -8,6 +8,9 @@
 
 Step 3 follows the creation of the cursors, so it also finds the messages that were trimmed during step 1. Every step
 can be repeated. A subscription that somebody else has created with the same name is never changed.
+
+With `only`, step 2 is limited to the shards that are named whole, and step 3 to the named shards and offsets. With
+`former_filter`, step 1 sets the filter. Step 2 then makes the drops of the replaced filter durable, so step 3 sees all.
 """
 
 from __future__ import annotations
@@ -26,12 +29,14 @@ from magnetar.broker.undo import backlog
 from magnetar.broker.undo.old_shard import OldShard
 from magnetar.broker.undo.parts import UndoParts
 from magnetar.broker.undo.restore_task import TopicRestoreAt
+from magnetar.broker.undo.scope import FilterChange, Scope
 from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted
 from magnetar.catalog.errors import operation_refused
 from magnetar.managed_log.cursors.codec import encode_part, replay_entry
 from magnetar.managed_log.cursors.cursor import RANGES_PER_CHANGE, Cursor, CursorReplay, CursorTable
 from magnetar.metadata.model.records import AtOffsets, SubscriptionRecord
 from magnetar.node.authorization import Caller
+from magnetar.node.rpc import invalid_argument
 from magnetar.runtime.bounded import bounded_map
 from magnetar.runtime.shielding import shield
 from magnetar.shard.shard import ServedShard
@@ -62,21 +67,33 @@ class SubscriptionRestore:
         self._survey = Survey(parts, request.at_us)
         self._copy = TopicRestoreAt(parts, self._request, caller, report)
         self._mark = b"restored at %d" % request.at_us
+        self._history = partial(parts.history, request.at_us)
+        self._filter_change: FilterChange | None = None
+        try:
+            self._scope = Scope(request.only)
+        except ValueError as error:
+            raise invalid_argument(str(error)) from None
 
     async def run(self) -> None:
         report, old = self._report, await self._survey.subscription(self._topic, self._name)
         report.topic = self._topic
         report.subscriptions.append(self._name)
         now = await self._present(old)
+        self._check_scope(old, now)
         is_retained = now is None and not old.is_deleted and await self._is_retained(old)
         if not self._request.dry_run and not old.is_deleted:
             for problem, _ in (loss for plan in old.shards for loss in plan.source.losses):
                 check_accepted(self._request, problem)
+        if now is not None and self._request.former_filter:
+            await self._restore_filter(old.subscriptions[0], now)
+        if not self._request.dry_run and not old.is_deleted:
             if now is None and not is_retained:
                 await self._check_copy()
             await self._restore_cursors(old, now or await self._create(old, is_retained=is_retained))
             old, is_retained = await self._survey.subscription(self._topic, self._name), False
             now = await self._present(old)
+        if now is not None and self._request.former_filter and self._request.dry_run:
+            now = now.with_filter(old.subscriptions[0].where)
         lost = [BitMap64() if is_retained else await self._lost(old, plan, now) for plan in old.shards]
         if now is not None and now.where != old.subscriptions[0].where:
             former = filter_text(old.subscriptions[0].where)[:500]
@@ -101,7 +118,36 @@ class SubscriptionRestore:
             raise operation_refused(f"the topic was replaced meanwhile: try again (topic=`{self._topic}`)")
         return {shard.shard_id for shard in record.shards}
 
+    def _check_scope(self, old: OldTopic, now: SubscriptionRecord | None) -> None:
+        if unknown := self._scope.named_shards - {plan.source.shard_id for plan in old.shards}:
+            raise invalid_argument(f"the topic has had no such shard: check --only (shard=`{min(unknown)}`)")
+        is_same = now is not None and now.subscription_id == old.subscriptions[0].subscription_id
+        if (self._request.only or self._request.former_filter) and not is_same:
+            raise operation_refused(
+                "the subscription has been deleted since that time: restore its whole backlog, without --only and "
+                f"--former-filter (subscription=`{self._name}`)"
+            )
+
     # --- step 1 ---
+
+    async def _restore_filter(self, then: SubscriptionRecord, now: SubscriptionRecord) -> None:
+        later = {now.where, *await (await self._history()).filters(then, self._request.at_us)} - {then.where}
+        if not later:
+            raise operation_refused(
+                "no change of the filter is known since that time: choose an earlier time, or leave out "
+                f"--former-filter (subscription=`{self._name}`)"
+            )
+        self._filter_change = FilterChange(then.where, later)
+        await self._check_copy()
+        before = await self._topics.subscriptions.set_filter(
+            self._topic, self._name, then.where, allow_drop=True, dry_run=self._request.dry_run
+        )
+        present, former = (filter_text(one)[:500] for one in (before, then.where))
+        self._report.notices.append(
+            f"{self._name} already has its former filter, so a copy can repeat what it has consumed with that filter"
+            if before == then.where
+            else f"the filter of {self._name} changes from {present} back to {former}"
+        )
 
     async def _is_retained(self, old: OldTopic) -> bool:
         present = await self._present_shards(old)
@@ -138,7 +184,7 @@ class SubscriptionRestore:
                 here = partial(restore_cursor, request)
                 await self._owners.ask_owner(shard_id, "RestoreCursor", request, here, pb.RestoreCursorResponse)
 
-        await bounded_map(restore, sorted(await self._present_shards(old)))
+        await bounded_map(restore, sorted(filter(self._scope.has_whole, await self._present_shards(old))))
 
     def _report_in_place(self, old: OldTopic) -> None:
         report, cursors = self._report, self._cursors(old)
@@ -152,14 +198,20 @@ class SubscriptionRestore:
 
     async def _lost(self, old: OldTopic, plan: ShardPlan, now: SubscriptionRecord | None) -> BitMap64:
         shard, then = plan.source, plan.cursors.cursors.get(self._name)
-        if then is None:
+        if then is None or not (covered := self._scope.offsets(shard.shard_id, then.floor, shard.end_offset)):
             return BitMap64()
         if now is None:
-            return backlog.waiting(then, shard.end_offset)
+            return covered - then.acked
         if not _has_former_filter(old, now):
-            return self._with_repeats(backlog.waiting(then, shard.end_offset), "that match its present filter")
-        later = await shard.later_changes()
-        lost = backlog.lost_offsets(then, shard.past, shard.end_offset, now, later)
+            return self._with_repeats(covered - then.acked, "that match its present filter")
+        later, change = await shard.later_changes(), self._filter_change
+        lost = covered & backlog.lost_offsets(then, shard.past, shard.end_offset, now, later, has_dropped=bool(change))
+        if change is not None:
+            async for payload in shard.readable_entries(lost.copy()):
+                lost -= change.unaffected(payload)
+                await asyncio.sleep(0)
+        if change is not None or not self._scope.has_whole(shard.shard_id):
+            return lost
         if not backlog.has_restarted(then, later.table.cursors.get(self._name)):
             return self._with_repeats(lost, "that it has consumed since that time")
         if not self._has_created(now):

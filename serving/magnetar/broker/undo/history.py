@@ -22,6 +22,7 @@ from magnetar.metadata.store import MetadataStore
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.v1.bookie_pb2 import CopyHeader, ReadCopyRequest
 from magnetar.v1.common_pb2 import ERROR_REASON_TOPIC_NOT_FOUND
+from magnetar.wire.filters import Filter
 
 DESCRIBE_S = 3.0
 WAITS_MAX = 6
@@ -105,6 +106,13 @@ class History:
     async def subscriptions(self, topic: str, at_us: int) -> list[SubscriptionRecord]:
         found = await self._read(self._keyspace.subscriptions_prefix(topic), at_us, decode_subscription)
         return [record for versions in found.values() if (record := subscription_at(versions, at_us))]
+
+    async def filters(self, record: SubscriptionRecord, at_us: int) -> set[Filter]:
+        """Returns the filters that the subscription has had from the time on."""
+        versions = await self._of_key(
+            self._keyspace.subscription(record.topic, record.name), at_us, decode_subscription
+        )
+        return {one.record.where for one in versions if one.record is not None}
 
     async def shard(self, shard_id: int, at_us: int) -> ShardPast:
         versions = await self._of_key(self._keyspace.shard(shard_id), at_us, decode_shard)

@@ -7,6 +7,8 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
+from pyroaring import BitMap64
+
 from magnetar.broker.undo.cursors import LaterChanges, ReplayUntil
 from magnetar.broker.undo.entries import clipped, placeholders, removed_offsets
 from magnetar.broker.undo.old_ledgers import OldLedgers
@@ -171,6 +173,19 @@ class OldShard:
                             return
         for payload in placeholders(offset, part.end, time_us):
             yield Found(payload, peek_entry(payload).message_count)
+
+    async def readable_entries(self, offsets: BitMap64) -> AsyncIterator[bytes]:
+        """Yields the entries with these offsets, and leaves out those that cannot be read. It needs no `select`."""
+        for part in offset_ranges(self._sources, offsets.min(), offsets.max() + 1) if offsets else ():
+            found = self._stored(part.sources[0]) if part.sources else self._archived(part.first)
+            with suppress(ReadError, DamagedObject):
+                async with aclosing(found) as payloads:
+                    async for payload in payloads:
+                        info = peek_entry(payload)
+                        if offsets.range_cardinality(info.first_offset, info.end_offset):
+                            yield payload
+                        if info.end_offset >= part.end:
+                            break
 
     async def _stored(self, source: Source) -> AsyncGenerator[bytes, None]:
         async for payload in self._ledgers.payloads(

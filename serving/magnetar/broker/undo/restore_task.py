@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -77,6 +78,8 @@ class TopicRestoreAt:
         self._caller = caller
         self._report = report
         self._mark = f"{request.source_topic}@{request.at_us}#{request.subscription}".removesuffix("#")
+        if request.only or request.former_filter:  # Such a copy must not continue one that has other messages.
+            self._mark += f"#{zlib.crc32(request.only.encode())}"
         self._has_former_name = request.topic == request.source_topic
         self._limits = TopicLimits(parts.common.metadata, parts.common.keyspace, parts.common.topics.limits)
         self._hidden = HiddenTopic(parts.common, request.topic)
@@ -190,6 +193,12 @@ class TopicRestoreAt:
             add_notice(report, "the topic accepts every producer, until one claims exclusive access again")
         if report.scheduled_messages and not await self._parts.has_feature(RESTORED_TOPICS):
             add_notice(report, "former ids do not cancel the scheduled messages, because the feature level is too low")
+        if report.scheduled_messages and not self._has_former_name and not olds[0].is_deleted:
+            add_notice(
+                report,
+                f"the restored schedule publishes to {request.topic}: cancelled messages stay cancelled in "
+                f"{request.source_topic}, and the others become due in both topics",
+            )
         if not (self._has_former_name or self._hides_from_patterns(old) or old.purpose):
             add_notice(
                 report,

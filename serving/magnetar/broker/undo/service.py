@@ -75,6 +75,10 @@ class UndoAdmin:
         check_admin(request.source_topic)
         if request.subscription:
             checked_name("subscription", request.subscription)
+        if bool(request.only) + request.former_filter > bool(request.subscription):
+            raise invalid_argument(
+                "use either --only or --former-filter, and name the subscription with --subscription"
+            )
         if not 0 < request.at_us <= self._now_us() + FUTURE_US_MAX or len(request.job_id) > JOB_ID_BYTES_MAX:
             raise invalid_argument("the time to restore must be in the recent past: check its time zone")
 

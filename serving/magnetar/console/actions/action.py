@@ -21,6 +21,7 @@ class Outcome:
             it does the same as the dry run.
         command: The equivalent terminal command.
         link: The text and URL of a link to what the change created.
+        undo_scope: The options that limit a restore to what the change has covered.
     """
 
     text: str
@@ -30,6 +31,7 @@ class Outcome:
     command: str = ""
     link: tuple[str, str] | None = None
     chosen: Values = field(default_factory=dict)
+    undo_scope: Values = field(default_factory=dict)
 
 
 Run: TypeAlias = Callable[[Values, bool], Awaitable[Outcome]]

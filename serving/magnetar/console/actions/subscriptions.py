@@ -13,8 +13,14 @@ from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, number, short, subscription_path, topic_path
 from magnetar.text.format import number_of
 from magnetar.text.position import HINT, message_id, parse_position, parse_time
+from magnetar.text.undo import FILTER_SCOPE, seek_scope, skip_scope
 from magnetar.wire.filters import covers, filter_of, filter_text, parse_filter
 
+_SKIP = [
+    FormField("count", "number of messages", kind="number", hint="the oldest are skipped first"),
+    FormField("until", "published before", hint="a time in UTC"),
+    FormField("id", "message id", hint="skips only this message"),
+]
 _FILTER = [FormField("where", "new filter", kind="lines", hint="one NAME=VALUE on each line, or nothing for no filter")]
 
 
@@ -39,6 +45,7 @@ def _changes(client: Client, topic: str, name: str) -> Changes:
             "Move subscription",
             [_moves(before, after)],
             command=command("subscriptions", "seek", *words, "--to", to),
+            undo_scope=seek_scope(position),
         )
 
     async def skip(values: Values, dry_run: bool) -> Outcome:
@@ -57,12 +64,12 @@ def _changes(client: Client, topic: str, name: str) -> Changes:
             raise ValueError(
                 "messages were acknowledged since the preview: preview again, or enter a time or a message id"
             )
-        skipped = await subscriptions.skip(topic, name, count=count, until=time, id=one, dry_run=dry_run)
+        skipped, ranges = await subscriptions._skip(topic, name, count, time, one, dry_run=dry_run)
         option = ("--count", str(count)) if count else ("--id", id) if id else ("--until", until)
         text = f"{name} {'would skip' if dry_run else 'has skipped'} {number_of(skipped, 'message')}"
         button = f"Skip {number_of(skipped, 'message')}" if skipped else ""
         command_line = command("subscriptions", "skip", *words, *option)
-        return Outcome(text, button, command=command_line, chosen={"seen": seen})
+        return Outcome(text, button, command=command_line, chosen={"seen": seen}, undo_scope=skip_scope(ranges))
 
     async def acknowledged() -> int:
         shards = (await subscriptions.describe(topic, name)).shards
@@ -79,16 +86,7 @@ def _changes(client: Client, topic: str, name: str) -> Changes:
         "move": PageChange(
             f"Move {name} to another position", seek, back, [FormField("to", "new position", "earliest", hint=HINT)]
         ),
-        "skip": PageChange(
-            f"Skip messages of {name}",
-            skip,
-            back,
-            [
-                FormField("count", "number of messages", kind="number", hint="the oldest are skipped first"),
-                FormField("until", "published before", hint="a time in UTC"),
-                FormField("id", "message id", hint="skips only this message"),
-            ],
-        ),
+        "skip": PageChange(f"Skip messages of {name}", skip, back, _SKIP),
         "filter": PageChange(f"Replace the filter of {name}", partial(_set_filter, client, topic, name), back, _FILTER),
         "delete": PageChange(f"Delete {name}", delete, back, typed=name),
     }
@@ -111,6 +109,7 @@ async def _set_filter(client: Client, topic: str, name: str, values: Values, dry
         remarks=notes(["Waiting messages that the new filter does not match are dropped"] if drops else []),
         command=command("subscriptions", "set-filter", short(topic), name, *options, *["--allow-drop"] * drops),
         chosen={"drops": "yes" if drops else ""},
+        undo_scope=FILTER_SCOPE,
     )
 
 

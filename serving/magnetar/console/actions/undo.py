@@ -26,6 +26,7 @@ _PROGRESS = "Progress of restores", change_path("/topics", "restores")
 
 def undoable(client: Client, topic: str, run: Run, subscription: str = "", *, is_deleted: bool = False) -> Run:
     """Adds a link to the outcome of a destructive change, which leads to the restore that undoes it."""
+    is_schedule = topic_to_restore(topic, subscription) != (topic, subscription)
     topic, subscription = topic_to_restore(topic, subscription)
 
     async def with_link(values: Values, dry_run: bool) -> Outcome:
@@ -33,9 +34,11 @@ def undoable(client: Client, topic: str, run: Run, subscription: str = "", *, is
         outcome = await run(values, dry_run)
         if point is None:
             return outcome
-        source, options = undo_options(short(topic), subscription, point, is_deleted=is_deleted)
+        source, options = undo_options(short(topic), subscription, point, outcome.undo_scope, is_deleted=is_deleted)
         query = urlencode({"topic": source, **{name: value or "yes" for name, value in options.items()}})
         text = f"To undo this, restore {options.get('subscription', source)}"
+        if is_schedule:
+            text = f"This cannot be undone in place, but you can copy all of {source} with its former schedule"
         link = replace(remark("", text), href=f"{change_path('/topics', 'restore')}?{query}")
         return replace(outcome, remarks=[*outcome.remarks, link])
 
@@ -82,6 +85,8 @@ class Restores:
             FormField("at", "time", hint="in UTC, such as 2026-12-20 13:00"),
             FormField("as", "name of the new topic", hint="default: the old name, if it is free"),
             FormField("subscription", "subscription", hint="restores only this one, in place if possible"),
+            FormField("only", "shards or messages", hint="limits the subscription's restore, such as 7,8:20,9:5-12"),
+            FormField("former-filter", "undo only its filter changes", kind="select", choices=("", "yes")),
             FormField("hide-from-patterns", "hide the new topic from patterns", kind="select", choices=("", "yes")),
         ]
         return {
@@ -95,13 +100,22 @@ class Restores:
             raise ValueError(f"{values.get('at', '')!r} is not a time: use one such as 2026-12-20 13:00")
         name = values.get("as", "").strip() or topic
         subscription, hides = values.get("subscription", "").strip() or None, bool(values.get("hide-from-patterns"))
+        only, former_filter = values.get("only", "").strip() or None, bool(values.get("former-filter"))
         run = partial(
-            self._topics.restore, topic, at, as_topic=name, subscription=subscription, hide_from_patterns=hides
+            self._topics.restore,
+            topic,
+            at,
+            as_topic=name,
+            subscription=subscription,
+            hide_from_patterns=hides,
+            only=only,
+            former_filter=former_filter,
         )
         if dry_run:
             found = await run(dry_run=True)
             accept = ["--accept-loss"] if found.problems else []
             options = ["--subscription", subscription] if subscription else ["--hide-from-patterns"] * hides
+            options += ["--only", only] if only else ["--former-filter"] * former_filter
             return Outcome(
                 _summary(found, "would be"),
                 "Restore what is left" if accept else f"Restore {'subscription' if subscription else 'topic'}",

@@ -46,6 +46,12 @@ def restore(
     subscription: Annotated[
         str | None, typer.Option(metavar="NAME", help="Restore only this subscription, in place if possible.")
     ] = None,
+    only: Annotated[
+        str | None, typer.Option(metavar="LIST", help="Limit --subscription to shards or messages: 7,8:20,9:5-12.")
+    ] = None,
+    former_filter: Annotated[
+        bool, typer.Option("--former-filter", help="Undo only the filter changes of --subscription.")
+    ] = False,
     hide_from_patterns: Annotated[
         bool, typer.Option("--hide-from-patterns", help="Let consumers find the new topic only by its name.")
     ] = False,
@@ -75,6 +81,8 @@ def restore(
                 subscription=subscription,
                 hide_from_patterns=hide_from_patterns,
                 on_wait=note,
+                only=only,
+                former_filter=former_filter,
             )
 
         found = run_with_client(server, timeout, body)

@@ -108,6 +108,8 @@ class UndoCalls(AdminCalls):
         subscription: str | None = None,
         hide_from_patterns: bool = False,
         on_wait: Callable[[str], object] | None = None,
+        only: str | None = None,
+        former_filter: bool = False,
     ) -> RestoredTopic:
         """Creates a topic with every message that `topic` held at a time or has received since.
 
@@ -128,6 +130,9 @@ class UndoCalls(AdminCalls):
                 anymore are copied to `as_topic` or `TOPIC-SUBSCRIPTION-restored`, which is hidden from patterns.
             hide_from_patterns: Lets consumers find the new topic only by its name.
             on_wait: Called with the reason whenever the copy begins to wait. It must not block.
+            only: Limits `subscription` to the shards, message ids or ranges that a seek or a skip covered, such as
+                `"7,8:20,9:5-12"`. A range includes its last offset.
+            former_filter: Gives `subscription` its filter of that time, and copies only what later filters dropped.
 
         Returns:
             What was restored, and what was lost.
@@ -142,9 +147,10 @@ class UndoCalls(AdminCalls):
             raise InvalidArgument(
                 f"at must be a datetime with a time zone, such as datetime.now(UTC) (at=`{at!r:.60}`)"
             )
-        if subscription is not None and not (isinstance(subscription, str) and subscription):
-            raise InvalidArgument(f"subscription must be a name or None (subscription=`{subscription!r:.60}`)")
-        if subscription or hide_from_patterns:
+        for name, text in (("subscription", subscription), ("only", only)):
+            if text is not None and not (isinstance(text, str) and text):
+                raise InvalidArgument(f"{name} must be a non-empty string or None ({name}=`{text!r:.60}`)")
+        if subscription or hide_from_patterns or only or former_filter:
             self._lifetime.check()
             await check_feature(self._brokers(), RESTORED_TOPICS, "only whole, visible topics can be restored")
         request = pb.RestoreTopicAtRequest(
@@ -156,6 +162,8 @@ class UndoCalls(AdminCalls):
             dry_run=dry_run,
             subscription=subscription,
             hide_from_patterns=hide_from_patterns,
+            only=only,
+            former_filter=former_filter,
         )
         return _restored(await self._poll_restore(request, on_progress, on_wait))
 
