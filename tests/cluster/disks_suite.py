@@ -36,8 +36,8 @@ patient = pytest.mark.timeout(300 + 200 * FAULTS)
 class Hosts(Cluster):
     """A cluster on disks of its own. Without bookies, its only process is a standalone server."""
 
-    def __init__(self, folder, *, log_disks=False, broker=None, **options):
-        settings = {"bookie": BOOKIE, "broker": {"segment_bytes": "4MiB", "lease_s": 10, **(broker or {})}}
+    def __init__(self, folder, *, log_disks=False, bookie=BOOKIE, broker=None, **options):
+        settings = {"bookie": bookie, "broker": {"segment_bytes": "4MiB", "lease_s": 10, **(broker or {})}}
         super().__init__(folder, brokers=1, settings=settings, **options)
         self.rng, self.disks = random.Random(SEED), {}
         self.disk_names = [METADATA, *self.bookies]
@@ -168,7 +168,8 @@ SCENARIOS = {
     "deleting": (deleting, {}),
     "rewriting": (rewriting, {}),
     "log_disks": (rewriting, {"log_disks": True}),
-    "copying": (copying, {"bookies": 4}),
+    # A copied table needs room for several batches.
+    "copying": (copying, {"bookies": 4, "bookie": BOOKIE | {"memory_bytes": "64MiB"}}),
     "merging": (merging, {"broker": {"segment_s": 0.25, "trim_interval_s": 1}}),
 }
 
