@@ -43,6 +43,7 @@ class _Search:
         self.files: dict[str, dict[ast.AST, set[str]]] = {}
         """The statements of each file, with the names that they set."""
         self.found: set[ast.AST] = set()
+        self._seen: set[tuple[str, tuple[str, ...]]] = set()
         pending = [
             (site.file, site.variables, one)
             for site in sites
@@ -54,7 +55,7 @@ class _Search:
             if statement not in self.found:
                 self.found.add(statement)
                 for path in _read_paths(statement):
-                    pending += self._setters(file, variables, path, set())
+                    pending += self._setters(file, variables, path)
 
     def _statements(self, file: str) -> dict[ast.AST, set[str]]:
         if file not in self.files:
@@ -69,17 +70,17 @@ class _Search:
         return self.files[file]
 
     def _setters(
-        self, file: str, variables: Mapping[str, Any], path: tuple[str, ...], seen: set[object]
+        self, file: str, variables: Mapping[str, Any], path: tuple[str, ...]
     ) -> Iterator[tuple[str, Mapping[str, Any], ast.AST]]:
-        """Yields the statements that set a dotted name such as `settings.RATE`."""
-        if not path or (file, path) in seen or issubclass(type(variables.get(path[0])), Pipeline):
+        """Yields the statements that set a dotted name such as `settings.RATE`, unless they were yielded before."""
+        if not path or (file, path) in self._seen or issubclass(type(variables.get(path[0])), Pipeline):
             return
-        seen.add((file, path))
+        self._seen.add((file, path))
         imported = [(variables.get(path[0]), path[1:])]
         for statement, names in self._statements(file).items():
             if names.isdisjoint((path[0], "*")):
                 continue
-            for one in ast.walk(statement):
+            for one in () if isinstance(statement, _FUNCTION | ast.ClassDef) else ast.walk(statement):
                 if isinstance(one, ast.ImportFrom) and (not one.level or variables.get("__package__")):
                     name = resolve_name("." * one.level + (one.module or ""), variables.get("__package__"))
                     original = next((alias.name for alias in one.names if alias.asname == path[0]), path[0])
@@ -87,8 +88,8 @@ class _Search:
             if not isinstance(statement, ast.Import | ast.ImportFrom):
                 yield file, variables, statement
         for module, rest in imported:
-            if type(module) is ModuleType:
-                yield from self._setters(vars(module).get("__file__") or module.__name__, vars(module), rest, seen)
+            if type(module) is ModuleType and not module.__name__.startswith("magnetar."):  # It may be a checkout.
+                yield from self._setters(vars(module).get("__file__") or module.__name__, vars(module), rest)
 
 
 def _pipeline_names(body: Sequence[ast.AST], lines: Sequence[int]) -> set[str]:
