@@ -497,7 +497,7 @@ async def test_a_consumer_group_without_a_grant_is_observed(
 ) -> None:
     """A Kafka client joins it without naming a topic."""
     await stranger.ask("ConfigureAccess", mode=pb.ACCESS_MODE_OBSERVE)
-    assert KafkaConnection(authorizer=broker.authorizer).allows(Rule.CONSUME, subscription="group")
+    assert KafkaConnection(authorizer=broker.authorizer).why_refused(Rule.CONSUME, subscription="group") is None
     assert [line["target"] for line in audited() if line["decision"] == "observed"] == ["group"]
 
 
