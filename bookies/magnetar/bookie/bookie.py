@@ -598,16 +598,17 @@ class Bookie:
 
     async def _watch_disk(self) -> None:
         loop = self._loop
-        report_at, reported = loop.time() + DISK_REPORT_S, self._disk.usage
+        report_at = loop.time() + DISK_REPORT_S
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(DISK_CHECK_S):
                     await self._state_changed.wait()
             await self.check_disk()
             usage = self._disk.usage
-            has_changed = abs(usage.free_bytes - reported.free_bytes) > DISK_REPORT_CHANGE * usage.total_bytes
+            reported_bytes = usage.free_bytes if self._registered is None else self._registered.disk_free_bytes
+            has_changed = abs(usage.free_bytes - reported_bytes) > DISK_REPORT_CHANGE * usage.total_bytes
             if has_changed or loop.time() >= report_at:
-                report_at, reported = loop.time() + DISK_REPORT_S, usage
+                report_at = loop.time() + DISK_REPORT_S
                 await self._report()
 
     async def _collect_periodically(self) -> None:
