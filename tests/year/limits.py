@@ -34,7 +34,7 @@ def shorten() -> None:
     consume.HANDLES_MAX = 5
     group_commit.LEDGERS_REMEMBERED_MAX = 30
     StateLog.__init__.__kwdefaults__["rewrite_bytes_min"] = 1
-    groups.SHARDS = transactions.SHARDS = 1
+    groups.KAFKA_GROUP_SHARDS = transactions.SHARDS = 1
     bookie.memory_notices = lambda _settings: []  # It reads the real machine's files.
 
 

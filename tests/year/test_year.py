@@ -24,11 +24,13 @@ def growing_in(*arguments: str) -> set[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 def test_records_and_tables_level_off() -> None:
     assert growing_in(*SHORT) == set()
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 def test_only_the_planted_leaks_grow_in_shards_that_stay_open() -> None:
     found = growing_in(*SHORT, "--keep-shards", "--plant")
     in_memory = {"broker0 ProducerTable._producers", "broker0 _Producer.recent"}
