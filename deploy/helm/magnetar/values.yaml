@@ -90,8 +90,8 @@ outside:
   # The name of one load balancer for all brokers, such as mq.example.com. Its ports are 7750, 6651 for Pulsar's clients
   # and 9094 for Kafka's. With brokers.kafka, each broker also gets its own, such as magnetar-broker-0.mq.example.com.
   host: ""
-  # If set, each broker gets a load balancer and a name in this domain, such as magnetar-broker-0.DOMAIN. All clients are
-  # sent to these names, even those inside Kubernetes. Python clients before 0.5.0 need this instead of `host`.
+  # If set, each broker gets a load balancer and a name in this domain, such as magnetar-broker-0.DOMAIN. All clients
+  # are sent to these names, even those inside Kubernetes. Python clients before 0.5.0 need this instead of `host`.
   domain: ""
   # The networks that may connect, such as 203.0.113.0/24. If empty, all networks may connect.
   networks: []
@@ -154,8 +154,9 @@ backup:
 
 # If true, installs the scrape configuration, the alert rules and the Grafana dashboard. Needs the Prometheus operator.
 monitoring: false
-# The namespaces, besides those of clients, that may reach the brokers' HTTP port. It has the metrics, but also the schema
-# registry. If empty, `monitoring` admits the pods labelled as Prometheus in any namespace, unless brokers.pulsar is true.
+# The namespaces, besides those of clients, that may reach the brokers' HTTP port. It has the metrics, but also the
+# schema registry. If empty, `monitoring` admits the pods labelled as Prometheus in any namespace, unless brokers.pulsar
+# is true.
 monitoringNamespaces: []
 
 # If true, a job checks each upgrade or rollback first, and rejects it if it would remove replicas of messages.
