@@ -55,6 +55,7 @@ FILES = {
         "kafka/groups/test_group_clients.py",
         "kafka/groups/test_incremental_clients.py",
         "kafka/groups/test_lag.py",
+        "kafka/groups/test_offsets_view.py",
         "kafka/groups/test_running_consumers.py",
         "kafka/handlers/test_acls.py",
         "kafka/handlers/test_positions.py",
