@@ -14,7 +14,7 @@ import pytest
 from bookie.storage.test_rocksdb_damage import flip
 
 from magnetar.bookie.space import rewrite_goal
-from magnetar.bookie.storage import options, reclaiming
+from magnetar.bookie.storage import families, options, reclaiming
 from magnetar.bookie.storage.disk import gauge_of
 from magnetar.bookie.storage.entry_store import (
     Damaged,
@@ -469,3 +469,18 @@ async def test_a_read_of_large_entries_loads_none_that_it_cannot_return(stores, 
     monkeypatch.setattr(StoreReader, "_values", lambda *given: loaded.append(values(*given)) or loaded[-1])
     [found] = await store.read([EntryQuery(1, 0, 3, 250_000)])
     assert len(found.values) == sum(map(len, loaded)) == 2
+
+
+@pytest.mark.slow
+async def test_a_compaction_finds_the_table_of_the_flush_before_it(stores):
+    """Flushes of other families wake the caller early. On a busy machine, that affects one round in a few hundred."""
+    store = await stores()
+    family, others = store._writer.generations.families[1], [store._database.families[n] for n in ("meta", "ledgers")]
+    for number in range(150):
+        for other in others[: number % 3]:
+            other.delete(b"absent")
+            other.flush(False)
+        family[b"key"] = b""
+        families.flush(family)
+        families.compact(family, b"a", b"z")
+        assert families.level_0_tables(family) == 0

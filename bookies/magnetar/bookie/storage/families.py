@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,6 +11,8 @@ import rocksdict
 
 from magnetar.bookie.storage.entry_store import NO_SPACE, Damaged, StoreFailed, Value
 
+FLUSH_VISIBLE_S = 10.0
+"""The longest wait until compactions can find a flushed table. It usually takes under a millisecond."""
 BLOB_BYTES_MIN = 4096
 """Envelopes of at least this size are stored in blob files rather than in RocksDB's sorted tables (SST files).
 
@@ -54,8 +57,21 @@ def flush(*families: Any) -> None:
     try:
         for family in families:
             family.flush(True)
+            deadline = time.monotonic() + FLUSH_VISIBLE_S
+            while _may_use_flushed_memtables(family) and time.monotonic() < deadline:
+                time.sleep(0.001)
     except Exception as error:
         raise StoreFailed(f"a flush failed: error=`{error}`") from error
+
+
+def _may_use_flushed_memtables(family: Any) -> bool:
+    """RocksDB reports a flush as finished shortly before the flush replaces the memtable with its table for readers.
+
+    A compaction that is requested in between does not find the table, and does nothing.
+    """
+    names = "cur-size-all-mem-tables", "size-all-mem-tables", "num-running-flushes"
+    unflushed_bytes, all_bytes, flushes = (family.property_int_value(f"rocksdb.{name}") for name in names)
+    return bool(flushes and all_bytes > unflushed_bytes)
 
 
 def compact(family: Any, first: bytes, last: bytes, *, rewrites_last_level: bool = False) -> None:
