@@ -25,7 +25,7 @@ from magnetar.client.client import Client
 from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.shard.dispatch.queue import QueueDispatch
-from magnetar.shard.subscriptions.ttl import Expiry
+from magnetar.shard.subscriptions.retention.ttl import Expiry
 
 TOPIC = "public/default/expiring"
 SUBSCRIPTION = "tasks"

@@ -15,8 +15,8 @@ from magnetar.catalog import shard_history
 from magnetar.managed_log.cursors.transactions import TransactionTable
 from magnetar.shard.geo import cancellations, identity
 from magnetar.shard.scheduling.finished_messages import FinishedMessages
-from magnetar.shard.subscriptions.backlog_size import BacklogSize
-from magnetar.shard.subscriptions.ttl import Expiry
+from magnetar.shard.subscriptions.retention.backlog_size import BacklogSize
+from magnetar.shard.subscriptions.retention.ttl import Expiry
 from magnetar.wire.names import retains_messages
 
 

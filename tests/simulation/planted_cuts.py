@@ -16,7 +16,7 @@ from magnetar.metadata.model.records import Drained, ShardState
 from magnetar.placement.resharding import reshard, reshard_task, retirement
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.producers import inherited
-from magnetar.shard.subscriptions import lineage, shard_subscriptions
+from magnetar.shard.subscriptions import lineage, start_offsets
 from magnetar.shard.subscriptions.sealed_cursors import DrainProgress
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.shard.subscriptions.subscription import Subscription
@@ -160,12 +160,12 @@ def cut_before_the_last_confirmation() -> None:
 
 def late_cursor_that_begins_at_the_end() -> None:
     """A subscription that a child hears of later than of its own creation begins there where `start` says."""
-    shard_subscriptions.is_born_later = lambda shard, subscription: False
+    start_offsets.is_born_later = lambda shard, subscription: False
 
 
 def seek_that_passes_over_a_child() -> None:
     """What was delivered in a shard that is younger than the seek stays acknowledged."""
-    ensure_cursor = SubscribedShard._ensure_cursor
+    ensure_cursor = SubscribedShard.ensure_cursor
 
     async def planted(self: SubscribedShard, record: Any, by: Any = None, *, was_lost: bool = False) -> Any:
         cursor = self.log.cursors.get(record.name)
@@ -173,10 +173,10 @@ def seek_that_passes_over_a_child() -> None:
             layout = await self._topics.layout_with(self.topic, self.shard_id)
             shard = shard_layout.shard_of(layout, self.shard_id)
             if shard is not None and lineage.is_born_later(shard, record):
-                await self._move_cursor(record.name, cursor.floor, record.seeks, by)
+                await self.seeking.move_cursor(record.name, cursor.floor, record.seeks, by)
         return await ensure_cursor(self, record, by, was_lost=was_lost)
 
-    SubscribedShard._ensure_cursor = planted  # type: ignore[method-assign]
+    SubscribedShard.ensure_cursor = planted  # type: ignore[method-assign]
 
 
 def child_that_forgets_its_parents_time() -> None:

@@ -28,8 +28,8 @@ from magnetar.shard.geo import ack_receiver, ack_report, link, link_task
 from magnetar.shard.geo.link_task import LinkTask
 from magnetar.shard.producers.frontier import Frontier, Frontiers, Novelty
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.subscriptions.expiry_task import UnusedSubscriptions
 from magnetar.shard.subscriptions.hidden import HiddenCursor
+from magnetar.shard.subscriptions.retention.expiry_task import UnusedSubscriptions
 from magnetar.v1 import geo_pb2
 from magnetar.wire.replicated import source_of
 

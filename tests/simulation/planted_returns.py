@@ -12,7 +12,7 @@ from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.assignment_task import AssignmentTask
-from magnetar.shard.subscriptions.ttl import Expiry
+from magnetar.shard.subscriptions.retention.ttl import Expiry
 
 
 def delays_lost_at_a_takeover() -> None:

@@ -103,7 +103,14 @@ class Cluster(BookieCluster):
     def parts(self, settings: LogSettings, cache_bytes: int = 64 << 20) -> LogParts:
         """Of a broker that has just started."""
         ids = IdBlocks(self.store, self.keyspace, sleep=at_once)
-        return LogParts(self.client(), ids, ReadCache(cache_bytes), settings, self.clock)
+        return LogParts(
+            ledgers=self.client(),
+            ids=ids,
+            cache=ReadCache(cache_bytes),
+            settings=settings,
+            now_us=self.clock,
+            newest_rules=lambda topic: None,
+        )
 
     def client(self) -> LedgerClient:
         return LedgerClient(

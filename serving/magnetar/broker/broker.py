@@ -329,20 +329,23 @@ class Broker:
         )
         self.metrics.watch(read_cache_hits=lambda: cache.hits, read_cache_misses=lambda: cache.misses)
         return LogParts(
-            ledgers,
-            self.ids,
-            cache,
-            log_settings,
-            self.clock.now_us,
-            lambda: DELIVERY in self.features,
-            self.clock.is_trusted,
-            lambda: TIMESTAMP_BOUNDS in self.features,
-            self.tier.parts,
-            self._compaction.parts,
-            self.tasks.group(),
-            lambda: IDENTITY in self.features,
-            lambda: UNDO in self.features,
-            MergeParts(lambda: settings.merge_segments and SEGMENT_MERGING in self.features, MergeMetrics(registry)),
+            ledgers=ledgers,
+            ids=self.ids,
+            cache=cache,
+            settings=log_settings,
+            now_us=self.clock.now_us,
+            newest_rules=lambda topic: self.topics.known_retention(topic),
+            stores_returned=lambda: DELIVERY in self.features,
+            trusts_clock=self.clock.is_trusted,
+            stores_timestamps=lambda: TIMESTAMP_BOUNDS in self.features,
+            tier=self.tier.parts,
+            compaction=self._compaction.parts,
+            tasks=self.tasks.group(),
+            counts_restores=lambda: IDENTITY in self.features,
+            stores_cursor_times=lambda: UNDO in self.features,
+            merging=MergeParts(
+                lambda: settings.merge_segments and SEGMENT_MERGING in self.features, MergeMetrics(registry)
+            ),
         )
 
     def _served_shards(self) -> ServedShards:

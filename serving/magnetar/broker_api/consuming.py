@@ -146,7 +146,7 @@ class Consuming:
         if request.takes_leases and LEASES not in self._features:
             raise unavailable("this broker has not seen a feature level that allows leases: try again")
         shard = await self._lookup.shard(topic, request.shard_id, may_wait=not request.held)
-        if shard.consumer_refusal(name) is not None:
+        if shard.replication.consumer_refusal(name) is not None:
             await shard.gate.confirm_standby()
         if not port.is_opening:
             # The client has closed the consumer, and may also have deleted the subscription. Continuing could recreate
@@ -173,7 +173,7 @@ class Consuming:
         admit: Callable[[Subscription], None],
     ) -> None:
         shard, name, start = consumer.shard, request.subscription, start_position_from_message(request.start)
-        if (wrong_role := shard.consumer_refusal(name)) is not None:
+        if (wrong_role := shard.replication.consumer_refusal(name)) is not None:
             raise wrong_role
         is_local = request.local and GEO in self._features
         # After a restore from a backup the record may be missing even though nobody deleted the subscription.
@@ -197,7 +197,7 @@ class Consuming:
             subscription.excuses = LEASES in self._features
             subscription.may_spread_keys = lambda: KAFKA_KEY_SLOTS in self._features
             if output := _dead_letter_topic(request):
-                shard.note_output(name, output)
+                shard.replication.note_output(name, output)
         if port.is_opening:
             admit(subscription)
             consumer.attached = subscription.attach(
@@ -259,8 +259,8 @@ def nacked_of(given: broker_pb2.Nack | broker_pb2.ReturnedMessages) -> NackedMes
 def _check_open(shard: ServedShard, subscription: Subscription) -> None:
     """Raises RpcError if no consumer may attach to the subscription any more."""
     shard.check_served()
-    if (wrong_role := shard.consumer_refusal(subscription.name)) is not None:
-        shard.stop_refused_consumers()
+    if (wrong_role := shard.replication.consumer_refusal(subscription.name)) is not None:
+        shard.replication.stop_refused_consumers()
         raise wrong_role
     if shard.subscriptions.get(subscription.name) is not subscription:
         cursor = shard.log.cursors.get(subscription.name)

@@ -28,6 +28,7 @@ from magnetar.managed_log.metrics import CompactionMetrics, MergeMetrics
 from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
 from magnetar.managed_log.segments.compaction import CompactionRules
 from magnetar.managed_log.segments.key_map import KeyMap
+from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.managed_log.settings import LogSettings
 from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.cluster.ids import IdBlocks
@@ -118,12 +119,14 @@ class MergeParts:
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LogParts:
     """The dependencies that all logs of a broker share.
 
     `stores_returned` returns whether all brokers can store delivery counts and delays. `counts_restores` returns
-    whether all brokers store a Kafka offset with the restores that preceded it.
+    whether all brokers store a Kafka offset with the restores that preceded it. `newest_rules` returns a topic's
+    retention rules as the broker last saw them, or None. It has no default, because a log without it would delete
+    messages that a new policy keeps.
     """
 
     ledgers: LedgerClient
@@ -131,6 +134,7 @@ class LogParts:
     cache: ReadCache
     settings: LogSettings
     now_us: Callable[[], int]
+    newest_rules: Callable[[str], RetentionRules | None]
     stores_returned: Callable[[], bool] = lambda: True
     trusts_clock: Callable[[], bool] = lambda: True
     stores_timestamps: Callable[[], bool] = lambda: True
@@ -170,6 +174,7 @@ class OwnedShard:
         self.client = parts.ledgers
         self.settings = parts.settings
         self.now_us = parts.now_us
+        self.newest_rules = parts.newest_rules
         self.tier = parts.tier
         self.supervisor = parts.tasks
         self.compaction = parts.compaction

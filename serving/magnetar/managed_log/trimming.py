@@ -76,7 +76,7 @@ class Trimmer:
         start_offset: The offset at which the log begins, or will begin once the transaction in progress is applied.
         is_held: Whether trimming is suspended because cursors may be missing.
         awaited_cursors: The subscriptions whose start is being looked up in the archive. They suspend trimming too.
-        rules: The retention rules from the topic's policy.
+        rules: The retention rules from the topic's policy. They follow it only every few seconds.
         knows_rules: Whether `rules` has been set. Nothing is deleted until then.
         awaits_compaction: Whether the last trim kept a segment only because it is not compacted yet.
         awaits_ancestors: Whether a trim has kept messages only because an ancestor was not empty.
@@ -105,8 +105,6 @@ class Trimmer:
         self.is_held = True
         self.rules = DEFAULT_RULES
         self.knows_rules = False
-        self.newest_rules: Callable[[], RetentionRules | None] = lambda: None
-        """Returns the rules as the broker last saw them, or None. `rules` follows them only every few seconds."""
         self.awaits_compaction = False
         self.awaits_ancestors = False
         self.following_bytes = 0
@@ -402,7 +400,7 @@ class Trimmer:
 
     def refresh_rules(self) -> RetentionRules:
         """Loads and returns the newest rules. Call this immediately before dropping messages."""
-        self.rules = self.newest_rules() or self.rules
+        self.rules = self._shard.newest_rules(self._shard.record.topic) or self.rules
         return self.rules
 
     def _may_drop(self, boundary: int, rules: RetentionRules) -> bool:

@@ -579,7 +579,7 @@ class ConsumeSession:
         assert consumer.source is not None
         try:
             position = start_position_from_message(seek.position)
-            attached = await consumer.source.shard.seek_by(consumer, subscription, position, seek.mark)
+            attached = await consumer.source.shard.seeking.seek_by(consumer, subscription, position, seek.mark)
         except Exception as error:
             refused = self._stream.for_caller(_rpc_error(error, "a seek failed"))
             self.outbox.respond_in_order(

@@ -397,7 +397,7 @@ async def test_a_subscription_that_is_deleted_while_it_is_moved_leaves_no_cursor
     await broker.topics.subscriptions.delete(TOPIC, "s")
     await eventually(lambda: "s" not in shard.log.cursors)
     with pytest.raises(RpcError, match="does not exist"):
-        await shard.seek(record.name, 0)
+        await shard.seeking.seek(record.name, 0)
     assert "s" not in shard.log.cursors
 
 

@@ -14,6 +14,7 @@ from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.client import EARLIEST, LATEST, Client, MessageId, connect
 from magnetar.node.rpc import unavailable
 from magnetar.shard.shard import ServedShard
+from magnetar.shard.subscriptions.seeking import Seeking
 from testing.broker_world import PATIENCE_S, TOPIC
 
 
@@ -79,15 +80,15 @@ async def test_a_seek_of_one_shard_that_has_failed_is_made_when_it_is_sent_again
 ) -> None:
     await client.admin.subscriptions.create(TOPIC, "s", start=LATEST)
     [shard_id] = [shard.shard for shard in (await client.admin.topics.describe(TOPIC)).shards]
-    move, calls = ServedShard._move_cursor, list[int]()
+    move, calls = Seeking.move_cursor, list[int]()
 
-    async def fail_once(shard: ServedShard, name: str, floor: int, *others: Any) -> Any:
+    async def fail_once(seeking: Seeking, name: str, floor: int, *others: Any) -> Any:
         calls.append(floor)
         if len(calls) == 1:
             raise unavailable("the cursor was not moved")
-        return await move(shard, name, floor, *others)
+        return await move(seeking, name, floor, *others)
 
-    monkeypatch.setattr(ServedShard, "_move_cursor", fail_once)
+    monkeypatch.setattr(Seeking, "move_cursor", fail_once)
     await client.admin.subscriptions.seek(TOPIC, "s", MessageId(shard_id, 0))
     assert calls == [0, 0]
     assert (await client.admin.subscriptions.describe(TOPIC, "s")).backlog_messages == 2

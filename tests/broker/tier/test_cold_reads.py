@@ -139,7 +139,7 @@ async def test_a_seek_into_the_archive_holds_no_lock_while_it_reads_the_store(ti
     locked, read = [], tiered.broker.tier.access.read_archived
 
     async def watched_read(*arguments):
-        locked.append(shard._subscription_changes.locked() or shard._cursor_moves.locked())
+        locked.append(shard._subscription_changes.locked() or shard.seeking.cursor_moves.locked())
         return await read(*arguments)
 
     monkeypatch.setattr(tiered.broker.tier.access, "read_archived", watched_read)

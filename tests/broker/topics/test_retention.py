@@ -29,7 +29,7 @@ from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.model.records import Anchor, SubscriptionType
 from magnetar.metadata.store import Put
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.subscriptions import backlog_quota
+from magnetar.shard.subscriptions.retention import backlog_quota
 from magnetar.shard.subscriptions.shard_subscriptions import UNUSED_AFTER_S
 from testing.broker_world import KEYSPACE, PATIENCE_S, Cluster, eventually, sampled
 

@@ -61,7 +61,7 @@ from magnetar.metadata.server.server import MetadataServer
 from magnetar.metadata.store import Delete, MetadataError, MetadataStore, Put
 from magnetar.roles.metadata_backup import BackupFailed
 from magnetar.roles.metadata_backup import restore as restore_file
-from magnetar.shard.subscriptions.expiry import evaluated
+from magnetar.shard.subscriptions.retention.expiry import evaluated
 from testing.faulty_store import FaultyStore, deliver, lose_reply
 from testing.memory_entry_store import MemoryEntryStore
 

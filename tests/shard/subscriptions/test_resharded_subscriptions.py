@@ -767,7 +767,7 @@ async def test_a_new_shard_reads_a_record_with_slots_although_another_shard_know
     followed = (await topic.broker.shard(TOPIC, low)).subscriptions["audit"]._lineage._followed
     await eventually(lambda: followed.records.get(parent) == Drained(0, b"\1"))
     monkeypatch.setattr(DrainedRecords, "_learn", lambda *_: None)
-    await (await topic.broker.shard(TOPIC, parent)).seek("audit", 0)
+    await (await topic.broker.shard(TOPIC, parent)).seeking.seek("audit", 0)
     await client.open(high, high, key_ordered=True)
     opened = (await topic.broker.shard(TOPIC, high)).subscriptions["audit"]._lineage
     await eventually(lambda: opened._has_read)

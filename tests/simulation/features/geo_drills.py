@@ -44,7 +44,7 @@ from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.shard import shard as served_shard
-from magnetar.shard.subscriptions import expiry_task
+from magnetar.shard.subscriptions.retention import expiry_task
 from magnetar.v1 import geo_admin_pb2
 from magnetar.wire.names import REDRIVE
 

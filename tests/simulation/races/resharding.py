@@ -36,6 +36,7 @@ from magnetar.client import (
 )
 from magnetar.placement.resharding.reshard_task import ReshardTask
 from magnetar.shard.producers.budget import ByteBudget
+from magnetar.shard.subscriptions.seeking import Seeking
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 
 SHAPE = SMALL
@@ -166,7 +167,7 @@ async def seek_reaches_child_first(race: Race, client: Client) -> None:
             if acknowledges:
                 await consumer.ack(messages[-1])
                 await asyncio.sleep(SETTLE_S)
-            parent = Gate(SubscribedShard, "_move_cursor", only=lambda shard, *_: shard.is_sealed)
+            parent = Gate(Seeking, "move_cursor", only=lambda seeking, *_: seeking._shard.is_sealed)
             seeking = asyncio.create_task(client.admin.subscriptions.seek(TOPIC, NAME, EARLIEST))
             await parent.reached()
             race.expect("key order", await received(consumer), [])
@@ -207,7 +208,7 @@ async def subscribe_during_split(race: Race, client: Client) -> None:
     splitting = asyncio.create_task(split(client))
     await prepared.reached()
     await client.admin.subscriptions.create(TOPIC, NAME, type="stream", start=LATEST)
-    cursors = Gate(SubscribedShard, "_ensure_cursor", only=lambda shard, *_: shard.log.record.parents)
+    cursors = Gate(SubscribedShard, "ensure_cursor", only=lambda shard, *_: shard.log.record.parents)
     prepared.open()
     await splitting
     await publish(client, b"new")

@@ -300,7 +300,7 @@ async def _seek(
 ) -> pb.SeekSubscriptionResponse:
     floor = await shard.position(position)
     if not request.dry_run:
-        await shard.seek(record.name, floor, request.mark)
+        await shard.seeking.seek(record.name, floor, request.mark)
     return pb.SeekSubscriptionResponse(shards=[cursor_at(shard, floor)])
 
 

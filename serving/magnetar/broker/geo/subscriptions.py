@@ -156,7 +156,7 @@ class ReplicatedSubscriptions(ShardFeature):
             if namespace_of(name) == namespace:
                 topic.changed()
                 for shard in topic.shards.values():
-                    shard.stop_refused_consumers()
+                    shard.replication.stop_refused_consumers()
 
     def stop(self) -> None:
         for topic in list(self._served.values()):
@@ -231,7 +231,7 @@ class ReplicatedSubscriptions(ShardFeature):
     async def stop_consumers(self, shard: ServedShard) -> None:
         """Closes the consumers that the namespace's known record refuses, and makes their acknowledgements durable."""
         await shard.adopt(await self._topics.subscriptions.revision())
-        shard.stop_refused_consumers()
+        shard.replication.stop_refused_consumers()
         if LINK in shard.log.cursors:
             await shield(shard.log.ack(LINK))
 

@@ -265,7 +265,7 @@ class TopicSubscriptions:
 
     async def await_outputs(self, shard: SubscribedShard, subscription: Replicated) -> None:
         layout, name, geo = await self._topics.get(self.topic), subscription.record.name, subscription.geo
-        outputs = plan.with_outputs(geo.outputs, shard.outputs.get(name, ()))
+        outputs = plan.with_outputs(geo.outputs, shard.replication.outputs.get(name, ()))
         if outputs != geo.outputs and self._outputs.get(geo.replication_id) != outputs:
             self._outputs[geo.replication_id] = outputs
             self.changed()

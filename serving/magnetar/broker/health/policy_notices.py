@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from magnetar.node.wording import number_of
 from magnetar.placement.served_shards import ServedShards
 from magnetar.shard.shard import ServedShard, ShardFeature
-from magnetar.shard.subscriptions.backlog_quota import NEAR_QUOTA
+from magnetar.shard.subscriptions.retention.backlog_quota import NEAR_QUOTA
 from magnetar.wire.names import LINK, is_hidden
 
 LOST_S = 3600.0

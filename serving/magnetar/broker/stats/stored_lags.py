@@ -31,7 +31,7 @@ from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import MANY_OPENINGS, ServedShards
-from magnetar.shard.subscriptions.backlog_quota import NEAR_QUOTA
+from magnetar.shard.subscriptions.retention.backlog_quota import NEAR_QUOTA
 from magnetar.wire.names import SCHEDULE_SUFFIX, is_hidden
 
 REFRESH_S = 5.0

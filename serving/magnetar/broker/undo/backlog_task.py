@@ -263,7 +263,7 @@ async def restore_cursor(request: pb.RestoreCursorRequest, shard: ServedShard) -
         cursor = shard.log.cursors.get(name)
         if cursor is None or (cursor.subscription_id, cursor.seeks) != (former.subscription_id, former.seeks):
             continue
-        if (refused := shard.consumer_refusal(name)) is not None:
+        if (refused := shard.replication.consumer_refusal(name)) is not None:
             raise refused
         # Consumers may hold the messages of an open subscription, and a repeated request must not count twice.
         if name not in shard.subscriptions and not cursor.returned:

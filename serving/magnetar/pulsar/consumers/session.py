@@ -234,7 +234,7 @@ class ConsumerSession:
         exact = offset if consumer.subscription is None else await offset_in_batch(shard, offset, request.id)
         self._check_open(consumer)
         if consumer.subscription is not None:
-            await shard.seek_by(port, consumer.subscription, AtOffset(exact), b"")
+            await shard.seeking.seek_by(port, consumer.subscription, AtOffset(exact), b"")
         elif consumer.bookmark is not None:
             await consumer.bookmark.store_seek(offset)
         self._end(port, Returning(True, _id_before(port, offset), exact if exact > offset else 0))

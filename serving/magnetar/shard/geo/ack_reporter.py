@@ -342,7 +342,7 @@ class AckReporter(ShardWork):
         """Carries out the steps of the module's docstring. Returns False if the peer did not confirm a report."""
         async with progress.sending:
             # A seek that began before the subscription was replicated holds this lock until it has moved the cursor.
-            async with self._shard.cursor_moves:
+            async with self._shard.seeking.cursor_moves:
                 listing, namespace = self._routes.listing, self._routes.namespace
                 subscription = None if listing is None else listing.replicated.get(name)
                 cursors = None if subscription is None else self.cursors_of(subscription)

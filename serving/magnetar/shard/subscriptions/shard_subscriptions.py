@@ -11,18 +11,14 @@ the metadata store.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from magnetar.catalog.drained_records import AncestorState
 from magnetar.catalog.errors import RETRY_AFTER_MS, subscription_not_found
-from magnetar.catalog.geo_roles import consumer_refusal
-from magnetar.catalog.layout import OPEN_SHARDS_MAX, SEALED_SHARDS_MAX, shard_of
-from magnetar.catalog.replicated_subscriptions import OUTPUTS_MAX, shadow_of
+from magnetar.catalog.layout import OPEN_SHARDS_MAX, SEALED_SHARDS_MAX
 from magnetar.catalog.subscription_records import check_filter
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.client import LedgerOwnership
@@ -33,7 +29,6 @@ from magnetar.metadata.model.records import (
     Anchor,
     AtOffset,
     AtOffsets,
-    AtTime,
     ShardState,
     StartPosition,
     SubscriptionRecord,
@@ -42,20 +37,22 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.outage import read_or_recall
 from magnetar.metadata.store import MetadataError
-from magnetar.metadata.txns.subscriptions import MARKS_KEPT
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
-from magnetar.shard.subscriptions.backlog_quota import Quota
-from magnetar.shard.subscriptions.expiry_task import UnusedSubscriptions
 from magnetar.shard.subscriptions.filtering_task import FilteringTask
 from magnetar.shard.subscriptions.hidden import HiddenCursor
-from magnetar.shard.subscriptions.lineage import ancestors, is_born_later, left_in, slots_of, was_sealed_before
+from magnetar.shard.subscriptions.lineage import left_in
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
+from magnetar.shard.subscriptions.replication_rules import ReplicationRules
+from magnetar.shard.subscriptions.retention.backlog_quota import Quota
+from magnetar.shard.subscriptions.retention.expiry_task import UnusedSubscriptions
+from magnetar.shard.subscriptions.retention.ttl import Expiry
 from magnetar.shard.subscriptions.sealed_cursors import DrainedRecorder, DrainProgress
+from magnetar.shard.subscriptions.seeking import Record, Seeking
+from magnetar.shard.subscriptions.start_offsets import StartOffsets
 from magnetar.shard.subscriptions.stream_subscription import StreamSubscription
 from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Subscription, consumer_busy
-from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
 from magnetar.wire.filters import Filter
 from magnetar.wire.names import LINK, NON_DURABLE, is_hidden
@@ -70,17 +67,8 @@ Clients need this time to reconnect. Until they do, a subscription can look unus
 or this broker's clock is ahead. The protection does not apply to a shard that was only closed because it was idle.
 """
 
-LATEST_BEFORE_S = 10.0
-"""Limits how many messages a subscription that starts at the latest message can miss.
-
-The shard's owner may learn of a new subscription late. Even then, the subscription receives every message that was
-published at least this long after it was created.
-"""
-
 LOOKUPS_MAX = 4
 """Maximum number of times that a subscription's start is looked up in the archive while seeks keep changing it."""
-
-Record = TypeVar("Record", bound=SubscriptionRecord | None)
 
 Consumers = Mapping[str, Sequence[str]]
 """Names of the attached consumers by subscription. A stream's active consumer is first. Unnamed consumers are ""."""
@@ -93,7 +81,6 @@ class SubscribedShard:
         grace_ends_at: The event loop time until which queues wait for the former owner's consumers to reconnect.
         on_cursor: Callbacks that are called with a subscription's name after its cursor was created or dropped, or
             its filter was replaced.
-        outputs: The dead letter topics that the consumers of each subscription have named.
         activity: A number that changes with every event that may give the broker's periodic work something to do.
         on_activity: Set while the shard is dormant (`placement/dormant_shards.py`). It is called with the shard's id.
     """
@@ -119,16 +106,11 @@ class SubscribedShard:
         self._filter_records: dict[str, SubscriptionRecord] = {}
         """The record with the newest filter of each subscription that has or had one."""
         self._open_hidden: list[HiddenCursor] = []
-        self.outputs: dict[str, tuple[str, ...]] = {}
-        self._replicated: set[str] = set()
-        self._local: set[str] = set()
-        self._stopped: dict[str, Sequence[str]] = {}
-        """The consumers that were closed because of the cluster's role, by subscription."""
+        self.replication = ReplicationRules(shard_log, topics, self.subscriptions)
         self.grace_ends_at = 0.0
         self._is_grace_deferred = False
         self.begin_grace()
         self._topics = topics
-        shard_log.trimmer.newest_rules = lambda: topics.known_retention(self.topic)
         self._metrics = metrics
         self._now_us = now_us
         self._has_session = has_session
@@ -137,17 +119,16 @@ class SubscribedShard:
         self._expected: Consumers | None = None
         # Held while a subscription's record is read and its cursor is created or dropped. Without the lock, a
         # subscription that is deleted between the two steps would keep a cursor, and a subscription that is created
-        # between them would lose its cursor.
+        # between them would lose its cursor. Always acquired before `Seeking.cursor_moves`.
         self._subscription_changes = asyncio.Lock()
-        # Held during a cursor seek and while a `Drained` record is written. Otherwise a seek could rewind a cursor
-        # whose record says that nothing is left. Always acquired after `_subscription_changes`.
-        self._cursor_moves = asyncio.Lock()
-        self._seek_marks = deque[bytes](maxlen=MARKS_KEPT)
         self._drained = DrainedRecorder(self.shard_id, self._record_consumed, shard_log.tasks)
-        self.expiry = Expiry(shard_log, self.subscriptions, metrics.keeping, self._is_served, self._has_due_times)
+        self.seeking = Seeking(self, topics, self._drained)
+        self._starts = StartOffsets(shard_log, topics, now_us, self.position)
+        is_served = self.replication.is_served
+        self.expiry = Expiry(shard_log, self.subscriptions, metrics.keeping, is_served, self._has_due_times)
         self.quota = Quota(shard_log, self.expiry, metrics.keeping)
         self._unused = UnusedSubscriptions(record.topic, shard_log.shard_id, topics)
-        self.filtering = FilteringTask(shard_log, self.acknowledge, self._is_served, self._rejected)
+        self.filtering = FilteringTask(shard_log, self.acknowledge, is_served, self._rejected)
         self.activity = 0
         self.on_activity: Callable[[int], None] | None = None
         shard_log.on_cursors_stored.append(self.note_activity)
@@ -241,9 +222,9 @@ class SubscribedShard:
                 return known
             began_us = self._now_us()
             record = await load()
-            if self._cold_start_us(record) is None:
+            if self._starts.cold_start_us(record) is None:
                 return await self._open_subscription(await self._include(record, start), began_us)
-        async with self._changing(load) as record:
+        async with self.changing(load) as record:
             return await self._open_subscription(await self._include(record, start), began_us)
 
     async def prepare_alone(self, name: str, kind: SubscriptionType, start: StartPosition) -> None:
@@ -293,7 +274,7 @@ class SubscribedShard:
         """Ends the exclusion of this shard. The cursor is stored first, because the record has another start."""
         if self.shard_id not in record.excluded_shards:
             return record
-        await self._ensure_cursor(record)
+        await self.ensure_cursor(record)
         if record.name not in self.log.cursors:
             floor = await self.position(start)
             await self.log.create_cursor(record.name, record.subscription_id, record.type, floor, record.seeks)
@@ -320,7 +301,7 @@ class SubscribedShard:
     def _matching(self, name: str, kind: SubscriptionType, where: Filter, *, is_local: bool) -> Subscription | None:
         """Returns the open subscription if a consumer with these options can attach without reading its record."""
         known = self.subscriptions.get(name)
-        if known is None or known.type is not kind or (is_local and name not in self._local):
+        if known is None or known.type is not kind or (is_local and name not in self.replication.local):
             return None
         record = self._filter_records.get(name)
         return known if not where or (record is not None and record.admits(where)) else None
@@ -356,7 +337,7 @@ class SubscribedShard:
                     retry_after_ms=RETRY_AFTER_MS,
                 )
         applied = self._applied_records.get(record.name, record)
-        await self._ensure_cursor(record)
+        await self.ensure_cursor(record)
         self._unused.used.add(record.name)
         opened = self._subscription(record)
         if applied.subscription_id == record.subscription_id and applied.key_order_changes > record.key_order_changes:
@@ -420,12 +401,12 @@ class SubscribedShard:
                 await self._drop_subscription(name)
             for record in records.values():
                 is_lost = self.log.has_lost_cursors and record.name not in self.log.cursors
-                if not is_lost and self._cold_start_us(record) is not None:
+                if not is_lost and self._starts.cold_start_us(record) is not None:
                     self.log.trimmer.awaited_cursors.add(
                         record.name
                     )  # Opening the shard must not wait for the object store.
                 else:
-                    await self._ensure_cursor(record, was_lost=self.log.has_lost_cursors)
+                    await self.ensure_cursor(record, was_lost=self.log.has_lost_cursors)
             await self.follow_policy()
             self.log.trimmer.is_held = False
 
@@ -514,11 +495,11 @@ class SubscribedShard:
         Args:
             reported: The record that a watch reported.
         """
-        async with self._changing(partial(self._topics.subscriptions.current, self.topic, name, reported)) as record:
+        async with self.changing(partial(self._topics.subscriptions.current, self.topic, name, reported)) as record:
             await self._follow(name, record)
 
     @asynccontextmanager
-    async def _changing(self, load: Callable[[], Awaitable[Record]]) -> AsyncIterator[Record]:
+    async def changing(self, load: Callable[[], Awaitable[Record]]) -> AsyncIterator[Record]:
         """Holds `_subscription_changes`, and yields a subscription's record that was loaded while the lock was held.
 
         If the record's start is in the archive, the lock is first released while the start is looked up, so that an
@@ -528,7 +509,7 @@ class SubscribedShard:
         for _ in range(LOOKUPS_MAX):
             async with self._subscription_changes:
                 record = await load()
-                time_us = None if record is None else self._cold_start_us(record)
+                time_us = None if record is None else self._starts.cold_start_us(record)
                 if record is None or time_us is None or time_us == looked_up_us:
                     yield record
                     if record is not None:
@@ -541,24 +522,11 @@ class SubscribedShard:
             "concurrent seeks keep changing the subscription's position: try again", retry_after_ms=RETRY_AFTER_MS
         )
 
-    def _cold_start_us(self, record: SubscriptionRecord) -> int | None:
-        """Returns the time that `_ensure_cursor` may have to look up in the object store, if there is one."""
-        cursor = self.log.cursors.get(record.name)
-        if cursor is not None and cursor.subscription_id == record.subscription_id and cursor.seeks >= record.seeks:
-            return None
-        if isinstance(record.start, AtTime):
-            time_us = record.start.time_us
-        elif record.start is Anchor.LATEST:
-            time_us = (record.begun_us or record.created_us) + int(LATEST_BEFORE_S * 1e6)
-        else:
-            return None
-        return time_us if self.log.archive.is_cold_time(time_us) else None
-
     async def _follow(self, name: str, record: SubscriptionRecord | None) -> None:
         if record is None:
             await self._drop_subscription(name)
         else:
-            await self._ensure_cursor(record)
+            await self.ensure_cursor(record)
         self.log.trimmer.awaited_cursors.discard(name)
 
     async def position(self, start: StartPosition) -> int:
@@ -605,33 +573,6 @@ class SubscribedShard:
             retry_after_ms=RETRY_AFTER_MS,
         )
 
-    async def seek(self, name: str, floor: int, mark: bytes = b"") -> None:
-        """Moves the subscription's cursor, whether or not it has consumers. The move is durable on return.
-
-        A seek that was already made here with the same `mark` (a unique request ID) is not repeated. Raises
-        RpcError(SUBSCRIPTION_NOT_FOUND).
-        """
-        # Read the current record. A stale record could hide an earlier seek of the whole subscription, which would then
-        # be applied later and undo this seek.
-        async with self._changing(partial(self._topics.subscriptions.current, self.topic, name)) as record:
-            if record is None or self.shard_id in record.excluded_shards:
-                raise subscription_not_found(self.topic, name)
-            await self._ensure_cursor(record)
-            if mark and mark in self._seek_marks:
-                await shield(self.log.ack(name))  # Wait until the earlier seek is durable.
-                return
-            async with self._cursor_moves:
-                await self._check_seekable(name)
-                await self._leave_all(name)
-                # Record the mark before moving the cursor. If the caller gives up during the move, a retried request
-                # must not move the cursor again.
-                self._seek_marks.append(mark)
-                try:
-                    await self._move_cursor(name, floor)
-                except Exception:
-                    self._seek_marks.remove(mark)  # The move failed, so a retry must not be skipped.
-                    raise
-
     async def skip(self, name: str, first: int, end: int) -> int:
         """Acknowledges the messages with first <= offset < end on behalf of an operator.
 
@@ -648,7 +589,7 @@ class SubscribedShard:
         cursor, subscription = self.log.cursors.get(name), self.subscriptions.get(name)
         if cursor is None:
             raise subscription_not_found(self.topic, name)
-        if (refused := self.consumer_refusal(name)) is not None:
+        if (refused := self.replication.consumer_refusal(name)) is not None:
             raise refused
         before = cursor.backlog(self.log.end_offset)
         durable = self.acknowledge(name, [(first, end)])
@@ -673,69 +614,7 @@ class SubscribedShard:
         self.note_consumed([name])
         return durable
 
-    async def seek_by(
-        self, consumer: ConsumerPort, subscription: Subscription, position: StartPosition, mark: bytes
-    ) -> Attached:
-        """Performs a consumer's seek.
-
-        To move the whole subscription, the consumer sends the seek to every shard with the same mark (a unique request
-        ID). There are two ways to apply such a seek:
-
-        If the topic was never resharded, each shard moves its cursor independently, without the metadata store.
-        Otherwise, the seek is written to the subscription's record, and every shard applies that record, including
-        shards that the consumer does not know about.
-
-        All shards must choose the same way. If one shard moved independently while the other shards wrote the record,
-        that shard would later apply the record too. It would then move a second time, and could skip messages that were
-        published after the seek. This second move is accepted only if the topic's first reshard happens during the
-        seek.
-
-        A seek of this shard alone first applies any subscription-wide seek in the current record. This shard may not
-        have applied that seek yet, because a subscription-wide seek returns without waiting for sealed shards. If it
-        were applied later, it would undo this seek.
-
-        Raises:
-            RpcError: NOT_OWNER, SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
-        """
-        is_whole = bool(mark) and not isinstance(position, AtOffset)
-        if isinstance(position, AtTime) and self.log.archive.is_cold_time(position.time_us):
-            await self.log.offset_at(position.time_us)  # The log remembers the result, so no lock waits for the store.
-            _check_attached(subscription, consumer)
-        if not is_whole and await self._was_resharded():
-            await self.subscription_changed(subscription.name)
-            _check_attached(subscription, consumer)
-        if not is_whole or not await self._was_resharded():
-            async with self._cursor_moves:
-                await self._check_seekable(subscription.name)
-                await self._leave_all(subscription.name)
-                attached = await subscription.seek(position, by=consumer)
-            if not is_whole or not await self._was_resharded():
-                return attached
-            # The topic was resharded during the seek, and its new shards may already have delivered messages.
-        store_seek = partial(self._topics.subscriptions.seek, self.topic, subscription.name, position, mark)
-        async with self._changing(store_seek) as record:
-            moved = await self._ensure_cursor(record, by=consumer)
-        return moved or subscription.sought_before(consumer)
-
-    async def _leave_all(self, name: str) -> None:
-        """Makes the descendants of a sealed shard wait again, before a seek. The caller must hold `_cursor_moves`."""
-        cursor = self.log.cursors.get(name)
-        if self.is_sealed and cursor is not None:
-            self._drained.note(name)  # Recheck after the seek, because the shard may still be fully consumed then.
-            left = left_in(slots_of(self), cursor.seeks)
-            await self._topics.drained.write(self.log.ownership, cursor.subscription_id, left, again=True)
-
-    async def _move_cursor(
-        self, name: str, floor: int, seeks: int = 0, by: ConsumerPort | None = None
-    ) -> Attached | None:
-        """Moves the cursor. Returns the new position for consumers, or None if the subscription is not open here."""
-        subscription = self.subscriptions.get(name)
-        if subscription is not None:
-            return await subscription.seek(AtOffset(floor), seeks, by)
-        await self.log.seek(name, floor, seeks)
-        return None
-
-    async def _ensure_cursor(
+    async def ensure_cursor(
         self, record: SubscriptionRecord, by: ConsumerPort | None = None, *, was_lost: bool = False
     ) -> Attached | None:
         """Creates or moves the cursor to match the record. Returns the new position for consumers after a seek.
@@ -756,18 +635,20 @@ class SubscribedShard:
         if self.shard_id in record.excluded_shards and await self._apply_exclusion(record):
             return None
         self._unused.record_changed(record)
-        self._note_replication(record)
+        self.replication.record_changed(record)
         self._follow_filter(record)
         subscription = self.subscriptions.get(record.name)
         if subscription is not None:
             subscription.record_changed(record)
         moved = None
         if cursor is None:
-            floor = self.log.start_offset if was_lost else await self._beginning(record)
+            floor = self.log.start_offset if was_lost else await self._starts.beginning(record)
             await self.log.create_cursor(record.name, record.subscription_id, record.type, floor, record.seeks)
         elif cursor.seeks < record.seeks:
-            async with self._cursor_moves:
-                moved = await self._move_cursor(record.name, await self._beginning(record), record.seeks, by)
+            async with self.seeking.cursor_moves:
+                moved = await self.seeking.move_cursor(
+                    record.name, await self._starts.beginning(record), record.seeks, by
+                )
         if self.is_sealed:
             self._drained.note(record.name)
         self._applied_records[record.name] = record
@@ -794,46 +675,6 @@ class SubscribedShard:
         for callback in list(self.on_cursor):
             callback(name)
 
-    async def _beginning(self, record: SubscriptionRecord) -> int:
-        """Returns the position at which the subscription begins in this shard."""
-        if self.log.record.parents or self.log.record.added:
-            layout = await self._topics.layout_with(self.topic, self.shard_id)
-            shard = shard_of(layout, self.shard_id)
-            if shard is None:
-                # A layout without this shard cannot show where to begin, and guessing the end could skip messages.
-                raise unavailable(
-                    f"the metadata store returned stale data: try again (shard=`{self.shard_id}`)",
-                    retry_after_ms=RETRY_AFTER_MS,
-                )
-            if is_born_later(shard, record):
-                return self.log.start_offset
-        if isinstance(record.start, AtOffsets) and await self._was_read(record.start):
-            return self.log.end_offset
-        floor = await self.position(record.start)
-        if (
-            record.start is Anchor.LATEST
-            and floor > self.log.start_offset
-            and not await self._was_sealed_before(record)
-        ):
-            kept_from_us = (record.begun_us or record.created_us) + int(LATEST_BEFORE_S * 1e6)
-            if self._now_us() > kept_from_us:
-                floor = min(floor, await self.log.offset_at(kept_from_us))
-        return floor
-
-    async def _was_sealed_before(self, record: SubscriptionRecord) -> bool:
-        if not self.is_sealed:
-            return False
-        layout = await self._topics.layout_since(self.topic, record.layout_epoch)
-        return was_sealed_before(layout, self.shard_id, record)
-
-    async def _was_read(self, start: AtOffsets) -> bool:
-        """Returns whether this whole shard lies before the given start position."""
-        named = {shard_id for shard_id, _ in start.offsets}
-        if not self.is_sealed or self.shard_id in named:
-            return False
-        layout = await self._topics.layout_with(self.topic, self.shard_id)
-        return any(self.shard_id in {one.shard_id for one in ancestors(layout, shard_id)} for shard_id in named)
-
     def _subscription(self, record: SubscriptionRecord) -> Subscription:
         self.check_served()
         known = self.subscriptions.get(record.name)
@@ -853,7 +694,7 @@ class SubscribedShard:
                 known.follow_ancestors(self._topics, record)
             if self.is_sealed:
                 self._seal(known)
-            if stopped := self._stopped.pop(record.name, None):
+            if stopped := self.replication.stopped.pop(record.name, None):
                 # The switch was undone, and these consumers return with the messages that they hold.
                 known.expect_consumers(stopped, asyncio.get_running_loop().time() + RECONNECT_GRACE_S)
             elif self._expected is not None:
@@ -864,7 +705,7 @@ class SubscribedShard:
         name, grace_ends_at = record.name, self.grace_ends_at if record.name in self._former_cursors else 0.0
         if record.type is SubscriptionType.QUEUE:
             queue = QueueSubscription(self.log, name, record.subscription_id, grace_ends_at, self._metrics.returned.add)
-            queue.former_end = self.log.end_offset if name in self._stopped else self._former_end
+            queue.former_end = self.log.end_offset if name in self.replication.stopped else self._former_end
             return queue
         stream = StreamSubscription(self.log, name, record.subscription_id, grace_ends_at)
         stream.share(self._topics, self._metrics.assignment_moves.inc)
@@ -892,10 +733,7 @@ class SubscribedShard:
         self._filter_records.pop(name, None)
         self._applied_records.pop(name, None)
         self.expiry.lost.pop(name, None)
-        self.outputs.pop(name, None)
-        self._replicated.discard(name)
-        self._local.discard(name)
-        self._stopped.pop(name, None)
+        self.replication.forget(name)
         subscription = self.subscriptions.pop(name, None)
         if subscription is not None:
             subscription.close(subscription_not_found(self.topic, name))
@@ -904,67 +742,12 @@ class SubscribedShard:
             await self.log.delete_cursor(name)
             self._cursor_changed(name)
 
-    # --- replicated subscriptions ---
-
-    def _note_replication(self, record: SubscriptionRecord) -> None:
-        (self._local.add if record.is_local else self._local.discard)(record.name)
-        if record.geo is None:
-            self._replicated.discard(record.name)
-        elif record.name not in self._replicated:
-            self._replicated.add(record.name)
-            self.stop_refused_consumers()
-
-    def _is_replicated(self, name: str) -> bool:
-        return name in self._replicated or shadow_of(name) in self.log.cursors
-
-    def _is_served(self, name: str) -> bool:
-        return self.consumer_refusal(name) is None
-
-    def consumer_refusal(self, name: str) -> RpcError | None:
-        """Returns the error for the consumers of a replicated subscription at the standby or during a switch."""
-        role = self._topics.geo.of_topic(self.topic)
-        if role is None or not self._is_replicated(name):
-            return None
-        return consumer_refusal(role, self._topics.geo.peers.get(role.peer), self.topic, name)
-
-    def stop_refused_consumers(self) -> None:
-        """Closes the consumers for which `consumer_refusal` has an error."""
-        for name in list(self.subscriptions):
-            if (refused := self.consumer_refusal(name)) is not None:
-                subscription = self.subscriptions.pop(name)
-                self._stopped[name] = subscription.consumers or self._stopped.get(name, ())
-                subscription.close(refused)
-
-    async def _check_seekable(self, name: str) -> None:
-        """Refuses to move the cursor of a replicated subscription. The caller must hold `_cursor_moves`."""
-        if self._is_replicated(name):
-            await self._topics.subscriptions.check_seekable(self.topic, name)
-
-    @property
-    def cursor_moves(self) -> asyncio.Lock:
-        """The lock that is held during each seek."""
-        return self._cursor_moves
-
     def is_unordered(self, name: str) -> bool:
         """Returns whether the subscription's messages are known to be consumed in any order."""
         subscription = self.subscriptions.get(name)
         return subscription is not None and subscription.is_unordered
 
-    def note_output(self, name: str, topic: str) -> None:
-        """Records that a consumer of the subscription may publish dead letters to this topic."""
-        known = self.outputs.get(name, ())
-        if topic not in known:
-            self.outputs[name] = (*known, topic)[-OUTPUTS_MAX:]
-
     # --- before and after a split or merge ---
-
-    async def _was_resharded(self) -> bool:
-        """Returns whether the topic has ever been resharded, as far as this broker knows.
-
-        This rarely needs the metadata store, because the topic's record is cached unless the watch has missed changes.
-        """
-        is_known = self.is_sealed or bool(self.log.record.parents)
-        return is_known or (await self._topics.get(self.topic)).layout_epoch > 1
 
     def layout_changed(self, layout: TopicRecord) -> None:
         """Notifies the subscriptions that shards of the topic, possibly this one, were sealed, created or retired."""
@@ -993,7 +776,7 @@ class SubscribedShard:
         Args:
             with_slots: If messages remain, record the slots that they are in, provided that those are known.
         """
-        async with self._cursor_moves:
+        async with self.seeking.cursor_moves:
             cursor, subscription = self.log.cursors.get(name), self.subscriptions.get(name)
             if cursor is None or not self.is_sealed:
                 return DrainProgress.SETTLED
@@ -1022,7 +805,9 @@ class SubscribedShard:
             # The exception is a subscription whose start is being looked up in the object store. Trimming is suspended
             # during that lookup, and applying a stale record could resume it.
             record = await self._topics.subscriptions.get(self.topic, name)
-            is_cold = name in self.log.trimmer.awaited_cursors or (record and self._cold_start_us(record) is not None)
+            is_cold = name in self.log.trimmer.awaited_cursors or (
+                record and self._starts.cold_start_us(record) is not None
+            )
             if not is_cold:
                 await self._follow(name, record)
         if is_cold:
@@ -1075,13 +860,3 @@ class SubscribedShard:
 
     def consumers(self) -> Consumers:
         return {name: subscription.consumers for name, subscription in self.subscriptions.items()}
-
-
-def _check_attached(subscription: Subscription, consumer: ConsumerPort) -> None:
-    """Refuses a delayed seek of a consumer that was closed in the meantime.
-
-    The consumer may have retried the seek on another connection and consumed further. Applying the seek now would move
-    it back.
-    """
-    if not subscription.is_attached(consumer):
-        raise unavailable(f"the consumer was closed: open it and seek again (subscription=`{subscription.name}`)")

@@ -12,7 +12,7 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import SubscriptionRecord
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.node.rpc import RpcError
-from magnetar.shard.subscriptions.expiry import evaluated, first_open
+from magnetar.shard.subscriptions.retention.expiry import evaluated, first_open
 
 CHECK_INTERVAL_S = 3600.0
 """Interval between two checks of a topic's subscription records."""

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from magnetar.client import EARLIEST, Batching, connect
-from magnetar.shard.subscriptions import backlog_quota, backlog_size
+from magnetar.shard.subscriptions.retention import backlog_quota, backlog_size
 from testing.broker_world import PATIENCE_S, eventually
 from testing.geo_admin import until
 from testing.open_transaction import OpenTransaction, publish_aborted

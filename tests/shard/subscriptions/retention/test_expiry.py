@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from magnetar.catalog.layout import new_topic
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType
-from magnetar.shard.subscriptions.expiry import evaluated, first_open
-from magnetar.shard.subscriptions.expiry_task import CHECK_INTERVAL_S
+from magnetar.shard.subscriptions.retention.expiry import evaluated, first_open
+from magnetar.shard.subscriptions.retention.expiry_task import CHECK_INTERVAL_S
 
 DAY = 24 * 3600 * 1_000_000
 LOOK = int(CHECK_INTERVAL_S * 1e6)

@@ -28,7 +28,7 @@ from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.shard.metrics import RetentionMetrics
 from magnetar.shard.scheduling.due_times import DueTimes
-from magnetar.shard.subscriptions.copied_ages import CopiedAges
+from magnetar.shard.subscriptions.retention.copied_ages import CopiedAges
 from magnetar.shard.subscriptions.subscription import Range, Subscription, ranges_around
 from magnetar.wire.names import LINK, is_hidden, retains_messages
 

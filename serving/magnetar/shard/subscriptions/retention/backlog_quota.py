@@ -29,7 +29,8 @@ from magnetar.metadata.model.records import ShardState, SubscriptionType
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
 from magnetar.shard.metrics import RetentionMetrics
-from magnetar.shard.subscriptions.backlog_size import (
+from magnetar.shard.subscriptions.lineage import ancestors
+from magnetar.shard.subscriptions.retention.backlog_size import (
     UNKNOWN_BYTES,
     BacklogSize,
     Span,
@@ -40,8 +41,7 @@ from magnetar.shard.subscriptions.backlog_size import (
     exact_span,
     message_spans,
 )
-from magnetar.shard.subscriptions.lineage import ancestors
-from magnetar.shard.subscriptions.ttl import Expiry
+from magnetar.shard.subscriptions.retention.ttl import Expiry
 from magnetar.v1 import common_pb2
 from magnetar.wire.names import LINK, is_hidden
 
