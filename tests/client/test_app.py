@@ -131,6 +131,49 @@ uvicorn.run(site, port=0, lifespan="on")
     assert (process.returncode, stored(server, "uvicorn")) == (-signal.SIGTERM, [b"startup", b"shutdown"])
 
 
+def test_messages_are_flushed_when_celery_ends_a_process_of_its_pool(server):
+    text = """
+import threading, celery
+from celery.concurrency.prefork import TaskPool
+from magnetar.client import Batching
+events = app.producer("celery", batching=Batching(linger=1))
+def task():
+    time.sleep = lambda seconds: None  # The pool's pause before `os._exit` would hide the loss on a fast machine.
+    events.send_nowait(b"last")
+pool, done = TaskPool(1, initargs=(celery.Celery(broker="memory://"), "worker")), threading.Event()
+pool.start()
+pool.apply_async(task, callback=lambda _: done.set())
+done.wait()
+pool.stop()
+"""
+    with program(server, text) as process:
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    assert stored(server, "celery") == [b"last"]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_messages_are_flushed_at_the_end_of_a_job_of_rq(server, tmp_path):
+    packages = ["rq==3.1.0", "fakeredis==2.42.1"]
+    subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "--target", tmp_path, *packages], check=True)
+    text = f"""
+sys.path.insert(0, {str(tmp_path)!r})
+import fakeredis, rq
+from magnetar.client import Batching
+def job(payload):
+    app.producer("rq", batching=Batching(linger=1)).send_nowait(payload)
+    assert payload == b"succeeded"
+queue = rq.Queue(connection=fakeredis.FakeRedis())
+for payload in (b"succeeded", b"failed"):
+    queue.enqueue("__main__.job", payload)
+rq.Worker([queue], connection=queue.connection).work(burst=True)
+"""
+    with program(server, text) as process:
+        errors = process.communicate(timeout=WAIT_S)[1]
+    assert process.returncode == 0, errors
+    assert stored(server, "rq") == [b"succeeded", b"failed"]
+
+
 def test_a_fork_loses_no_message_of_other_threads(server):
     text = """
 import threading

@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from magnetar.client import sync
+from magnetar.client.app._task_queues import before_worker_exit
 from magnetar.client.app._uvicorn import after_shutdown
 from magnetar.client.errors import ClientClosed, MagnetarError
 
@@ -79,6 +80,7 @@ class Connection:
                 self._open = OpenClient(self._connect().__enter__(), {})
                 _close_at_exit_of_child(self)
                 after_shutdown(_flush_all)
+                before_worker_exit(_flush_all)
             self._calls += 1
             self._holders += holds
             return self._open
