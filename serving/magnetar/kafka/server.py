@@ -49,7 +49,7 @@ from magnetar.kafka.handlers.transactions import TransactionHandler
 from magnetar.kafka.network.connection import ConnectionProtocol
 from magnetar.kafka.network.listeners import Listeners
 from magnetar.kafka.network.metrics import KafkaMetrics
-from magnetar.kafka.network.node_ids import node_number
+from magnetar.kafka.network.node_ids import KnownNodes, node_number
 from magnetar.kafka.network.request_memory import RequestMemory
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
@@ -102,6 +102,7 @@ class KafkaServer(GroupHooks):
         self._metrics = KafkaMetrics(registry or CollectorRegistry(), lambda: len(self._connections))
         self._handlers: Handlers = {}
         self.groups = self
+        self._nodes = KnownNodes(store, keyspace)
         self._view_notices: Callable[[], list[str]] = list
         self.listeners: Listeners | None = None
         self.address = ""
@@ -136,6 +137,7 @@ class KafkaServer(GroupHooks):
 
         listeners = self.listeners = Listeners(settings, broker.tasks, self._context)
         listeners.bind(new_connection)
+        await self._nodes.follower.start(broker.tasks)
         (_, self.address), *others = sorted(listeners.addresses.items())
         return replace(registration, kafka_address=self.address, kafka_node=node, kafka_listeners=tuple(others))
 
@@ -147,7 +149,7 @@ class KafkaServer(GroupHooks):
     def _parts(self, broker: BrokerApi, node: int, topic_ids: TopicIds) -> Handlers:
         """Collects the handlers of all components. The server advertises exactly these APIs to clients."""
         handlers: Handlers = {}
-        cluster = MetadataHandler(broker, topic_ids, node, handlers)
+        cluster = MetadataHandler(broker, topic_ids, node, handlers, self._nodes)
         produce = ProduceRequests(broker)
         readable = ReadablePartitions(broker)
         coordinator = self._coordinator = Coordinator(broker)
@@ -208,6 +210,7 @@ class KafkaServer(GroupHooks):
         self._coordinator.stop()
         self._group_lag.stop()
         self._topic_index.reset()
+        await self._nodes.follower.close()
 
     # --- called by the broker ---
 

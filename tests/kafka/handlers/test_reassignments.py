@@ -77,6 +77,31 @@ async def test_a_reassignment_changes_the_factor_unless_it_could_not_be_read_bac
         assert await admin.factors("orders") == [len(replicas)] * 2
 
 
+async def test_a_stopped_broker_is_an_offline_replica_until_it_is_forgotten(cluster, broker, admin, native):
+    async def replicas(client, name):
+        asked = {"topics": [{"name": name}], "allow_auto_topic_creation": False}
+        first = (await client.ask(ApiKey.METADATA, version=7, **asked))["topics"][0]["partitions"][0]
+        return [sorted(first[field]) for field in ("replica_nodes", "isr_nodes", "offline_replicas")]
+
+    known = broker.protocols[0]._nodes
+    lost = await cluster.start_broker("lost", kafka_listen="127.0.0.1:0")
+    await eventually(lambda: len(broker.view.brokers()) == len(known.numbers) == 2)
+    await cluster.kill(lost)
+    await cluster.end_session(lost)
+    await eventually(lambda: len(broker.view.brokers()) == 1)
+    assert (await admin.create("two", 2), await admin.create("three", 3)) == (2, 2)
+    assert await replicas(admin, "two") == [[1, 2], [1], [2]]
+    assert await admin.reassign("two", [1, 2]) == {ErrorCode.NONE}
+    later = await cluster.start_broker("later", kafka_listen="127.0.0.1:0")
+    await eventually(lambda: len(broker.view.brokers()) == len(later.view.brokers()) == 2)
+    async with Admin(later.protocols[0].address) as other:
+        assert await replicas(other, "two") == [[1, 3], [1, 3], []]
+        assert await replicas(other, "three") == [[1, 2, 3], [1, 3], [2]]
+    await native.admin.brokers.forget("lost")
+    await eventually(lambda: known.numbers == [3, 1])
+    assert await replicas(admin, "three") == [[1, 3], [1, 3], []]
+
+
 async def test_no_factor_is_stored_below_the_feature_level(broker, admin, monkeypatch):
     monkeypatch.setitem(FEATURE_LEVELS, REPLICATION_FACTORS, NEWEST_LEVEL + 1)
     assert await admin.create("orders", 3) == 1

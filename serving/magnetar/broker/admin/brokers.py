@@ -59,6 +59,9 @@ class BrokerAdmin:
             raise invalid_argument("the request names no broker: see `magnetar brokers list`")
         if request.broker_id in await self._brokers():
             raise operation_refused(f"the broker is running: stop it to remove it (broker=`{request.broker_id}`)")
+        if not request.dry_run:  # Kafka's clients would otherwise still see the broker as an offline replica.
+            is_gone = absent(self._keyspace.broker(request.broker_id))
+            await self._store.txn([is_gone], [Delete(self._keyspace.kafka_node(request.broker_id))])
         for record in await self._last_seen.crashed(self._now_us()):
             if record.broker_id == request.broker_id:
                 return pb.ForgetBrokerResponse(was_crashed=request.dry_run or await self._last_seen.forget(record))

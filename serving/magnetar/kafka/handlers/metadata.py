@@ -18,9 +18,10 @@ from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.partitions import Partitions, missing_shards, partition_shards
 from magnetar.kafka.handlers.inapplicable import UNADVERTISED
+from magnetar.kafka.network.node_ids import KnownNodes
 from magnetar.kafka.partitions.epochs import AdvertisedEpochs
 from magnetar.kafka.partitions.offsets_view import is_view, view_name, viewed_topic
-from magnetar.kafka.partitions.replicas import replicas_of, reported_factor
+from magnetar.kafka.partitions.replicas import offline_replicas, replicas_of, wanted_factor
 from magnetar.kafka.partitions.topic_ids import NO_ID, TopicIds, has_id
 from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -76,7 +77,10 @@ class KafkaNode:
 class MetadataHandler:
     """Handles the discovery requests. `handlers` holds all handlers of the server, which ApiVersions advertises."""
 
-    def __init__(self, broker: BrokerApi, topic_ids: TopicIds, node: int, handlers: Mapping[int, Handler]) -> None:
+    def __init__(
+        self, broker: BrokerApi, topic_ids: TopicIds, node: int, handlers: Mapping[int, Handler], known: KnownNodes
+    ) -> None:
+        self._known = known
         self._broker = broker
         self.topic_ids = topic_ids
         self._node = node
@@ -152,6 +156,10 @@ class MetadataHandler:
         if self._broker.settings.id not in found:
             found[self._broker.settings.id] = _node(self._node, connection.listener.address, local)
         return found
+
+    def replica_nodes(self, connection: KafkaConnection) -> set[int]:
+        """Returns the node ids that can be reported as replicas, which include those of stopped brokers."""
+        return {*self._known.numbers, *(node.number for node in self.nodes(connection).values())}
 
     def leader(self, shard_id: int, nodes: Mapping[str, KafkaNode]) -> int:
         """Returns the node that serves the shard or will open it on demand, or NO_LEADER if it is unreachable."""
@@ -274,9 +282,9 @@ class MetadataHandler:
         name, is_internal = self._shown_name(record), record.topic == KAFKA_GROUPS
         epochs, lowest = ({}, NO_EPOCH) if is_internal else self._epochs.of(record)
         leaders = {shard_id: self.leader(shard_id, nodes) for shard_id in partition_shards(record)}
-        replicas = self._replicas(record, set(leaders.values()), nodes)
+        replicas, offline = self._replicas(record, set(leaders.values()), nodes)
         partitions = [
-            _partition(number, leader, replicas[leader], epochs.get(shard_id, lowest))
+            _partition(number, leader, replicas[leader], offline, epochs.get(shard_id, lowest))
             for number, (shard_id, leader) in enumerate(leaders.items())
         ]
         operations = NOT_REQUESTED
@@ -290,13 +298,16 @@ class MetadataHandler:
             "topic_authorized_operations": operations,
         }
 
-    def _replicas(self, record: TopicRecord, leaders: set[int], nodes: Mapping[str, KafkaNode]) -> dict[int, list[int]]:
-        """Returns the replicas of the topic's partitions by their leader."""
+    def _replicas(
+        self, record: TopicRecord, leaders: set[int], nodes: Mapping[str, KafkaNode]
+    ) -> tuple[dict[int, list[int]], list[int]]:
+        """Returns the running replicas of the topic's partitions by their leader, and the offline replicas of all."""
         if not record.replication_factor:
-            return {leader: [] if leader == NO_LEADER else [leader] for leader in leaders}
-        numbers = sorted(node.number for node in nodes.values())
-        factor = reported_factor(self._broker, record, len(numbers))
-        return {leader: replicas_of(leader, numbers, factor) for leader in leaders}
+            return {leader: [] if leader == NO_LEADER else [leader] for leader in leaders}, []
+        running = sorted(node.number for node in nodes.values())
+        factor = wanted_factor(self._broker, record)
+        offline = offline_replicas(self._known.numbers, running, factor)
+        return {leader: replicas_of(leader, running, min(factor, len(running))) for leader in leaders}, offline
 
 
 def _name_or_id(asked: Message) -> str | bytes:
@@ -321,7 +332,7 @@ def _brokers(nodes: Mapping[str, KafkaNode], number: str) -> list[Message]:
     return [{number: node.number, "host": node.host, "port": node.port} for node in nodes.values()]
 
 
-def _partition(number: int, leader: int, replicas: list[int], epoch: int) -> Message:
+def _partition(number: int, leader: int, replicas: list[int], offline: list[int], epoch: int) -> Message:
     has_leader = leader != NO_LEADER
     return {
         "error_code": ErrorCode.NONE if has_leader else ErrorCode.LEADER_NOT_AVAILABLE,
@@ -329,7 +340,8 @@ def _partition(number: int, leader: int, replicas: list[int], epoch: int) -> Mes
         "leader_id": leader,
         # librdkafka checks its position only if the response that raises the epoch names a leader.
         "leader_epoch": epoch if has_leader else NO_EPOCH,
-        "replica_nodes": replicas,
+        "replica_nodes": replicas + offline,
+        "offline_replicas": offline,
         "isr_nodes": replicas if has_leader else [],
     }
 

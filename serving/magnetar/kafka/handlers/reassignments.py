@@ -62,7 +62,7 @@ class Reassignments:
                 "the cluster's feature level does not allow replication factors: raise it with `magnetar cluster level "
                 "--raise`"
             )
-        factor = _factor_of(assigned, {node.number for node in self._cluster.nodes(request.connection).values()})
+        factor = _factor_of(assigned, self._cluster.replica_nodes(request.connection))
 
         def change(record: TopicRecord) -> TopicRecord:
             if record.purpose is TopicPurpose.SCHEDULE:
@@ -88,7 +88,7 @@ def _factor_of(assigned: list[Message], nodes: Set[int]) -> int:
         if len(replicas) != factor:
             raise _invalid("a topic has one replication factor: give its partitions the same number of replicas")
         if not replicas or len(nodes & set(replicas)) != factor:
-            raise _invalid("the replica assignment is invalid: list one or more running brokers, each of them once")
+            raise _invalid("the replica assignment is invalid: list one or more existing brokers, each of them once")
     return factor
 
 

@@ -39,7 +39,7 @@ from magnetar.kafka.partitions.configs import (
     with_cleanup,
 )
 from magnetar.kafka.partitions.offsets_view import READ_ONLY, is_view
-from magnetar.kafka.partitions.replicas import reported_factor
+from magnetar.kafka.partitions.replicas import wanted_factor
 from magnetar.kafka.partitions.topic_ids import NO_ID
 from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -131,7 +131,7 @@ class TopicRequests:
             record = await self._broker.admin.partitions.create(topic, count, partitions, request.connection.caller)
             topic_id = await self._cluster.topic_ids.id_of(record)
         shown = [_setting(one) for one in self._shown_topic(record)]
-        factor = reported_factor(self._broker, record, len(self._cluster.nodes(request.connection)))
+        factor = min(wanted_factor(self._broker, record), len(self._cluster.replica_nodes(request.connection)))
         return {"topic_id": topic_id, "num_partitions": count, "replication_factor": factor, "configs": shown}
 
     async def _create_partitions(self, request: KafkaRequest) -> Response:

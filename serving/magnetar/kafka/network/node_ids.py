@@ -1,22 +1,43 @@
 """The node id by which Kafka clients identify a broker.
 
 A broker keeps its id through restarts. If every deployment uses new broker names, their records would add up, so the
-record of a broker that is not running is deleted once NODES_KEPT newer ids exist. That broker would get a new id.
+record of a broker that is not running is deleted once NODES_KEPT newer ids exist. `magnetar brokers forget` deletes it
+too. That broker would get a new id.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 
 from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_counter, encode_counter
 from magnetar.metadata.model.keyspace import COUNTER_KAFKA_NODE, Keyspace
-from magnetar.metadata.store import Delete, MetadataError, MetadataStore, Put, absent, unchanged
+from magnetar.metadata.store import Change, Delete, KeyValue, MetadataError, MetadataStore, Put, absent, unchanged
+from magnetar.metadata.watch_prefix import Follower
 
 ATTEMPTS = 100
 """The number of attempts, which allows this many other brokers to allocate their ids concurrently."""
 NODES_KEPT = 1_000
 DELETED_PER_START_MAX = 20
+
+
+class KnownNodes:
+    """Follows the node ids of all brokers, including those that are not running."""
+
+    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+        self.numbers: list[int] = []
+        """The node ids, the newest first."""
+        self.follower = Follower(store, keyspace.kafka_nodes_prefix(), self._listed, self._changed)
+        self._items: dict[str, KeyValue] = {}
+
+    def _listed(self, items: Iterable[KeyValue]) -> None:
+        self._items = {item.key: item for item in items}
+        self.numbers = sorted({decode_counter(item.value) for item in self._items.values()}, reverse=True)
+
+    def _changed(self, changes: Iterable[Change]) -> None:
+        items = self._items | {change.key: change.current for change in changes}
+        self._listed(item for item in items.values() if item is not None)
 
 
 async def node_number(store: MetadataStore, keyspace: Keyspace, broker_id: str) -> int:

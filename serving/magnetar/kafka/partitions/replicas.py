@@ -2,12 +2,16 @@
 
 Bookies store the data, and any broker can take a partition over. The list exists for the tools that compare its length
 with the replication factor in their files. It never claims more copies than bookies store.
+
+The length must not change while a broker is down, because those tools would then plan a reassignment. As in Kafka, a
+stopped broker therefore stays in the list as an offline replica, but only while no running broker can take its place.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import islice
 
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.placement import replication_of
@@ -21,11 +25,11 @@ def stored_copies(broker: BrokerApi, topic: TopicRecord) -> int:
     return replication_of(topic, broker.topics.policies.known, default).replicas.write_quorum
 
 
-def reported_factor(broker: BrokerApi, topic: TopicRecord, brokers: int) -> int:
-    """Returns the number of replicas that each partition of the topic reports."""
+def wanted_factor(broker: BrokerApi, topic: TopicRecord) -> int:
+    """Returns the number of replicas that each partition of the topic reports if there are enough brokers."""
     if topic.replication_factor <= 1:
         return 1
-    return min(topic.replication_factor, brokers, stored_copies(broker, topic))
+    return min(topic.replication_factor, stored_copies(broker, topic))
 
 
 def replicas_of(leader: int, nodes: Sequence[int], count: int) -> list[int]:
@@ -35,3 +39,8 @@ def replicas_of(leader: int, nodes: Sequence[int], count: int) -> list[int]:
     """
     first = bisect_left(nodes, leader)
     return [nodes[(first + step) % len(nodes)] for step in range(count)]
+
+
+def offline_replicas(known: Iterable[int], running: Sequence[int], factor: int) -> list[int]:
+    """Returns the first of the known nodes that are not running, as many as the factor needs."""
+    return list(islice((node for node in known if node not in running), max(factor - len(running), 0)))
