@@ -6,7 +6,7 @@ import asyncio
 from contextlib import closing
 
 import pytest
-from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
+from confluent_kafka import Consumer, TopicPartition
 
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.offsets_format import commit_key, commit_value
@@ -113,17 +113,28 @@ async def test_the_view_is_internal_unlisted_and_read_only(client):
     requests = topic_requests(VIEW)
     for key, code in (
         (ApiKey.DESCRIBE_CONFIGS, OK),
-        (ApiKey.CREATE_TOPICS, ErrorCode.TOPIC_ALREADY_EXISTS),
         *((key, ErrorCode.INVALID_TOPIC_EXCEPTION) for key in (ApiKey.PRODUCE, ApiKey.DELETE_RECORDS)),
-        *((key, ErrorCode.INVALID_TOPIC_EXCEPTION) for key in (ApiKey.DELETE_TOPICS, ApiKey.ALTER_CONFIGS)),
+        *((key, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION) for key in (ApiKey.DELETE_TOPICS, ApiKey.ALTER_CONFIGS)),
     ):
         assert f"'error_code': {code:d}" in str(await client.ask(key, **requests[key]))
-    assert await client.commit(1, VIEW) == ErrorCode.INVALID_TOPIC_EXCEPTION
     assert [one["name"] for one in await described(client)] == ["orders"]
 
 
+async def test_a_commit_for_the_view_is_kept_but_not_shown(broker, client, monkeypatch):
+    assert await client.commit(3, VIEW) == OK
+    groups = await broker.protocols[0]._coordinator.groups(GROUP)
+    monkeypatch.setattr(type(groups._deletions), "expired", lambda _, deleted, *__: deleted)
+    await groups._forget_deleted()
+    assert await client.commit(1) == OK
+    assert await client.committed(VIEW) == 3
+    assert await ViewReader(client).read() == commits(1)
+
+
 async def test_a_topic_of_the_same_name_hides_the_view_until_it_is_deleted(broker, client, native):
-    await native.admin.topics.create(VIEW)
+    assert await client.commit(7, VIEW) == OK
+    creation = topic_requests(VIEW)[ApiKey.CREATE_TOPICS] | {"validate_only": False}
+    assert (await client.ask(ApiKey.CREATE_TOPICS, **creation))["topics"][0]["error_code"] == OK
+    assert await client.committed(VIEW) == -1
     [topic] = await described(client, name=VIEW)
     assert (topic["is_internal"], len(topic["partitions"])) == (False, 1)
     assert await client.commit(1, VIEW) == OK
@@ -134,11 +145,16 @@ async def test_a_topic_of_the_same_name_hides_the_view_until_it_is_deleted(broke
 
 
 @pytest.mark.slow
-async def test_librdkafka_reads_the_view(bootstrap, client):
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+async def test_librdkafka_subscribes_to_the_view_and_commits(bootstrap, client, protocol):
+    settings = {"group.id": "g", "group.protocol": protocol, "auto.offset.reset": "earliest"}
     await client.enter()
     assert await client.commit(1) == OK
-    with closing(Consumer({"bootstrap.servers": bootstrap, "group.id": "g", "enable.auto.commit": False})) as monitor:
-        monitor.assign([TopicPartition(VIEW, number, OFFSET_BEGINNING) for number in range(16)])
-        message = await asyncio.to_thread(monitor.poll, 20)
+    with closing(Consumer({"bootstrap.servers": bootstrap, **settings})) as monitor:
+        monitor.subscribe([VIEW])
+        message = await asyncio.to_thread(monitor.poll, 40)
+        await asyncio.to_thread(monitor.commit, message, asynchronous=False)
+        [stored] = await asyncio.to_thread(monitor.committed, [TopicPartition(VIEW, message.partition())])
         await asyncio.to_thread(monitor.close)
     assert message.key() == commit_key(GROUP, "orders", 0)
+    assert stored.offset == message.offset() + 1

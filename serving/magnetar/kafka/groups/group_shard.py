@@ -25,6 +25,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from magnetar.catalog.internal_topics import OFFSETS_VIEW
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.kafka.groups.codec import (
     SERVED_TIME_KEY,
@@ -636,7 +637,9 @@ class GroupShard:
             for shard_id, offset in group.offsets.items():
                 named[offset.topic].add(shard_id)
         with suppress(RpcError, MetadataError):  # The next pass will retry.
-            deleted = await deleted_shards(self._topics, named)
+            # The view has no record, so it would look deleted. Its offsets expire once no member consumes it.
+            topics = {topic: shards for topic, shards in named.items() if topic.rpartition("/")[2] != OFFSETS_VIEW}
+            deleted = await deleted_shards(self._topics, topics)
             may_keep = deleted and len(self._state.table) < KEYS_MAX // 2
             period_s = await self._topics.undo_period_s() if may_keep else 0
             deleted = self._deletions.expired(deleted, self._now_us(), period_s)

@@ -7,6 +7,7 @@
    deleted topics, or about groups that the peer cluster serves. Offsets are lowered after a restore or a loss.
 4. The log is trimmed only after the whole table has been written again. A reader below the start therefore continues
    at the start, as in a compacted topic. A commit that is written again keeps its time, so an idle group looks idle.
+5. Commits for the view itself are omitted, because a reader that commits after each record would never catch up.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from magnetar.kafka.groups.offsets_format import (
 )
 from magnetar.kafka.groups.reused_offsets import resumed
 from magnetar.kafka.partitions.conversion import ConvertedBatches
+from magnetar.kafka.partitions.offsets_view import view_name
 from magnetar.kafka.partitions.reader import PartitionRead
 from magnetar.kafka.protocol.apis import KafkaConnection, Message
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -178,7 +180,7 @@ class _Translation:
             name = shard.record.topic
         else:
             return
-        if name.rpartition("/")[0] != self._broker.settings.kafka_namespace:
+        if name.rpartition("/")[0] != self._broker.settings.kafka_namespace or name == view_name(self._broker):
             return
         try:
             topic = await self._broker.topics.layout_with(name, shard_id)

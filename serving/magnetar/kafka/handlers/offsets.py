@@ -27,7 +27,7 @@ from magnetar.kafka.groups.reused_offsets import StaleMembers, resumed, stamped
 from magnetar.kafka.handlers.groups import code_of, problem_of_group
 from magnetar.kafka.handlers.transactions import producer_of
 from magnetar.kafka.partitions.epochs import has_epochs
-from magnetar.kafka.partitions.offsets_view import is_view
+from magnetar.kafka.partitions.offsets_view import is_view, viewed_topic
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
@@ -194,8 +194,9 @@ class OffsetHandler:
             if not request.allows(full_name, request.body["group_id"]):
                 return [ErrorCode.TOPIC_AUTHORIZATION_FAILED] * len(partitions)
             if await is_view(self._broker, topic["name"]):
-                return [ErrorCode.INVALID_TOPIC_EXCEPTION] * len(partitions)
-            record = records[full_name] = await self._broker.topics.with_partitions(full_name)
+                record = await viewed_topic(self._broker)
+            else:
+                record = records[full_name] = await self._broker.topics.with_partitions(full_name)
             shards = partition_shards(record)
         except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
@@ -302,7 +303,10 @@ class OffsetHandler:
         """
         name = topic["name"]
         try:
-            record = await self._broker.topics.get(topic_name(f"{self._namespace}/{name}"))
+            if await is_view(self._broker, name):
+                record = await viewed_topic(self._broker)
+            else:
+                record = await self._broker.topics.get(topic_name(f"{self._namespace}/{name}"))
             shards = partition_shards(record)
         except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:

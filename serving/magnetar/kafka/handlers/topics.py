@@ -111,8 +111,6 @@ class TopicRequests:
 
     async def _create(self, request: KafkaRequest, asked: Message) -> Message:
         topic = self._named(request, asked["name"])
-        if await is_view(self._broker, asked["name"]):
-            raise TopicProblem(ErrorCode.TOPIC_ALREADY_EXISTS, READ_ONLY)
         count = _partition_count(asked, self._settings.kafka_partitions)
         settings = checked((one["name"], one["value"]) for one in asked["configs"])
         keeping = retention_of(settings)
@@ -291,7 +289,7 @@ class TopicRequests:
 
     async def _visible(self, topic: str) -> TopicRecord:
         if await is_view(self._broker, topic.rpartition("/")[2]):
-            raise TopicProblem(ErrorCode.INVALID_TOPIC_EXCEPTION, READ_ONLY)
+            raise TopicProblem(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, READ_ONLY)
         record = await self._topics.get(topic)
         if record.purpose is TopicPurpose.SCHEDULE:
             raise topic_not_found(topic)

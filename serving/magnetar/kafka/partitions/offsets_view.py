@@ -1,7 +1,8 @@
 """Decides when the name `__consumer_offsets` stands for the read-only view of the groups' commits.
 
 Each partition of the view is a shard of the internal topic of groups, and `groups/offsets_reader.py` reads it. A topic
-of the same name, which earlier releases created on request, hides the view.
+of the same name, which a client can create explicitly, hides the view. The requests that create, change and delete
+topics therefore treat the view as an absent topic.
 
 Clients find the view only by its name. If it were in the list of all topics, librdkafka would deliver it to consumers
 that subscribe by pattern.

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from magnetar.catalog.internal_topics import KAFKA_GROUPS, OFFSETS_VIEW
 from magnetar.catalog.partitions import partition_shards
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.kafka.groups.incremental.patterns import compile_pattern
@@ -79,9 +80,10 @@ class TopicIndex:
         matched = await self._matching(subscription.pattern) if subscription.pattern else []
         if records is None or matched is None:
             return None
+        view = await self._catalog.get(KAFKA_GROUPS) if OFFSETS_VIEW in subscription.names else None
         found = {}
         async for name in in_slices({*subscription.names, *matched}):
-            if (record := records.get(name)) is None:
+            if (record := records.get(name, view if name == OFFSETS_VIEW else None)) is None:
                 continue
             if name in subscription.names or (not record.hidden_from_patterns and may_consume(record.topic)):
                 if name not in self._described:  # `id_of` does not suspend, because the listing got the cluster id.
