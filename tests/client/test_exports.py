@@ -199,3 +199,8 @@ asyncio.run(main())
 
 def arguments(function: Any) -> list[tuple[str, Any, Any]]:
     return [(p.name, p.kind, p.default) for p in inspect.signature(function).parameters.values()]
+
+
+@pytest.mark.parametrize("name", ["Receipt", "ShardPosition", "Position", "Start", "Compression", "Where"])
+def test_the_blocking_client_still_has_the_names_of_its_annotations(name):
+    assert hasattr(magnetar.client.sync, name)
