@@ -264,6 +264,8 @@ class ServerStream(Context):
         self.on_permissions_changed: Callable[[], None] | None = None
         self.relay_to = ""
         """The address of the server that handles the call, unless this server does."""
+        self.cluster_id = ""
+        """The instance id of this cluster, if the caller checks who answers."""
         self.awaits_hello = False
         """Whether the next request is a hello frame, which has a deadline."""
         self._task = asyncio.current_task()
@@ -447,7 +449,9 @@ class Entrance:
         relay_to = self.targets.check(target)
         stream = await self._authorized(context)
         if self.rule is not Rule.ANYONE or stream.allows(Rule.DESCRIBE, Resource()):
-            context.set_trailing_metadata(identity_metadata(self.targets.identity(self.port)))
+            identity = self.targets.identity(self.port)
+            stream.cluster_id = identity.cluster_id
+            context.set_trailing_metadata(identity_metadata(identity))
         if relay_to:
             stream.relay_to = relay_to
             self.targets.relay.admit(self._path, stream)

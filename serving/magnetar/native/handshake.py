@@ -31,6 +31,7 @@ def handshake(hello: common_pb2.Hello, stream: ServerStream, broker: BrokerApi) 
         features=[DELIVERY] if DELIVERY in broker.features else [],
         node_id=broker.settings.id,
         cluster=broker.settings.cluster,
+        cluster_id=stream.cluster_id,
         max_message_bytes=broker.publishing.max_message_bytes,
         max_frame_bytes=MESSAGE_BYTES_MAX,
         address=stream.address_for(broker.lookup.own_address()),

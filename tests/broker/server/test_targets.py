@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from magnetar.client import ClusterUnavailable, connect
+from magnetar.client import EARLIEST, ClusterUnavailable, connect
 from magnetar.node.rpc import RpcError
 from magnetar.placement.peers import ADMIN_SERVICE
 from magnetar.v1 import admin_pb2
@@ -113,3 +113,29 @@ async def test_a_client_continues_when_another_cluster_takes_over_its_configured
         configured.target_port = entry.port
         await cluster.kill(first)
         assert (await producer.send(b"")).offset == 1
+
+
+@pytest.mark.parametrize("kind", ["queue_consumer", "stream_consumer", "reader"])
+async def test_offsets_of_a_replaced_server_mean_nothing_to_its_successor(cluster, other_cluster, name, kind):
+    async def fill(broker, payloads):
+        async with connect(broker.address) as client, client.producer("t") as producer:
+            if kind != "reader":
+                await client.admin.subscriptions.create("t", "s", type=kind.partition("_")[0])
+            return [await producer.send(payload) for payload in payloads]
+
+    configured = await name()
+    first, second = [await one.start_broker(advertised_address=configured.address) for one in (cluster, other_cluster)]
+    configured.target_port = first.port
+    ids = await fill(first, [b"old"] * 2)
+    options = {"create": False} if kind == "reader" else {"subscription": "s"}
+    async with connect(configured.address) as client, getattr(client, kind)("t", start=EARLIEST, **options) as consumer:
+        held = [await consumer.receive(timeout=PATIENCE_S) for _ in ids]
+        configured.target_port = second.port
+        assert (await fill(second, [b"0", b"1", b"2"]))[:2] == ids
+        await cluster.kill(first)
+        if kind != "reader":
+            await consumer.ack(held[0])
+        assert [(await consumer.receive(timeout=PATIENCE_S)).payload for _ in range(3)] == [b"0", b"1", b"2"]
+        if kind != "reader":
+            await consumer.ack(held[1])
+            assert (await client.admin.subscriptions.describe("t", "s")).backlog_messages == 3

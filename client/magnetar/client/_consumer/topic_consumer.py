@@ -376,7 +376,19 @@ class TopicConsumer:
     def _fetcher(self, location: ShardLocation, shards: int) -> ShardFetcher:
         messages = FETCHER_MESSAGES if self._prefetch is None else max(1, self._prefetch // shards)
         bytes_ = self._bytes_for_each(shards)
-        return self._kind(self._cluster, self.topic, location, self, messages=messages, bytes_=bytes_)
+        fetcher = self._kind(self._cluster, self.topic, location, self, messages=messages, bytes_=bytes_)
+        fetcher.topic_created_us = self._layout.created_us
+        return fetcher
+
+    def replace_fetcher(self, fetcher: ShardFetcher, location: ShardLocation) -> None:
+        shard_id = fetcher.shard_id
+        self.starts = {**self.starts, shard_id: start_position(EARLIEST)}
+        fetcher.retire()
+        if self.core.assignment is not None:
+            self.core.assignment.lose(shard_id)
+        successor = self.fetchers[shard_id] = self._fetcher(location, max(1, len(self._open)))
+        self._follow(successor, is_new=True)
+        successor.start()
 
     def _bytes_for_each(self, shards: int) -> int:
         return max(FETCHER_BYTES_MIN, BUFFER_BYTES // shards)

@@ -109,6 +109,9 @@ class FetcherOwner(Protocol):
     def fetcher_lost(self, fetcher: ShardFetcher) -> None:
         """Reports that the fetcher is no longer open and will be reopened."""
 
+    def replace_fetcher(self, fetcher: ShardFetcher, location: ShardLocation) -> None:
+        """Reports that the fetcher's shard is gone, and that its id now belongs to the shard of another topic."""
+
     def activity_changed(self, fetcher: ShardFetcher) -> None:
         """Reports that this consumer became, or stopped being, the shard's active consumer."""
 
@@ -179,6 +182,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
     ) -> None:
         super().__init__(cluster, topic, location.shard_id, location.owner)
         self.opened_once = False
+        self.topic_created_us = 0
         self.cursor_version = 0
         """The version of the subscription's cursor as far as the client knows, or 0 for a reader."""
         self.created_subscription = False
@@ -450,6 +454,13 @@ class ShardFetcher(ShardLink[ConsumeStream]):
     def _fill_more(self, request: broker_pb2.ConsumeRequest) -> int:
         """Adds any other queued requests to `request`. Returns the number of offset ranges added."""
         return 0
+
+    async def _before_other_cluster(self) -> None:
+        """A recreated server uses the same shard ids and offsets for other messages."""
+        layout = await self._cluster.layouts.refresh(self.topic)
+        if (location := layout.shard(self.shard_id)) is not None and layout.created_us != self.topic_created_us:
+            self._consumer.replace_fetcher(self, location)
+            raise unavailable("the server was replaced")
 
     def _open(self, stream: ConsumeStream) -> int:
         number = stream.add(self)

@@ -139,7 +139,7 @@ class BrokerStream(ABC, Generic[HandleT]):
         self.address = address
         self.registered = address
         """The broker's address as it appears in layouts. Updated by the handshake."""
-        self.cluster = ""
+        self.cluster = self.cluster_id = ""
         self.features: frozenset[str] = frozenset()
         """The features that the cluster's feature level allows. Set by the handshake."""
         self.received_at = -math.inf
@@ -258,7 +258,7 @@ class BrokerStream(ABC, Generic[HandleT]):
         if isinstance(stream, RoutedStream):
             stream.check_broker(self.registered)
         self.features = frozenset(hello.features)
-        self.cluster = hello.cluster
+        self.cluster, self.cluster_id = hello.cluster, hello.cluster_id
 
     async def _talk(self, stream: RpcStream) -> None:
         """Runs the reader and the writer until one of them ends, then stops the other."""

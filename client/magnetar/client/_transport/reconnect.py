@@ -147,6 +147,7 @@ class ShardLink(ABC, Generic[StreamT]):
         self._delays = ExponentialBackoff(random.random)
         self._stream: StreamT | None = None
         self._number = 0
+        self._cluster_id = ""
         self._connecting_to = ""
         self._closed: asyncio.Future[BrokerError] | None = None
         self._last_error = unavailable("no broker has named the shard's owner")
@@ -191,6 +192,9 @@ class ShardLink(ABC, Generic[StreamT]):
     @abstractmethod
     def _timed_out(self, refused: BrokerError) -> None:
         """Called when there was no progress for the whole timeout. `refused` is the last error."""
+
+    async def _before_other_cluster(self) -> None:
+        """Called before the handle is opened in another cluster than before. Raises BrokerError to prevent that."""
 
     def _may_reconnect_later(self) -> bool:
         """Returns whether the link needs no handle until it calls `_expect_progress`.
@@ -275,6 +279,9 @@ class ShardLink(ABC, Generic[StreamT]):
             self._owner = ""
             self._is_owner_changed = False
             stream = self._cluster.streams.ready_at(address) or await self._connect(address)
+            if stream.cluster_id and stream.cluster_id != (self._cluster_id or stream.cluster_id):
+                await self._before_other_cluster()
+            self._cluster_id = stream.cluster_id or self._cluster_id
             self._number = self._open(stream)
         except BrokerError as error:
             if error.is_rerouted:
