@@ -9,6 +9,7 @@ from magnetar.bookie.metrics import BookieMetrics
 from magnetar.broker.geo.links.metrics import LinkMetrics
 from magnetar.broker.health.clock_task import ClockMetrics
 from magnetar.broker.health.metadata_space_task import MetadataSpaceMetrics
+from magnetar.broker.tier.restore_metrics import RestoreMetrics
 from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.ledger.metrics import LedgerMetrics
@@ -35,6 +36,7 @@ def registry_of_all_roles() -> CollectorRegistry:
     MetadataSpaceMetrics(registry)
     CompactionMetrics(registry)
     MergeMetrics(registry)
+    RestoreMetrics(registry)
     GatewayMetrics(registry)
     LinkMetrics(registry)
     TierMetrics(registry)

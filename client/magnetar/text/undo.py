@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from magnetar.runtime.policies import option_name
 from magnetar.text.format import human_bytes, human_seconds, number_of
-from magnetar.wire.names import SCHEDULE_SUBSCRIPTION, SCHEDULE_SUFFIX, restored_name
+from magnetar.wire.names import SCHEDULE_SUFFIX, restored_name
 
 if TYPE_CHECKING:
     from magnetar.client import TopicDeletion, UndoWindow
@@ -27,12 +27,6 @@ def time_text(at: datetime) -> str:
 def deleted_messages(deletion: TopicDeletion) -> str:
     text, scheduled = number_of(deletion.messages, "message"), deletion.scheduled_messages
     return f"{text}, {number_of(scheduled, 'scheduled message')}" if scheduled else text
-
-
-def topic_to_restore(topic: str, subscription: str) -> tuple[str, str]:
-    """Returns the topic and the subscription that undo a change. Cancelled messages are restored with their topic."""
-    is_schedule = subscription == SCHEDULE_SUBSCRIPTION and topic.endswith(SCHEDULE_SUFFIX)
-    return (topic.removesuffix(SCHEDULE_SUFFIX), "") if is_schedule else (topic, subscription)
 
 
 def skip_scope(ranges: Sequence[OffsetRange]) -> Mapping[str, str]:

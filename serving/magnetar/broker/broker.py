@@ -52,6 +52,7 @@ from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker.stats.stored_lags import StoredLags
 from magnetar.broker.tier.hidden_topic import RestoreParts
+from magnetar.broker.tier.restore_metrics import RestoreMetrics
 from magnetar.broker.tier.service import TierService
 from magnetar.broker.topics.delay_limit import DelayLimit
 from magnetar.broker.topics.deletion import TopicDeletions
@@ -445,7 +446,9 @@ class Broker:
         self._topic_watches = TopicWatches(self.topics, self.ownership)
         self._similar_names = SimilarNames(store, keyspace)
         namespace = self.settings.kafka_namespace
-        restore = RestoreParts(self.tier, self.topics, store, keyspace, self.ids, namespace, now_us, rng)
+        restore = RestoreParts(
+            self.tier, self.topics, store, keyspace, self.ids, namespace, now_us, rng, RestoreMetrics(registry)
+        )
         self._archive_admin = ArchiveAdmin(restore, parts.ledgers, self.tasks, self.transactions.aborted)
         undo = UndoParts(restore, parts.ledgers, parts.settings, self._owners, self._groups)
         self._undo_admin = UndoAdmin(undo, self.deletions, self.tasks)

@@ -278,3 +278,20 @@ async def test_after_a_random_history_each_lost_message_arrives_once(cluster, se
             while (await cluster.admin.subscriptions.describe(topic, "s")).backlog_messages:
                 found += await cluster.backlog(topic, "s", 0)
     assert sorted(found) == sorted(model.waiting)
+
+
+@pytest.mark.slow
+async def test_cancelled_messages_become_due_in_a_copy_and_all_others_in_the_topic(cluster):
+    await with_backlog(cluster)
+    await cluster.send("t", [100], deliver_after=5)
+    await cluster.send("t", [101], deliver_after=1000)
+    at = await cluster.moment()
+    await cluster.admin.subscriptions.skip("t.later", "schedule", count=1)
+    await cluster.send("t", [102], deliver_after=0.1)
+    assert await cluster.backlog("t", "s", 16) == [*range(5, 20), 102]
+    with pytest.raises(OrderRefused, match="no such scheduled message"):
+        await cluster.admin.topics.restore("t.later", await cluster.moment(), subscription="schedule")
+    restored = await cluster.admin.topics.restore("t.later", at, subscription="schedule")
+    assert (restored.messages, restored.scheduled_messages) == (0, 1)
+    assert await cluster.backlog("t-schedule-restored", "s", 1) == [100]
+    assert await cluster.numbers("t-schedule-restored") == [100]

@@ -9,9 +9,9 @@ from broker.undo.test_restore_at import NS, with_backlog
 
 from magnetar.bookie.storage.disk import DiskUsage
 from magnetar.broker.undo import new_shard, restore_task, space
-from magnetar.client import EARLIEST, DeadLetter, OrderRefused
+from magnetar.client import EARLIEST, AlreadyExists, DeadLetter, OrderRefused
 from magnetar.metadata.model.records import BookieRegistration, BookieState
-from testing.broker_world import eventually
+from testing.broker_world import eventually, sampled
 
 
 def bookie(name, free_bytes, disk_id="", kept_bytes=0):
@@ -110,3 +110,21 @@ async def test_an_erasure_names_deleted_copies_and_copies_of_copies_until_they_a
     assert await named() == ["t.d.dead", "u", "v", "w"]
     await topics.erase("u")
     assert await named() == ["t.d.dead", "v", "w"]
+
+
+async def test_metrics_show_a_restore_that_waits_and_ends(cluster, waiting):
+    def values():
+        metrics = cluster.broker._undo_admin._parts.common.metrics
+        return [
+            sampled(metrics.running, "magnetar_broker_running_restores"),
+            sampled(metrics.waiting, "magnetar_broker_waiting_restores"),
+            *(sampled(metrics.ended, "magnetar_broker_restores_total", outcome=one) for one in ("finished", "stopped")),
+        ]
+
+    await cluster.admin.topics.restore("t", cluster.at, dry_run=True)
+    assert values() == [1, 1, 0, 0]
+    await cluster.fill_disks(0.5)
+    await waiting
+    with pytest.raises(AlreadyExists):
+        await cluster.admin.topics.restore("t", cluster.at, as_topic="u")
+    assert values() == [0, 0, 1, 1]

@@ -64,7 +64,8 @@ def test_the_printed_line_undoes_a_command(cluster, mistake):
     [
         ("t", "s", True, {}, "restore t --at T --subscription s"),
         ("t", "s", False, {}, "restore t --at T --as t-restored"),
-        ("t.later", "schedule", True, {}, "restore t --at T --as t-restored --hide-from-patterns"),
+        ("t.later", "schedule", True, {}, "restore t.later --at T --subscription schedule"),
+        ("t.later", "schedule", False, {}, "restore t --at T --as t-restored"),
         ("t.later", "", True, {"is_deleted": True}, "restore t.later --at T"),
         ("t.later", "", False, {"is_deleted": True}, "restore t --at T --as t-restored"),
         ("t", "", True, {"is_deleted": True, "size_bytes": 101}, "undo-window` (time=`T`)"),
@@ -117,14 +118,14 @@ def test_the_printed_line_repeats_nothing_that_was_consumed_since(cluster, mista
         assert not client.admin.subscriptions.describe(topic, "s").where
 
 
-def test_a_skip_in_a_schedule_says_that_only_a_copy_gets_the_message(cluster):
+def test_the_line_after_a_skip_in_a_schedule_restores_only_the_skipped_message(cluster):
     with connect(cluster.environment["MAGNETAR_SERVER"]) as client, client.producer("timed") as producer:
-        producer.send(b"later", deliver_after=3600)
-    ran = cluster.call("subscriptions", "skip", "timed.later", "schedule", "--count", "1")
-    assert "cannot be undone in place; to copy the whole topic" in ran.err
+        producer.send(b"now")
+        ids = [producer.send(b"later", deliver_after=3600) for _ in range(3)]
+        ran = cluster.call("subscriptions", "skip", "timed.later", "schedule", "--id", ids[0])
+        producer.cancel(ids[1])
     restored = undone(cluster, ran)
-    assert restored["scheduled_messages"] == 1
-    assert "stay cancelled in public/default/timed," in str(restored["notices"])
+    assert (restored["messages"], restored["scheduled_messages"]) == (0, 1)
 
 
 def test_a_restore_prints_the_command_for_the_former_policy(cluster):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from magnetar.cli.framework.output import note
 from magnetar.text.format import human_bytes
-from magnetar.text.undo import time_text, topic_to_restore, undo_command, undo_options
+from magnetar.text.undo import time_text, undo_command, undo_options
 
 if TYPE_CHECKING:
     from magnetar.client import Client
@@ -21,8 +21,7 @@ class UndoHint:
     """
 
     def __init__(self, topic: str | None, dry_run: bool, subscription: str = "") -> None:
-        self._topic, self._subscription = topic_to_restore(topic or "", subscription)
-        self._is_schedule = self._subscription != subscription
+        self._topic, self._subscription = topic or "", subscription
         self._is_wanted = not dry_run
         self._point: UndoPoint | None = None
 
@@ -42,7 +41,4 @@ class UndoHint:
             )
             return
         arguments = undo_options(self._topic or "TOPIC", self._subscription, point, scope or {}, is_deleted=is_deleted)
-        purpose = "to undo this"
-        if self._is_schedule:
-            purpose = "this cannot be undone in place; to copy the whole topic with its former schedule"
-        note(f"{purpose}, run: {undo_command(*arguments)}")
+        note(f"to undo this, run: {undo_command(*arguments)}")

@@ -56,7 +56,8 @@ class ArchiveAdmin:
 
         async def work(report: pb.ArchiveReport) -> None:
             context.audit(request)
-            await TopicRestore(self._parts, request, report).run()
+            with self._parts.metrics.measuring(report, dry_run=request.dry_run):
+                await TopicRestore(self._parts, request, report).run()
 
         return pb.RestoreTopicResponse(report=await self._poll(request, work))
 

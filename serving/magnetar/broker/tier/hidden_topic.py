@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from magnetar.broker.tier.restore_metrics import RestoreMetrics
 from magnetar.broker.tier.service import TierService
 from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.shard_history import PLAIN_IDS_END, shard_ids
@@ -41,6 +42,7 @@ class RestoreParts:
     kafka_namespace: str
     now_us: Callable[[], int]
     rng: random.Random
+    metrics: RestoreMetrics
 
     async def has_feature(self, feature: str) -> bool:
         return not await feature_blocker(self.metadata, self.keyspace, feature)

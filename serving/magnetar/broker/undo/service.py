@@ -6,6 +6,7 @@ from magnetar.broker.health.undo_window import undo_window
 from magnetar.broker.tier.jobs import ArchiveJobs
 from magnetar.broker.topics.deletion import TopicDeletions
 from magnetar.broker.undo.backlog_task import SubscriptionRestore, restore_cursor
+from magnetar.broker.undo.cancellations import names_schedule, restore_cancelled
 from magnetar.broker.undo.erasures import Erasures
 from magnetar.broker.undo.parts import UndoParts
 from magnetar.broker.undo.restore_task import TopicRestoreAt
@@ -87,10 +88,13 @@ class UndoAdmin:
             if request.subscription or request.hide_from_patterns:
                 await self._check_level("--subscription and --hide-from-patterns cannot be used", RESTORED_TOPICS)
             context.audit(request)
-            if request.subscription:
-                await SubscriptionRestore(self._parts, request, context.caller, report, check_admin).run()
-            else:
-                await TopicRestoreAt(self._parts, request, context.caller, report).run()
+            with self._parts.common.metrics.measuring(report, dry_run=request.dry_run):
+                if names_schedule(request):
+                    await restore_cancelled(self._parts, request, context.caller, report, check_admin)
+                elif request.subscription:
+                    await SubscriptionRestore(self._parts, request, context.caller, report, check_admin).run()
+                else:
+                    await TopicRestoreAt(self._parts, request, context.caller, report).run()
 
         try:
             return pb.RestoreTopicAtResponse(report=await self._jobs.poll(request.SerializeToString(), work))

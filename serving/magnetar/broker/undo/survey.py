@@ -64,8 +64,8 @@ class Survey:
         self._undo, self._parts = parts, parts.common
         self._at_us = at_us
 
-    async def topic(self, source: str, target: str) -> list[OldTopic]:
-        """Returns the source, followed by its schedule if it had one."""
+    async def topic(self, source: str, target: str, *, is_empty: bool = False) -> list[OldTopic]:
+        """Returns the source, without messages if `is_empty`, followed by its schedule if it had one."""
         history = await self._undo.history(self._at_us)
         life = await history.life(source, self._at_us)
         if life.record.purpose is TopicPurpose.SCHEDULE:
@@ -77,8 +77,9 @@ class Survey:
             life = await history.life(source, self._at_us)
         subscriptions, plans = await history.subscriptions(source, life.at_us), []
         for layout, shard in zip(life.record.shards, await self._shards(history, life, subscriptions), strict=True):
-            await shard.select()
-            cursors = restored_cursors(shard.cursors, shard.past.then, layout, subscriptions, shard.start_offset)
+            await shard.select(shard.end_offset if is_empty else 0)
+            then = None if is_empty else shard.cursors
+            cursors = restored_cursors(then, shard.past.then, layout, subscriptions, shard.start_offset)
             plans.append(ShardPlan(shard, cursors))
         has_producers = await history.has_named_producers(source, life.at_us)
         return [OldTopic(life.record, subscriptions, plans, life.end_us is not None, has_producers), *schedules]

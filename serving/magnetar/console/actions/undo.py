@@ -15,7 +15,7 @@ from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, change_path, command, remark, short, topic_path
 from magnetar.text.format import human_bytes, number_of
 from magnetar.text.position import parse_time
-from magnetar.text.undo import policy_advice, time_text, topic_to_restore, undo_options
+from magnetar.text.undo import policy_advice, time_text, undo_options
 
 WAIT_S = 5.0
 """How long the page waits for a restore. The restore then continues for as long as the console runs."""
@@ -26,8 +26,6 @@ _PROGRESS = "Progress of restores", change_path("/topics", "restores")
 
 def undoable(client: Client, topic: str, run: Run, subscription: str = "", *, is_deleted: bool = False) -> Run:
     """Adds a link to the outcome of a destructive change, which leads to the restore that undoes it."""
-    is_schedule = topic_to_restore(topic, subscription) != (topic, subscription)
-    topic, subscription = topic_to_restore(topic, subscription)
 
     async def with_link(values: Values, dry_run: bool) -> Outcome:
         point = None if dry_run else await undo_point_if_known(client.admin.topics, topic)
@@ -37,8 +35,6 @@ def undoable(client: Client, topic: str, run: Run, subscription: str = "", *, is
         source, options = undo_options(short(topic), subscription, point, outcome.undo_scope, is_deleted=is_deleted)
         query = urlencode({"topic": source, **{name: value or "yes" for name, value in options.items()}})
         text = f"To undo this, restore {options.get('subscription', source)}"
-        if is_schedule:
-            text = f"This cannot be undone in place, but you can copy all of {source} with its former schedule"
         link = replace(remark("", text), href=f"{change_path('/topics', 'restore')}?{query}")
         return replace(outcome, remarks=[*outcome.remarks, link])
 
