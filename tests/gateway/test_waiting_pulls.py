@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from magnetar.gateway.core.shares import RETURN_S, Shares
+from magnetar.gateway.core.turns import Turns, Worker
 from magnetar.gateway.settings import PULLS_PER_STREAM, Limits
 from testing.gateway_world import JSONL, ok, refusal
 
@@ -24,16 +27,34 @@ async def test_workers_that_wait_on_several_queues_take_turns(gateway):
         ok(await gateway.http.post(path, headers={"worker-id": worker}))
         return worker
 
-    await asyncio.gather(*(gateway.pull(subscription=queue, wait=0) for queue in "xyz"))
+    await asyncio.gather(*(gateway.pull(subscription=queue, wait=0) for queue in "uvwxyz"))
     pulls = []
     for worker in "abc":
-        pulls += [asyncio.create_task(pull(worker, queue)) for queue in "xyz"]
+        pulls += [asyncio.create_task(pull(worker, queue)) for queue in "uvwxyz"]
         await gateway.until_in_use("pulls", len(pulls))
     await gateway.publish(b"for each queue")
     finished = asyncio.as_completed(pulls)
-    assert {await next(finished) for _ in range(3)} == set("abc")
+    assert sorted([await next(finished) for _ in range(6)]) == list("aabbcc")
     await gateway.publish_numbers(range(2))
     await asyncio.gather(*finished)
+
+
+async def test_a_cancelled_pull_neither_keeps_the_turn_nor_stays_in_line():
+    turns, workers = Turns(), [Worker() for _ in range(3)]
+    await turns.acquire(Worker())
+    served, cancelled, next_in_line = (asyncio.create_task(turns.acquire(worker)) for worker in workers)
+    for _ in range(100):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await turns.acquire(Worker())
+    assert len(turns._heap) < 10
+    workers[0].move_to_back()
+    turns.release()
+    cancelled.cancel()
+    await next_in_line
+    assert not served.done()
+    turns.release()
+    await served
 
 
 async def test_pulls_have_their_own_limit_and_leave_room_for_reads(start_gateway):

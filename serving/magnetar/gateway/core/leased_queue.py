@@ -24,8 +24,9 @@ from magnetar.client._fetcher.lease_fetcher import LeaseCall, LeaseFetcher
 from magnetar.client._producer.receipts import EndOf
 from magnetar.client.consumer import core_of, topic_consumer_of
 from magnetar.gateway.core.receipts import LEASE_ID_BITS, Receipt, Subscription
-from magnetar.gateway.core.shares import Shares, Worker
+from magnetar.gateway.core.shares import Shares
 from magnetar.gateway.core.sizes import size_of
+from magnetar.gateway.core.turns import Turns, Worker
 from magnetar.gateway.settings import FETCH_S, LINGER_S, LINGERS_MAX, RECEIPTS_MAX, REQUEST_BYTES_MAX
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1.admin_pb2 import PeekSubscriptionRequest, PeekSubscriptionResponse
@@ -77,8 +78,7 @@ class LeasedQueue:
         self._topic = topic_consumer_of(consumer)
         self._deliveries_max = deliveries_max
         self._loop = asyncio.get_running_loop()
-        self._turn = asyncio.Lock()
-        """Makes concurrent pulls wait for messages one after another, so that the oldest pull is served first."""
+        self._turns = Turns()
         self._shares = Shares()
         self._wanting = 0
         self._was_idle = False
@@ -122,9 +122,7 @@ class LeasedQueue:
             with self._taking() as taking:
                 self._shares.waiting += 1
                 try:
-                    await self._collect_in_turn(
-                        taking, _Pull(count, deadline_s, visibility_s, worker, worker.times_served)
-                    )
+                    await self._collect_in_turn(taking, _Pull(count, deadline_s, visibility_s, worker))
                 finally:
                     self._shares.waiting -= 1
                 leased = await self._granted(taking, visibility_s)
@@ -146,13 +144,13 @@ class LeasedQueue:
     async def _collect_in_turn(self, taking: _Taking, pull: _Pull) -> None:
         try:
             async with asyncio.timeout_at(pull.deadline_s):
-                await self._turn.acquire()
+                await self._turns.acquire(pull.worker)
         except TimeoutError:
             return
         try:
             await self._collect(taking, pull)
         finally:
-            self._turn.release()
+            self._turns.release()
 
     async def _collect(self, taking: _Taking, pull: _Pull) -> None:
         """Requests leases. It lingers for the rest of a backlog only if no other caller is pulling."""
@@ -162,10 +160,10 @@ class LeasedQueue:
         for _ in range(1 + LINGERS_MAX):
             if not (messages := await self._consumer.receive_batch(count - len(taking.messages), wait_s)):
                 return
-            if pull.times_served != pull.worker.times_served and self._shares.waiting > 1:
+            if self._turns.is_behind(pull.worker) or (taking.messages and self._shares.waiting > 1):
                 self._core.receive_queue.take_back(messages)
                 return
-            pull.worker.times_served += 1
+            pull.worker.move_to_back()
             is_shared = self._shares.callers(self._loop.time()) > 1
             self._request(taking, self._share_of(messages) if is_shared else messages, pull.visibility_s)
             if is_shared or len(taking.messages) == count or self._loop.time() >= empty_after_s:
@@ -328,13 +326,12 @@ class LeasedQueue:
 
 
 class _Pull(NamedTuple):
-    """A pull in line. `times_served` is the worker's count at the time when the pull joined the line."""
+    """A pull in line."""
 
     count_max: int
     deadline_s: float
     visibility_s: float
     worker: Worker
-    times_served: int
 
 
 class _Taking(NamedTuple):

@@ -13,17 +13,6 @@ RETURN_S = 0.1
 """How long a caller that was just served still counts, because its next pull may be on its way."""
 
 
-class Worker:
-    """A caller that names itself in its pulls, which may wait on several queues.
-
-    When one of them gets messages, the others lose their places in line. Otherwise the worker that has waited longest
-    would get the next message of every queue.
-    """
-
-    def __init__(self) -> None:
-        self.times_served = 0
-
-
 class Shares:
     """Serves messages in *rounds*, each of which gives every caller the same share of what is available.
 
