@@ -22,6 +22,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
 ACCEPT_RETRY_S = 0.1
+ACCEPTED_AT_ONCE_MAX = 256
 HOSTS_CACHED_MAX = 16
 TLS_FIRST_BYTE = b"\x16"
 """The first byte of an encrypted connection. No request in plain text begins with it."""
@@ -127,14 +128,14 @@ class HttpListener:
             except OSError:
                 await asyncio.sleep(ACCEPT_RETRY_S)  # The process may be out of file descriptors.
                 continue
-            if self._admit(address[0]):
-                connection = _Connection(self._config, self._state, self._limits)
-                task = asyncio.create_task(self._run(accepted, address[0], connection))
-                self._hosts.setdefault(address[0], {})[task] = connection
-            else:
-                accepted.close()
-            # Let the new task start. A later connection may cancel it, and a task that is cancelled before it starts
-            # never closes its socket.
+            self._start(accepted, address[0])
+            with suppress(OSError):  # No further connection is waiting.
+                for _ in range(self._burst_size()):
+                    accepted, address = listener.accept()
+                    accepted.setblocking(False)
+                    self._start(accepted, address[0])
+            # Let the new tasks start. A later connection may cancel one, and a task that is cancelled before it
+            # starts never closes its socket.
             await asyncio.sleep(0)
 
     async def close(self, timeout_s: float) -> None:
@@ -148,6 +149,23 @@ class HttpListener:
         if connections:
             for task in (await asyncio.wait(connections, timeout=timeout_s))[1]:
                 task.cancel()
+
+    def _burst_size(self) -> int:
+        """Returns how many further connections to accept now. A busy event loop has only a few turns per second.
+
+        A burst stays well below the limits, at which connections would be replaced before their requests are read.
+        """
+        counts, limits = list(map(len, self._hosts.values())), self._limits
+        room = min(limits.connections - sum(counts), limits.connections_per_host - max(counts, default=0))
+        return min(ACCEPTED_AT_ONCE_MAX, room // 8)
+
+    def _start(self, accepted: socket.socket, host: str) -> None:
+        if self._admit(host):
+            connection = _Connection(self._config, self._state, self._limits)
+            task = asyncio.create_task(self._run(accepted, host, connection))
+            self._hosts.setdefault(host, {})[task] = connection
+        else:
+            accepted.close()
 
     def _admit(self, host: str) -> bool:
         """Returns whether there is capacity for another connection, and closes an idle one if that is necessary."""

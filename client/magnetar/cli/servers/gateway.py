@@ -5,6 +5,7 @@ A standalone server also runs a gateway, within the server's process.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import logging
 import re
@@ -20,6 +21,7 @@ from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     EXIT_ERROR,
     EXIT_USAGE,
+    GC_THRESHOLDS,
     Output,
     OutputOption,
     ServerOption,
@@ -96,6 +98,7 @@ def gateway(
     )  # fmt: skip
     _raise_file_limit()
     _log_warnings("magnetar")
+    gc.set_threshold(*GC_THRESHOLDS)  # With thousands of waiting pulls, each full collection takes about a second.
     running = GatewayServer(settings)
     try:
         addresses = running.start()
