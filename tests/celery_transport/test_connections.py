@@ -222,6 +222,17 @@ def test_the_clock_of_gevents_timers_is_current_for_each_message(url):
     assert ran.stdout == "[True, True]\n", ran.stderr
 
 
+def test_a_declaration_counts_the_messages_only_for_a_caller_that_gets_the_number(url, monkeypatch):
+    paths, counts, get = [], [], Gateways.get
+    monkeypatch.setattr(Gateways, "get", lambda self, path: paths.append(path) or get(self, path))
+    with Connection(url) as connection:
+        send(connection, "one")
+        connection.Consumer([JOBS])
+        assert paths == []
+        connection.Consumer([Queue("jobs", on_declared=lambda name, messages, consumers: counts.append(messages))])
+        assert counts == [JOBS(connection).queue_declare().message_count] == [1]
+
+
 def test_a_monitor_receives_events(tmp_path, url):
     with World(tmp_path, url, task_send_sent_event=True) as world, world.app.connection_for_read() as connection:
         events = []

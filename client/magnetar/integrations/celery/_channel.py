@@ -10,8 +10,10 @@ the first message is sent or received.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Mapping
 from functools import partial
+from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
@@ -93,8 +95,9 @@ class Channel(StdChannel):  # type: ignore[misc]
         if auto_delete and not passive:
             self._session.transient.add(queue)
             return queue_declare_ok_t(queue, 0, 0)
-        # A call that sends a message declares its queue, but has no use for the number of messages.
-        counts = self._on_topics(queue, self._session.gateways.get, "backlog") if passive or not current_call() else []
+        # Senders and consumers declare their queues, but have no use for the number of messages.
+        is_counted = passive or not (current_call() or _discards_count(sys._getframe(1)))
+        counts = self._on_topics(queue, self._session.gateways.get, "backlog") if is_counted else []
         if passive and not counts and queue not in self._routes.queues and queue not in self._session.transient:
             raise Refused(f"NOT_FOUND - the queue does not exist (queue=`{queue}`)", 404)
         self._routes.queues.add(queue)
@@ -262,6 +265,13 @@ class Channel(StdChannel):  # type: ignore[misc]
         if self._session.revocations is not None:
             self._session.revocations.apply(fields, sent_s)
         return Message(channel=self, delivery_tag=tag, **fields)
+
+
+def _discards_count(caller: FrameType) -> bool:
+    """Returns whether `Queue.declare` is calling. Counting would be most of what a worker's start costs the servers."""
+    if (outer := caller.f_back) is None or outer.f_code.co_qualname != "Queue._create_queue":
+        return False
+    return outer.f_globals.get("__name__") == "kombu.entity" and not outer.f_locals["self"].on_declared
 
 
 def _deliver(consumer: _Consumer, lease: Lease, message: Any) -> None:
