@@ -24,6 +24,8 @@ from magnetar.integrations.celery._retries import Retries
 
 LINGER_S = 0.03
 """How long the thread waits for more tasks while the block goes on."""
+LATER_LINGER_S = 0.1
+"""The same while tasks keep coming. Each request costs the servers as much as dozens of tasks do."""
 REQUEST_BYTES_MAX = 512 << 10
 """A request with several tasks stays below the limit of 1 MiB that many proxies have."""
 PENDING_BYTES_MAX = 4 << 20
@@ -76,6 +78,8 @@ class Batch:
             for message in messages:
                 self._pending[message] = None
                 self._pending_bytes += len(message.line)
+            if self._pending_bytes >= REQUEST_BYTES_MAX:
+                self._changed.notify_all()
         return True
 
     def _wait(self, *, closes: bool) -> Exception | None:
@@ -89,8 +93,10 @@ class Batch:
             return self._failure
 
     def _run(self) -> None:
+        linger_s = LINGER_S
         try:
-            while messages := self._next():
+            while messages := self._next(linger_s):
+                linger_s = LATER_LINGER_S if len(messages) > 1 else LINGER_S
                 for request in _requests(messages):
                     self._publish(request)
                     with self._changed:
@@ -103,10 +109,10 @@ class Batch:
                 self._failure, self._is_sending = error, False
                 self._changed.notify_all()
 
-    def _next(self) -> list[Outgoing]:
+    def _next(self, linger_s: float) -> list[Outgoing]:
         with self._changed:
             if self._is_open and self._pending_bytes < REQUEST_BYTES_MAX:
-                self._changed.wait(LINGER_S)
+                self._changed.wait(linger_s)
             self._is_sending = bool(self._pending)
             self._changed.notify_all()
             return list(self._pending)

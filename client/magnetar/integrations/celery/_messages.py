@@ -27,6 +27,7 @@ TEXT_BYTES_MAX = 1 << 20
 """A larger body is sent as base64, because escapes could make it six times as long in JSON."""
 
 _FIELDS = ("content_type", "content_encoding", "headers", "properties", "delivery_info")
+_encode = kombu_json.JSONEncoder().encode
 
 
 def envelope(message: Mapping[str, Any], exchange: str, routing_key: str, now_s: float, key: str | None) -> bytes:
@@ -36,7 +37,7 @@ def envelope(message: Mapping[str, Any], exchange: str, routing_key: str, now_s:
         "delivery_info": {"exchange": exchange, "routing_key": routing_key},
         "sent": now_s,
     }
-    fields: dict[str, Any] = {"properties": {"kombu": kombu_json.dumps(described)}, "idempotency_key": key}
+    fields: dict[str, Any] = {"properties": {"kombu": _encode(described)}, "idempotency_key": key}
     body = message["body"].encode() if isinstance(message["body"], str) else bytes(message["body"])
     if len(body) <= TEXT_BYTES_MAX:
         with suppress(UnicodeDecodeError):
@@ -74,9 +75,11 @@ def sent_time_of(received: Mapping[str, Any]) -> float:
 
 def delay_of(headers: Mapping[str, Any], now_s: float) -> float:
     """Returns how long the broker keeps a task from the workers. Raises Refused."""
+    if not headers.get("eta"):
+        return 0.0
     try:
         eta = datetime.fromisoformat(headers["eta"])
-    except (KeyError, TypeError, ValueError):
+    except (TypeError, ValueError):
         return 0.0
     delay_s = eta.replace(tzinfo=eta.tzinfo or UTC).timestamp() - now_s  # Workers too take a naive time for UTC.
     if delay_s > DELAY_S_MAX:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Mapping
+from functools import cache
 from time import time
 from typing import Any, NamedTuple
-from uuid import uuid4
 
 from magnetar.integrations.celery._batch import Outgoing, add_to_batch
 from magnetar.integrations.celery._broadcasts import TTL_S, EventSender
@@ -43,6 +44,7 @@ class Sender:
         self._gateways = gateways
         self._routes = routes
         self._apps = apps
+        self._topics_of = cache(settings.topics_of)
         self._created: set[str] = set()
         self._events: dict[str, EventSender] = {}
         self._has_warned = False
@@ -57,7 +59,7 @@ class Sender:
             self._events[exchange].send(envelope(message, exchange, routing_key, time(), None))
             return
         if ATTEMPT not in shared:
-            shared[ATTEMPT] = _Attempt(uuid4().hex, time(), delay_of(message["headers"], time()))
+            shared[ATTEMPT] = _Attempt(os.urandom(16).hex(), time(), delay_of(message["headers"], time()))
         with call.limited():
             self._store(message, exchange, routing_key, shared[ATTEMPT], call)
         del shared[ATTEMPT]
@@ -113,4 +115,4 @@ class Sender:
             log.warning("priorities have no effect: give senders and workers the transport option priority_steps")
         level = self._settings.level_of(int(priority))
         queues = self._routes.queues_for(exchange, routing_key) if exchange else [routing_key]
-        return [self.create_queue(self._settings.topics_of(queue)[level]) for queue in queues]
+        return [self.create_queue(self._topics_of(queue)[level]) for queue in queues]
