@@ -20,6 +20,7 @@ from taskiq.receiver import Receiver
 
 from magnetar.client import LATEST, Client, ProducerFenced, connect
 from magnetar.client.testing import wait_until_empty
+from magnetar.integrations import taskiq as integration
 from magnetar.integrations.taskiq import MagnetarBroker
 from magnetar.wire.names import DUE_PROPERTY
 from testing.broker_world import PATIENCE_S
@@ -232,3 +233,34 @@ async def test_a_task_that_fails_to_requeue_itself_is_delivered_again(app: App) 
         assert (await app.client.admin.subscriptions.describe(app.topic, "workers")).backlog_messages == 1
         await (await anext(tasks)).ack()
     await app.drained()
+
+
+@pytest.mark.parametrize("case", ["slow", "redelivered", "cancelled", "shutdown", "gap"])
+async def test_only_quick_first_deliveries_wait_for_other_acknowledgements(app: App, monkeypatch, case: str) -> None:
+    async def backlog() -> int:
+        return (await app.client.admin.subscriptions.describe(app.topic, "workers")).backlog_messages
+
+    monkeypatch.setattr(integration, "RUN_S", 0 if case == "slow" else 3600)
+    monkeypatch.setattr(integration, "ACK_GAP_S", 0.001 if case == "gap" else 3600)
+    for number in range(3):
+        await app.send("gated", number)
+    if case == "redelivered":
+        async with app.client.queue_consumer(app.topic, subscription="workers") as queue:
+            for _ in range(3):
+                await queue.receive()
+    async with aclosing(app.broker.listen()) as tasks, asyncio.timeout(3 * PATIENCE_S):
+        received = [await anext(tasks) for _ in range(3)]
+        first, *others = (asyncio.create_task(task.ack()) for task in received)
+        await first
+        if case in ("cancelled", "shutdown"):
+            assert await backlog() == 2
+            assert not any(one.done() for one in others)
+        if case == "cancelled":
+            for one in others:
+                one.cancel()
+            await app.drained()
+            return
+        if case == "shutdown":
+            await app.broker.shutdown()
+        await asyncio.gather(*others)
+        assert await backlog() == 0

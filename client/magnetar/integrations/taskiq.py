@@ -13,6 +13,7 @@ Start the workers with `taskiq worker MODULE:broker`.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
@@ -20,6 +21,7 @@ from functools import partial
 from typing import Any
 
 from magnetar.client._core.dead_letters import DeadLetter
+from magnetar.client._core.lifetime import RUN_S
 from magnetar.client._core.text_forms import Duration
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client.client import FROM_ENVIRONMENT, Client, connect
@@ -38,6 +40,9 @@ __all__ = ["MagnetarBroker"]
 
 FAILED_REQUEUES_MAX = 10_000
 """Limit on remembered failures. Those of tasks that were acknowledged before they ran are never looked up."""
+
+ACK_GAP_S = 0.001
+"""Collected acknowledgements leave when no other has followed for this long, as happens when all tasks wait for one."""
 
 log = logging.getLogger("magnetar.client")
 
@@ -85,6 +90,7 @@ class MagnetarBroker(AsyncBroker):
         self._dead_letter = dead_letter
         self._ack_timeout = ack_timeout
         self._open: tuple[Client, Producer] | None = None
+        self._acks = _AckCollector()
         self._failed_requeues: dict[str, None] = {}
         """The ids of the tasks that `Context.requeue` could not store. Taskiq acknowledges them regardless."""
 
@@ -112,6 +118,8 @@ class MagnetarBroker(AsyncBroker):
     async def shutdown(self) -> None:
         """Runs Taskiq's shutdown handlers, and then disconnects. Unacknowledged tasks go to other workers."""
         try:
+            self._acks.flush()
+            await asyncio.sleep(0)
             await super().shutdown()
         finally:
             opened, self._open = self._open, None
@@ -166,13 +174,14 @@ class MagnetarBroker(AsyncBroker):
             dead_letter=self._dead_letter,
             ack_timeout=self._ack_timeout,
         ).__aenter__()
+        clock = asyncio.get_running_loop().time
         try:
             async for message in queue:
-                yield _task_of(message, partial(self._finish, queue, message))
+                yield _task_of(message, partial(self._finish, queue, message, clock()))
         finally:
             queue.stop()
 
-    async def _finish(self, queue: QueueConsumer, message: Message) -> None:
+    async def _finish(self, queue: QueueConsumer, message: Message, received_s: float) -> None:
         """Acknowledges a task, or nacks it if it has failed to requeue itself."""
         is_kept = False
         if self._failed_requeues:
@@ -180,7 +189,7 @@ class MagnetarBroker(AsyncBroker):
                 del self._failed_requeues[self.formatter.loads(message.payload).task_id]
                 is_kept = True
         try:
-            await (queue.nack(message) if is_kept else queue.ack(message))
+            await (queue.nack(message) if is_kept else self._acks.ack(queue, message, received_s))
         except RetriableError as error:  # Taskiq would only leave the exception in a task that nothing awaits.
             log.warning("a task may run again: %s", error)
 
@@ -188,6 +197,53 @@ class MagnetarBroker(AsyncBroker):
         if self._open is None:
             raise ClientClosed("this Taskiq broker is not started: call `await broker.startup()` first")
         return self._open
+
+
+class _AckCollector:
+    """Sends the acknowledgements of quick tasks together, after at most RUN_S.
+
+    Taskiq needs several turns of the event loop for each task, so each would otherwise have its own request and write.
+    Every call still waits for its confirmation, because with `when_received` Taskiq starts the task afterwards.
+    """
+
+    def __init__(self) -> None:
+        self._unconfirmed = 0
+        self._collected = 0
+        self._flushed: asyncio.Event | None = None
+
+    async def ack(self, queue: QueueConsumer, message: Message, received_s: float) -> None:
+        now_s = asyncio.get_running_loop().time()
+        # A redelivered task could become a dead letter if the next one kills the worker again.
+        may_wait = self._unconfirmed > 0 and now_s < received_s + RUN_S and not message.redelivery_count
+        self._unconfirmed += 1
+        try:
+            try:
+                if may_wait:
+                    await self._collect(now_s).wait()
+            finally:  # A cancelled call acknowledges its task too.
+                confirmation = queue.ack(message)
+            await confirmation
+        finally:
+            self._unconfirmed -= 1
+
+    def flush(self) -> None:
+        flushed, self._flushed = self._flushed, None
+        if flushed is not None:
+            flushed.set()
+
+    def _collect(self, now_s: float) -> asyncio.Event:
+        self._collected += 1
+        if self._flushed is None:
+            self._flushed = asyncio.Event()
+            asyncio.get_running_loop().call_later(ACK_GAP_S, self._check, self._collected, now_s + RUN_S)
+        return self._flushed
+
+    def _check(self, collected: int, until_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        if self._collected > collected and loop.time() + ACK_GAP_S < until_s:
+            loop.call_later(ACK_GAP_S, self._check, self._collected, until_s)
+        else:
+            self.flush()
 
 
 class _TimedTask(AckableMessage):
