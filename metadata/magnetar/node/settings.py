@@ -481,6 +481,9 @@ class BrokerSettings(Joining):
         default=True,
         description="Whether brokers check each other and their links to bookies, to fail over before a lease expires.",
     )
+    join_delay_s: float = Field(
+        default=0.0, ge=0, le=3600, description="How long a starting broker waits for DNS while other brokers run."
+    )
     share_after_s: float = Field(
         default=60.0,
         ge=1,

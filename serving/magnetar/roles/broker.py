@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import structlog
@@ -20,7 +22,7 @@ from magnetar.metadata.cluster.last_seen import LastSeenRecords
 from magnetar.metadata.cluster.restore_watch import RestoreWatch
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.store import MetadataStore
+from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.node.audit import AuditFileError
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings
@@ -74,6 +76,7 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
     )
     tls = None if certificate is None else certificate.channel_tls
     store, keyspace = await join(settings, parts, tls)
+    await _wait_for_dns(settings, store, keyspace)
     await restores.start(store, keyspace, replacement_of(store, settings, tls))
     settings = await with_cluster_defaults(settings, store, keyspace)
     traffic = RackTraffic(settings.rack, registry)
@@ -118,6 +121,21 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
         broker.access.mode is AccessMode.ENFORCE,
         "" if pulsar is None else pulsar.address,
     )
+
+
+async def _wait_for_dns(settings: BrokerSettings, store: MetadataStore, keyspace: Keyspace) -> None:
+    """Waits for `join_delay_s`, or until no other broker is registered.
+
+    A registered broker gets new and orphaned shards at once, and their clients would wait until DNS has its address.
+    """
+    now = asyncio.get_running_loop().time
+    deadline = now() + settings.join_delay_s
+    while now() < deadline:
+        with suppress(MetadataUnavailable):
+            registered = await store.range(keyspace.brokers_prefix(), limit=2)
+            if all(keyspace.parse_broker(one.key) == settings.id for one in registered.items):
+                return
+        await asyncio.sleep(min(CHECK_S, deadline - now()))
 
 
 async def with_barrier(

@@ -322,6 +322,18 @@ def test_a_broker_counts_bytes_between_racks_and_takes_clients_in_a_metadata_out
     assert fetch(served["http"], "readyz?for=clients")[0] == 200
 
 
+def test_a_broker_delays_joining_only_while_another_one_runs(roles: Roles, metadata: dict[str, Any]):
+    cluster = metadata["url"], "cluster=delays"
+    first, _ = roles.start("broker", "id=first", "join_delay_s=3600", *cluster)
+    waiting = roles.start_silently("broker", "id=waiting", "join_delay_s=3600", *cluster)
+    second, served = roles.start("broker", "id=second", "join_delay_s=1", *cluster)
+    with connect(served["address"]) as client:
+        assert {one.id for one in client.admin.brokers.list()} == {"first", "second"}
+    for broker in first, second:
+        broker.process.terminate()
+    assert roles.line(waiting)["id"] == "waiting"
+
+
 def test_a_second_signal_ends_a_role_that_still_stops(roles: Roles, tmp_path: Path) -> None:
     store, line = roles.start("metadata", f"data_dir={tmp_path}")
     broker, served = roles.start("broker", "id=b", f"metadata=etcd://{line['address']}")
@@ -457,7 +469,6 @@ def test_the_address_for_http_is_one_that_others_can_use() -> None:
 def test_a_failed_server_keeps_its_exit_code_although_a_library_would_crash_during_finalization():
     program = """
 import os
-import re
 from magnetar.cli.main import main
 class Crashing:
     def __del__(self, abort=os.abort):
