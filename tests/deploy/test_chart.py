@@ -298,6 +298,7 @@ def refusal(*values: str) -> str:
 def test_values_that_cannot_work_are_refused() -> None:
     assert "build the image with `docker build" in refusal()
     assert "bookies.replicas" in refusal("image.repository=r/m", "bookies.replicas=2").replace("/", ".")
+    assert "update image.tag" in refusal("image.repository=r/m", "image.tag=0.4.0")
     assert "endpoints" in refusal("image.repository=r/m", "metadata.kind=external")
     assert "replica" in refusal("image.repository=r/m", "bookies.replica=4")
     assert "needs security.issuer" in refusal("image.repository=r/m", "outside.domain=mq.example.com")
@@ -440,9 +441,19 @@ def test_the_user_id_is_chosen_or_left_to_the_platform(tmp_path):
         assert set(re.findall(r"(?:runAsUser|runAsGroup|fsGroup): (.*)", text)) == expected
 
 
-def test_the_schema_registry_is_open_to_clients_and_to_no_other_namespace():
-    clients, http = of_kind("default", "NetworkPolicy")["magnetar-broker"]["spec"]["ingress"]
-    assert http == {"ports": [{"port": "http"}], "from": clients["from"]}
+def test_scaling_restarts_no_server():
+    scaled = manifests("--set", "brokers.replicas=1,bookies.replicas=4")
+    for name, before in of_kind("default", "StatefulSet").items():
+        assert scaled["StatefulSet", name]["spec"]["template"] == before["spec"]["template"]
+    assert scaled["Service", "magnetar"]["spec"]["publishNotReadyAddresses"]
+    assert "publishNotReadyAddresses" not in of_kind("default", "Service")["magnetar"]["spec"]
+
+
+def test_the_schema_registry_is_open_only_to_clients_and_the_named_namespaces():
+    policy = manifests("--set", "monitoringNamespaces={metrics}")["NetworkPolicy", "magnetar-broker"]
+    clients, http = policy["spec"]["ingress"]
+    named = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "metrics"}}}
+    assert http == {"ports": [{"port": "http"}], "from": [*clients["from"], named]}
     assert {"name": "schemas", "port": 7651} in of_kind("default", "Service")["magnetar"]["spec"]["ports"]
 
 
@@ -460,5 +471,7 @@ def test_a_release_of_0_4_upgrades_with_its_values_and_keeps_every_immutable_fie
     for name, resource in before.items():
         for field in "selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates", "clusterIP", "type":
             assert after[name].get("spec", {}).get(field) == resource.get("spec", {}).get(field), name
+        if resource["kind"] == "NetworkPolicy":
+            assert after[name]["spec"] == resource["spec"]
     assert balancers(after.values()) == balancers(before.values())
     assert [one for one in after.values() if one["kind"] != "Secret" and one not in rendered(variant)] == []

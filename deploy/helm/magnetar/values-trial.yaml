@@ -1,4 +1,5 @@
 # A small cluster on one node, in 2 GiB of memory. The metadata is not replicated.
+dnsDelaySeconds: 0
 metadata:
   kind: single
   volume: {size: 1Gi}

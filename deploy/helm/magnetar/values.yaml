@@ -23,8 +23,8 @@ pods:
 
 # The DNS domain of the Kubernetes cluster, for the names in certificates.
 clusterDomain: cluster.local
-# How long DNS may take to return a pod's new address. Brokers and etcd members become ready only after this time, so
-# that an upgrade or a node drain does not stop the next one too early. CoreDNS usually caches for 30 seconds.
+# How long DNS may take to return a pod's new address. CoreDNS usually caches for 30 seconds. Until then, a broker
+# gets no topics, and an upgrade or a node drain does not stop the next broker or etcd member.
 dnsDelaySeconds: 35
 # Pods listen on IPv4 and IPv6. With PreferDualStack or RequireDualStack, the Services for clients have both too.
 ipFamilyPolicy: ""
@@ -156,7 +156,8 @@ backup:
 monitoring: false
 # The namespaces, besides those of clients, that may reach the brokers' HTTP port. It has the metrics, but also the
 # schema registry. If empty, `monitoring` admits the pods labelled as Prometheus in any namespace, unless brokers.pulsar
-# is true.
+# is true. Without this list and brokers.pulsar, the port stays open to all namespaces in a release that was installed
+# before 0.5.0, and with tools that use `helm template`, such as Argo CD.
 monitoringNamespaces: []
 
 # If true, a job checks each upgrade or rollback first, and rejects it if it would remove replicas of messages.

@@ -8,6 +8,9 @@ console, operator. */}}
 
 {{- define "magnetar.image" -}}
 {{- $message := "image.repository is empty: build the image with `docker build --file deploy/Dockerfile --tag REGISTRY/magnetar:0.5.0 .` in a checkout, push it, and set image.repository=REGISTRY/magnetar" }}
+{{- if regexMatch "^v?0\\.4\\.0($|[-@])" (toString .Values.image.tag) }}
+{{- fail "image.tag names 0.4.0, whose servers do not start with this chart's settings: remove or update image.tag, or go back with `helm rollback`" }}
+{{- end }}
 {{- printf "%s:%s" (required $message .Values.image.repository) (.Values.image.tag | default .Chart.AppVersion) }}
 {{- end }}
 
@@ -80,6 +83,22 @@ annotations:
 {{- end }}
 {{- end }}
 
+{{/* Not empty if every namespace may reach the brokers' HTTP port, as in 0.4.0. Closing it in an upgrade would cut off
+the monitoring, and with it the alerts. `helm template` gets no list, so it cannot rule out such an upgrade. */}}
+{{- define "magnetar.httpIsOpen" -}}
+{{- if not (or .Values.monitoringNamespaces .Values.brokers.pulsar) }}
+{{- $policies := lookup "networking.k8s.io/v1" "NetworkPolicy" .Release.Namespace "" }}
+{{- if not $policies }}true{{ end }}
+{{- range $policies.items }}
+{{- if eq .metadata.name (printf "%s-broker" (include "magnetar.name" $)) }}
+{{- range .spec.ingress }}
+{{- if not .from }}{{ range .ports }}{{ if eq (toString .port) "http" }}true{{ end }}{{ end }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- define "magnetar.ipFamilies" -}}
 {{- with .Values.ipFamilyPolicy }}
   ipFamilyPolicy: {{ . }}
@@ -141,15 +160,24 @@ topologySpreadConstraints:
     labelSelector:
       matchLabels:
         {{- include "magnetar.selector" . | nindent 8 }}
-{{- if and (eq .root.Values.spread "required") (ne .role "broker") }}
 affinity:
   podAntiAffinity:
+    {{- if and (eq .root.Values.spread "required") (ne .role "broker") }}
     requiredDuringSchedulingIgnoredDuringExecution:
       - topologyKey: kubernetes.io/hostname
         labelSelector:
           matchLabels:
             {{- include "magnetar.selector" . | nindent 12 }}
-{{- end }}
+    {{- else }}
+    # The scheduler ignores both constraints above for nodes without a zone.
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels:
+              {{- include "magnetar.selector" . | nindent 14 }}
+    {{- end }}
 {{- end }}
 
 {{- define "magnetar.podName" -}}

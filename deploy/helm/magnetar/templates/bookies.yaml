@@ -63,9 +63,11 @@ spec:
             - name: MAGNETAR_BOOKIE__NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- end }}
+            {{- if not (hasKey .Values.bookies.settings "rack") }}
             # Kubernetes 1.35 and newer set this label. On older versions, the rack is empty.
             - name: MAGNETAR_BOOKIE__RACK
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            {{- end }}
             {{- $settings := dict "id" "$(POD_NAME)" "cluster" .Values.cluster "metadata" (include "magnetar.metadata" .) }}
             {{- $_ := set $settings "data_dir" "/var/lib/magnetar/bookie" }}
             {{- if .Values.bookies.walVolume }}

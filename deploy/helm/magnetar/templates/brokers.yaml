@@ -4,6 +4,7 @@
 {{- $domain := include "magnetar.domain" . }}
 {{- $outside := include "magnetar.outsideHost" . }}
 {{- $relays := or $outside (ne (toString .Values.brokers.settings.relay) "false") }}
+{{- $dnsDelay := include "magnetar.dnsDelay" . | int }}
 {{- range $headless := list false true }}
 apiVersion: v1
 kind: Service
@@ -16,6 +17,9 @@ spec:
   {{- if $headless }}
   clusterIP: None
   # A broker that is not ready may still serve its open shards.
+  publishNotReadyAddresses: true
+  {{- else if eq (max $.Values.brokers.replicas $.Values.brokers.autoscale.replicas) 1 }}
+  # Clients have no other broker, so they need not wait for dnsDelaySeconds.
   publishNotReadyAddresses: true
   {{- end }}
   selector:
@@ -93,6 +97,7 @@ spec:
             {{- $settings := dict "id" "$(POD_NAME)" "cluster" .Values.cluster "metadata" (include "magnetar.metadata" .) }}
             {{- $_ := set $settings "http_listen" "[::]:7651" }}
             {{- $_ := set $settings "stop_s" "110" }}
+            {{- $_ := set $settings "join_delay_s" $dnsDelay }}
             {{- if eq .Values.metadata.kind "etcd" }}
             {{- $_ := set $settings "metadata_quota_bytes" "8589934592" }}
             {{- end }}
@@ -153,9 +158,8 @@ spec:
             {{- end }}
             {{- end }}
             - {name: http, containerPort: 7651}
-          {{- /* A single broker does not wait for DNS, because no other broker hands its shards to it. */}}
-          {{- $delay := ternary (include "magnetar.dnsDelay" .) "" (gt (int .Values.brokers.replicas) 1) }}
-          {{- include "magnetar.probes" (dict "ready" "/readyz?for=clients" "delay" $delay) | nindent 10 }}
+          {{- /* The other brokers get time to connect after this one has joined, before the next one stops. */}}
+          {{- include "magnetar.probes" (dict "ready" "/readyz?for=clients" "delay" (and $dnsDelay (add $dnsDelay 10))) | nindent 10 }}
           {{- include "magnetar.confined" . | nindent 10 }}
           {{- include "magnetar.resources" .Values.brokers | nindent 10 }}
           volumeMounts:

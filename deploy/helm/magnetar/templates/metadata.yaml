@@ -90,12 +90,7 @@ spec:
             - {name: ETCD_AUTO_COMPACTION_MODE, value: periodic}
             - {name: ETCD_AUTO_COMPACTION_RETENTION, value: 1h}
             - {name: ETCD_QUOTA_BACKEND_BYTES, value: "8589934592"}
-            # These variables let `kubectl exec` run etcdctl.
-            - {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://$(POD_NAME).{{ $name }}-metadata.{{ .Release.Namespace }}.svc:2379"}
             {{- if $secure }}
-            - {name: ETCDCTL_CACERT, value: /etc/magnetar/tls/ca.crt}
-            - {name: ETCDCTL_CERT, value: /etc/magnetar/tls/tls.crt}
-            - {name: ETCDCTL_KEY, value: /etc/magnetar/tls/tls.key}
             {{- range $who := list "" "PEER_" }}
             - {name: ETCD_{{ $who }}CERT_FILE, value: /etc/magnetar/tls/tls.crt}
             - {name: ETCD_{{ $who }}KEY_FILE, value: /etc/magnetar/tls/tls.key}

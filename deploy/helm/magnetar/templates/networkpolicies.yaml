@@ -57,6 +57,7 @@ spec:
     {{- end }}
     # Besides the metrics, this port has the schema registry, and Pulsar's admin routes, which can delete topics.
     - ports: [{port: http}]
+      {{- if not (include "magnetar.httpIsOpen" .) }}
       from:
         - podSelector: {}
         - namespaceSelector:
@@ -70,4 +71,5 @@ spec:
           podSelector:
             matchExpressions: [{key: app.kubernetes.io/name, operator: In, values: [prometheus, prometheus-agent]}]
         {{- end }}
+      {{- end }}
 {{- end }}
