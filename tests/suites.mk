@@ -39,7 +39,7 @@ suite-pulsar-admin: $(VENV)/.dev ## Download pulsar-admin and Pulsar's Java admi
 	$(BIN)/python -m pytest tests/pulsar_listener/clients/admin_suite.py
 
 suite-kubernetes: $(VENV)/.dev etcd helm $(VENV)/kubernetes/bin/kubectl ## Test the Helm chart and its documented commands against a Kubernetes control plane that micromamba downloads
-	CI=true $(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py  # With CI=true, a skipped test fails
+	CI=true $(BIN)/python -m pytest tests/cluster/test_kubernetes.py  # With CI=true, a skipped test fails
 
 suite-packaging: $(VENV)/.dev etcd $(VENV)/debian/.ready $(VENV)/compose/bin/docker-compose ## Test the manual's commands for systemd, Docker and Compose on a Debian system that debootstrap downloads
 	CI=true $(BIN)/python -m pytest tests/cluster/test_packaging.py

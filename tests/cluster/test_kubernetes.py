@@ -15,14 +15,17 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
-from cluster.harness import Process, until
+from cluster.harness import Process, pass_time, until
+from cluster.kubernetes.applications import FAULTS, SERVICE, light_load
 from cluster.kubernetes.container import ENDING_WITH_THE_TEST
 from cluster.kubernetes.control_plane import BIN, NAMESPACE, PROGRAMS, ControlPlane
 from cluster.kubernetes.nodes import Nodes
+from cluster.load import Load
 from cluster.network import Network
 from docs.manual import ROOT, blocks_of
 
 from testing.helm import HELM
+from testing.released_version import SOURCES, unpack_released
 
 pytestmark = pytest.mark.long
 
@@ -35,7 +38,9 @@ def in_a_sentence(command: str) -> str:
 
 
 INSTALL, HEALTH, PRODUCTION, OUTSIDE, TEAM, TAINT, REPLACE_MEMBER, EMPTY_METADATA, RESTORE, START_SERVERS = (
-    block.text.replace("REGISTRY", "registry.example") for page in PAGES for block in blocks_of(page)
+    block.text.replace("REGISTRY", "registry.example").replace("NAMESPACE", NAMESPACE)
+    for page in PAGES
+    for block in blocks_of(page)
 )
 IN_THE_CONSOLE = "kubectl exec deploy/magnetar-console --"
 UPGRADE = "helm upgrade magnetar deploy/helm/magnetar --reuse-values"
@@ -50,8 +55,12 @@ FAILED_RESTORE = (
     + f"{in_a_sentence('kubectl logs job/restore')} | grep 'no such file.*missing.backup'\n"
     + f"{in_a_sentence('kubectl delete job restore')}\n"
 )
-BLOCK_S = 300
-TEST_S = 900
+SERVERS = "app.kubernetes.io/component in (metadata, bookie, broker)"
+SETTLED = f"""{ALL_READY}
+    kubectl wait statefulset/magnetar-metadata --for 'jsonpath={{.status.readyReplicas}}=3' --timeout 5m"""
+DNS_CACHE_S = 30
+BLOCK_S = 400
+TEST_S = 1200
 
 
 class Terminal:
@@ -78,6 +87,9 @@ class Terminal:
         assert ran.returncode == 0, f"{ran.stdout}{ran.stderr}{self.nodes.logs()}"
         return ran.stdout
 
+    def log(self, pod: str) -> str:
+        return (self._folder.parent / f"logs/{pod}.log").read_text()
+
     def newest_backup(self) -> str:
         return max(self._folder.parent.glob("volume-*/*.backup"), key=lambda path: path.stat().st_mtime).name
 
@@ -91,7 +103,7 @@ class Terminal:
         return self.run(f"kubectl get pod {pod} --ignore-not-found --output 'jsonpath={{.spec.nodeName}}'")
 
     def start(self, command: str) -> Process:
-        process = Process("background", self._folder, self._shell)
+        process = Process("background", self._folder, ["setsid", *self._shell])
         process.start([f"exec {command}"])
         return process
 
@@ -144,6 +156,14 @@ def check_lost_node(terminal: Terminal) -> None:
     assert terminal.run(f"{IN_THE_CONSOLE} magnetar read helm-test") == "hello\n"
 
 
+def check_lost_etcd_volume(terminal: Terminal) -> None:
+    terminal.run("kubectl delete pvc/data-magnetar-metadata-2 pod/magnetar-metadata-2")
+    until("the member refuses to start", lambda: "already been bootstrapped" in terminal.log("magnetar-metadata-2"))
+    terminal.run(f"{ALL_COPIED}\n{REPLACE_MEMBER}{SETTLED}")
+    etcdctl = REPLACE_MEMBER[REPLACE_MEMBER.index("tls=") : REPLACE_MEMBER.index("IFS=")].replace("data-0", "data-2")
+    assert "orders" in terminal.run(f"{etcdctl}etcdctl get '' --prefix --keys-only --consistency s")
+
+
 def check_fewer_and_more_bookies(terminal: Terminal) -> None:
     magnetar, settled = f"{IN_THE_CONSOLE} magnetar", "kubectl rollout status statefulset/magnetar-bookie"
     terminal.run(f"""
@@ -174,17 +194,21 @@ def test_a_first_installation_serves_and_its_metadata_is_restored(terminal: Term
         forwarding.kill()
     assert "Magnetar" in page
     terminal.run(HEALTH)
+    for role in "metadata", "bookie":
+        assert len({terminal.node_of(f"magnetar-{role}-{number}") for number in range(3)}) == 3
     check_restore_upgrade_and_rollback(terminal, "helm-test", by_name=False)
     check_lost_node(terminal)
     orphan = in_a_sentence("kubectl delete statefulset magnetar-bookie --cascade=orphan")
     terminal.run(f"{orphan}\n{ALL_COPIED}\n{UPGRADE} --set bookies.volume.size=60Gi\nhelm test magnetar")
+    policy = json.loads(terminal.run("kubectl get networkpolicy magnetar-broker --output json"))
+    clients, http = policy["spec"]["ingress"]
+    assert http["from"] == clients["from"]
 
 
 @pytest.mark.timeout(TEST_S)
 def test_an_installation_for_production_serves_clients_outside_and_a_team(terminal: Terminal, tmp_path: Path) -> None:
     terminal.run(PRODUCTION)
     terminal.run(OUTSIDE)
-    terminal.run(f"{ALL_COPIED}\n{REPLACE_MEMBER}")
     terminal.run(TEAM)
     assert 'name="token"' in terminal.run(AS_THE_INGRESS)
     before = replicas(terminal)
@@ -194,3 +218,73 @@ def test_an_installation_for_production_serves_clients_outside_and_a_team(termin
     assert replicas(terminal) == before
     check_restore_upgrade_and_rollback(terminal, "orders", by_name=True)
     check_fewer_and_more_bookies(terminal)
+
+
+@pytest.mark.timeout(TEST_S)
+def test_a_release_of_0_4_0_is_upgraded_in_place_with_its_values(terminal: Terminal, tmp_path: Path) -> None:
+    released = terminal.nodes.images["registry.example/magnetar:0.4.0"] = tmp_path / "released"
+    unpack_released(released, "deploy/helm", *SOURCES, release="77dbe906")
+    terminal.run(f"python -m compileall -q {released}")
+    values = "--set outside.domain=mq.example.com,brokers.kafka=true,brokers.replicas=2,bookies.replicas=3"
+    terminal.run(PRODUCTION.replace("deploy/", f"{released}/deploy/").replace("--wait", values) + ALL_READY)
+    version = "kubectl exec magnetar-broker-0 -- magnetar --version"
+    policies = "kubectl get networkpolicies --output 'jsonpath={.items[*].spec}'"
+    assert "0.4.0" in terminal.run(version)
+    before = terminal.run(policies)
+    terminal.run(f"{IN_THE_CONSOLE} magnetar produce orders --message hello\n{ALL_COPIED}")
+    terminal.run(f"{UPGRADE} --wait\nhelm test magnetar")
+    assert "0.4.0" not in terminal.run(version)
+    assert terminal.run(f"{IN_THE_CONSOLE} magnetar read orders") == "hello\n"
+    check_lost_etcd_volume(terminal)  # Its pods are still those of the old chart.
+    assert terminal.run(policies) == before
+
+
+def operate_under(load: Load, terminal: Terminal) -> None:
+    def step(what: str, commands: str) -> None:
+        with load.fault(what, redelivers=True):
+            terminal.run(f"{commands}\n{SETTLED}")
+
+    step("no change", "sleep 10")
+    step("upgrade", f"{UPGRADE} --set image.tag=next")
+    # Two nodes have all shards, and at least one bookie and one etcd member. The second is drained as soon as possible.
+    drains = (
+        f"kubectl drain {node} --delete-emptydir-data\nkubectl uncordon {node}"
+        for node in map(terminal.node_of, ("magnetar-broker-1", "magnetar-broker-0"))
+    )
+    step("node drains", "\n".join(drains))
+    more = f"{UPGRADE} --no-hooks --set brokers.replicas=3,bookies.replicas=4\n{ALL_READY}"
+    step("more servers", f"{more}\n{IN_THE_CONSOLE} magnetar rebalance apply")
+    drain = f"{IN_THE_CONSOLE} magnetar bookies drain magnetar-bookie-3 --wait\n{ALL_COPIED}"
+    gone = "kubectl wait --for delete --timeout 3m pod/magnetar-broker-2 pod/magnetar-bookie-3"
+    step("fewer servers", f"{drain}\n{UPGRADE} --set brokers.replicas=2,bookies.replicas=3\n{gone}")
+    with load.fault("DNS outage", redelivers=True):
+        terminal.nodes.dns.is_down = True
+        terminal.run("kubectl delete pod magnetar-bookie-0")
+        pass_time(DNS_CACHE_S)
+        terminal.nodes.dns.is_down = False
+        terminal.run(SETTLED)
+
+
+@pytest.mark.timeout(TEST_S)
+def test_nothing_is_lost_while_addresses_change_and_dns_lags(terminal: Terminal, tmp_path: Path, capsys) -> None:
+    """The pauses are only printed, because they depend on the machine. The goal is two seconds."""
+    terminal.nodes.dns.cache_s = DNS_CACHE_S
+    terminal.run(next(line for line in INSTALL.splitlines() if line.startswith("helm install")))
+    load = light_load(tmp_path / "load")
+    applications = terminal.start(
+        f"env PYTHONPATH={ROOT}/tests python -m cluster.kubernetes.applications {load.folder}"
+    )
+    try:
+        until("the applications run", applications.first_line, BLOCK_S)
+        operate_under(load, terminal)
+        (load.folder / FAULTS).write_text(json.dumps(load.events))
+        assert applications.wait(BLOCK_S) == 0, applications.tail()
+    finally:
+        applications.kill()
+        with capsys.disabled():
+            print("", *applications.lines(), sep="\n")
+
+    contents = f"magnetar read {load.topic} --server {SERVICE} | sort | cksum"
+    before = terminal.run(contents)
+    terminal.run(f"kubectl delete pods --selector '{SERVERS}' --grace-period 1\n{SETTLED}")
+    assert terminal.run(contents) == before

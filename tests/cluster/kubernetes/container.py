@@ -21,9 +21,12 @@ from cluster.network import Network
 from docs.manual import ROOT
 
 from testing.helm import environment
+from testing.released_version import SOURCES
 
 IMAGE_PATHS = ("/usr", "/bin", "/lib", "/lib64", "/etc/host.conf", "/etc/nsswitch.conf", "/sys")
 PATH = f"{ETCD.parent}:{BIN}:/usr/bin:/bin"
+RELEASED = "/opt/released"
+"""Sources that are mounted here replace those of this checkout."""
 ENDING_WITH_THE_TEST = ("unshare", "--pid", "--mount-proc", "--kill-child")
 """All processes of the command end when this one is killed. Bubblewrap cannot kill those of another user."""
 
@@ -40,7 +43,8 @@ class Container:
         user = pod["spec"]["securityContext"]
         self._as_its_user = [
             "setpriv", f"--reuid={user['runAsUser']}", f"--regid={user['runAsGroup']}", "--clear-groups",
-            "--no-new-privs", "env", "-i", f"PATH={PATH}",
+            "--no-new-privs", "env", "-i", f"PATH={PATH}", "MAGNETAR_LOG=info",
+            "PYTHONPATH=" + ":".join(f"{RELEASED}/{source}" for source in SOURCES),
             *(f"{key}={value}" for key, value in environment(self.spec, name, pod["spec"]["nodeName"]).items()),
         ]  # fmt: skip
         confined = [*ENDING_WITH_THE_TEST, "bwrap", "--unshare-pid", "--as-pid-1", "--proc", "/proc", "--dev", "/dev"]
@@ -50,7 +54,8 @@ class Container:
                 confined += ["--dir", str(parent)]  # Otherwise only root may enter it.
             confined += ["--bind" if is_writable else "--ro-bind-try", str(source), path]
         confined += ["--remount-ro", "/", "--chdir", "/", "--cap-add", "ALL"]
-        self.process = Process(name, logs, [*network.inside(host), *confined, *self._as_its_user])
+        # Linux shares the CPU between sessions, as a node does between pods.
+        self.process = Process(name, logs, ["setsid", *network.inside(host), *confined, *self._as_its_user])
 
     def start(self) -> None:
         self.process.start([*self.spec.get("command", ["magnetar"]), *self.spec.get("args", [])])

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from cluster.kubernetes.add_ons import by_name, dns_records, files_of, issue_certificates
 from cluster.kubernetes.addresses import PodAddresses
-from cluster.kubernetes.container import Container
+from cluster.kubernetes.container import RELEASED, Container
 from cluster.kubernetes.control_plane import NAMESPACE, ControlPlane, Resource
 from cluster.kubernetes.dns import DnsServer
 from cluster.kubernetes.streams import StreamServer
@@ -20,7 +20,7 @@ from cluster.network import Network
 NODES = 4
 VOLUMES = 16
 SHOWN_CHARACTERS = 600
-TIME_SLICE_S = 0.25
+TIME_SLICE_S = 0.5
 PROBE_EVERY_S = 1.0
 RESTART_AFTER_S = 3.0
 
@@ -53,6 +53,8 @@ class Nodes:
         self._closed = threading.Event()
         self._addresses = PodAddresses(network)
         self._lost: set[str] = set()
+        self.images: dict[str, Path] = {}
+        """The sources of released images. Any other image runs this checkout."""
         self._threads = ThreadPoolExecutor(3)
         self.dns = DnsServer(network.outside_address)
         self.resolver, self._hosts = folder / "resolv.conf", folder / "hosts"
@@ -181,8 +183,10 @@ class Nodes:
             os.chown(folder, 0, group)
             folder.chmod(0o2770)
             folders[volume["name"]] = folder
-        mounts = pod["spec"]["containers"][0]["volumeMounts"]
+        [container] = pod["spec"]["containers"]
+        mounts, sources = container["volumeMounts"], self.images.get(container["image"])
         return {
+            **({RELEASED: (sources, False)} if sources else {}),
             "/etc/hosts": (self._hosts, False),
             "/etc/resolv.conf": (self.resolver, False),
             **{one["mountPath"]: (folders[one["name"]], not one.get("readOnly")) for one in mounts},
