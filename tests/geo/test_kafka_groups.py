@@ -26,7 +26,7 @@ from testing.geo_links import restart
 from testing.geo_subscriptions import trim
 from testing.geo_world import Regions, Site, two_regions
 from testing.kafka_client import GROUP, GroupClient, IncrementalClient
-from testing.kafka_offsets_view import ViewReader
+from testing.kafka_offsets_view import VIEW, ViewReader
 
 NAMESPACE = "public/default"
 TOPIC = "public/default/orders"
@@ -143,12 +143,14 @@ async def test_the_replication_factor_and_the_view_of_commits_follow_a_switch(si
         for member, code in ((at_west, ErrorCode.POLICY_VIOLATION), (at_east, ErrorCode.NONE)):
             response = await member.ask(ApiKey.ALTER_PARTITION_REASSIGNMENTS, topics=asked)
             assert response["responses"][0]["partitions"][0]["error_code"] == code
+        assert await at_east.commit(3, VIEW) == ErrorCode.NONE
         assert await east.commit(7) is ErrorCode.NONE
         await east.geo.switch(NAMESPACE, "west")
         assert (await west.site.broker.topics.get(TOPIC)).replication_factor == 1
         assert await west.committed() == 7
         assert await ViewReader(at_east).read() == []
         assert await ViewReader(at_west).read() == [(GROUP, "orders", 0, 7)]
+        assert (await at_east.committed(VIEW), await at_west.committed(VIEW)) == (3, -1)
 
 
 async def test_a_reset_is_copied_even_if_the_coordinator_fails_right_after_it(

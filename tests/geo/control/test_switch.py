@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from magnetar.auth.acls import marker_of
 from magnetar.broker.geo.control import grants
 from magnetar.client import EARLIEST, NotPrimary
 from magnetar.metadata.model.access_records import Action, GrantRecord
@@ -295,4 +296,5 @@ def test_only_the_permissions_of_applications_on_the_namespace_are_compared() ->
         GrantRecord("token:c", "*/*/*", frozenset({Action.OPERATE})),
     ]
     assert grants.permissions_in(NAMESPACE, found) == ["token:a has consume on shop/eu/* for billing"]
+    assert "token:a needs ACLs" in grants.permissions_in(NAMESPACE, found, [marker_of("token:a")])[1]
     assert grants.differences(map(str, range(60)), [], "west")[-1] == "10 more permissions differ"

@@ -5,7 +5,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from magnetar.auth.grants import part_covers
 from magnetar.metadata.model.access_records import OF_THE_CLUSTER, AclRecord, Action, GrantRecord
@@ -16,16 +16,19 @@ GRANTS_MAX = 5_000
 DIFFERENCES_MAX = 50
 
 
-def permissions_in(namespace: str, grants: Iterable[GrantRecord], acls: Iterable[AclRecord] = ()) -> list[str]:
+def permissions_in(namespace: str, grants: Iterable[GrantRecord], acls: Collection[AclRecord] = ()) -> list[str]:
     """Describes each permission that applications have on topics of the namespace, in sorted order."""
     found = {
         f"{acl.principal} has the ACL {acl.operation.name} on {acl.resource_type.name} {acl.pattern!a}"
         for acl in acls
         if acl.namespace == namespace
     }
+    restricted = {acl.principal for acl in acls if acl.restricts}
     for grant in grants:
         if all(map(part_covers, grant.topics.split("/"), namespace.split("/"))):
             topics = f"{namespace}/{grant.topics.rpartition('/')[2]}"
+            if grant.principal in restricted:
+                found.add(f"{grant.principal} needs ACLs for groups and transactional ids")
             for action in grant.actions - OF_THE_CLUSTER - {Action.REPLICATE}:
                 only = f" for {grant.subscriptions}" if action is Action.CONSUME and grant.subscriptions != "*" else ""
                 found.add(f"{grant.principal} has {action.value} on {topics}{only}")
