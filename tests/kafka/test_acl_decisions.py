@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 
-from magnetar.client import EARLIEST, NotAuthorized, connect
+from magnetar.client import EARLIEST, ClusterDefinitions, InvalidArgument, KafkaAcl, NotAuthorized, connect
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.access_codec import decode_acl, encode_acl
@@ -23,6 +24,7 @@ from testing.kafka_acls import (
     DESCRIBE,
     DESCRIBE_CONFIGS,
     GROUP,
+    ON_CLUSTER,
     PREFIXED,
     READ,
     TOPIC,
@@ -164,3 +166,60 @@ async def test_a_monitor_sees_only_the_commits_that_it_may_describe(allow, log_i
     assert [one["group_id"] for one in (await ann.ask(ApiKey.LIST_GROUPS, version=3))["groups"]] == ["billing"]
     allowed = await ann.allowed(group_requests("billing", "refunds"))
     assert allowed == {"OFFSET_FETCH", "DESCRIBE_GROUPS", "CONSUMER_GROUP_DESCRIBE"}
+
+
+async def test_acls_are_exported_applied_and_pruned_without_widening_access(
+    allow, log_in, root, native_as, monkeypatch
+):
+    monkeypatch.setattr("magnetar.client._admin.access.PAGE_SIZE", 2)
+    await allow(READ, TOPIC, "orders")
+    await allow(READ, GROUP, "bill", resource_pattern_type=PREFIXED)
+    await allow(DELETE, TOPIC, "refunds")
+    await allow(WRITE, TRANSACTION, 'a "b"\n*')
+    await root.create(acl(operation=CREATE, **ON_CLUSTER))
+    ann, names = await log_in("ann"), await root.names()
+    async with native_as("root") as client:
+        access, definitions = client.admin.access, client.admin.definitions
+
+        async def copy():
+            exported = ClusterDefinitions.parse((await definitions.export()).to_toml())
+            await access.revoke("token:ann")
+            assert await access.kafka_acls.list() == []
+            await definitions.apply(exported)
+            assert (await definitions.plan(exported, prune_grants="*")).changes == ()
+            return exported.to_dict()
+
+        assert [one.operation for one in await access.kafka_acls.list(topic="refunds")] == ["create", "delete"]
+        only_grants = {"grants": (await copy())["grants"]}
+        assert (await root.names(), await ann.commit(1)) == (names, OK)
+        for scope, count in ((None, 0), ("shop", 0), ("public", 3), ("*", 1), ("*", 0)):
+            assert len((await definitions.apply(only_grants, prune_grants=scope)).changes) == count
+        await copy()
+        assert await access.kafka_acls.list() == [KafkaAcl("token:ann", "none", "group", "")]
+        assert await ann.commit(2) == NOT_THIS_GROUP
+
+
+async def test_native_clients_manage_only_the_acls_that_kafkas_tools_could(allow, native_as):
+    await allow(READ, GROUP, "billing", principal="User:bob")
+    group, marker = KafkaAcl("token:bob", "read", "group", "billing"), KafkaAcl("token:bob", "none", "group", "")
+    async with native_as("root") as root, native_as("ann") as ann:
+        acls = ann.admin.access.kafka_acls
+        await root.admin.access.grant("token:ann", "shop/eu/*", "admin")
+        assert await acls.list() == []
+        for one in (group, marker, replace(group, namespace="shop/eu"), replace(marker, namespace="shop/eu")):
+            with pytest.raises(NotAuthorized):
+                await acls.create(one)
+        with pytest.raises(NotAuthorized):
+            await acls.delete(group)
+        await root.admin.access.grant("token:ann", "*", "admin")
+        await acls.delete(group)
+        await acls.delete(replace(group, principal="token:eve"))
+        assert await acls.list() == [marker]
+        with pytest.raises(InvalidArgument, match="access to all groups"):
+            await acls.delete(marker)
+        for changes in ({"resource": "topic"}, {"operation": "none"}, {"name": ""}, {"principal": "bob"}):
+            with pytest.raises(InvalidArgument):
+                await acls.create(replace(group, **changes))
+        await acls.create(KafkaAcl("token:ann", "delete", "topic", "*"))
+        await ann.admin.access.revoke("token:ann")
+        assert await root.admin.access.kafka_acls.list("token:ann") == []

@@ -65,6 +65,7 @@ if TYPE_CHECKING:
         AccessIdentity,
         AccessStatus,
         AccessToken,
+        KafkaAcl,
         NewToken,
     )
     from magnetar.client._admin.archives import ArchiveReport
@@ -225,6 +226,7 @@ __all__ = [
     "HealthIncident",
     "IdempotencyKeyReused",
     "InvalidArgument",
+    "KafkaAcl",
     "LedgerDescription",
     "LedgerLoss",
     "LedgerNotFound",

@@ -24,17 +24,17 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18magnetar/v1/access.proto\x12\x0bmagnetar.v1\"\x8f\x01\n\x05Grant\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x0e\n\x06topics\x18\x02 \x01(\t\x12$\n\x07\x61\x63tions\x18\x03 \x03(\x0e\x32\x13.magnetar.v1.Action\x12\x15\n\rsubscriptions\x18\x04 \x01(\t\x12\x12\n\ngranted_by\x18\x05 \x01(\t\x12\x12\n\ngranted_us\x18\x06 \x01(\x03\"{\n\x08KafkaAcl\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x15\n\rresource_type\x18\x03 \x01(\r\x12\x11\n\toperation\x18\x04 \x01(\r\x12\x0c\n\x04name\x18\x05 \x01(\t\x12\x11\n\tis_prefix\x18\x06 \x01(\x08\"\xd1\x01\n\x05Token\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nexpires_us\x18\x03 \x01(\x03\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\x12\x12\n\ncreated_by\x18\x05 \x01(\t\x12\x12\n\ncreated_us\x18\x06 \x01(\x03\x12-\n\rscram_sha_256\x18\x07 \x01(\x0b\x32\x16.magnetar.v1.ScramKeys\x12-\n\rscram_sha_512\x18\x08 \x01(\x0b\x32\x16.magnetar.v1.ScramKeys\"Q\n\tScramKeys\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x0e\n\x06rounds\x18\x02 \x01(\r\x12\x12\n\nstored_key\x18\x03 \x01(\x0c\x12\x12\n\nserver_key\x18\x04 \x01(\x0c\"7\n\x0e\x41\x63\x63\x65ssSettings\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\"X\n\x12\x43hangeGrantRequest\x12!\n\x05grant\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Grant\x12\x0e\n\x06revoke\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"K\n\x13\x43hangeGrantResponse\x12\"\n\x06grants\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"g\n\x11ListGrantsRequest\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\r\n\x05topic\x18\x02 \x01(\t\x12\x12\n\ngranted_by\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\x12\r\n\x05limit\x18\x05 \x01(\r\"T\n\x12ListGrantsResponse\x12\"\n\x06grants\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12\x0c\n\x04last\x18\x03 \x01(\t\"q\n\x12\x43heckAccessRequest\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12#\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x13.magnetar.v1.Action\x12\r\n\x05topic\x18\x03 \x01(\t\x12\x14\n\x0csubscription\x18\x04 \x01(\t\"I\n\x13\x43heckAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\x12!\n\x05grant\x18\x02 \x01(\x0b\x32\x12.magnetar.v1.Grant\"P\n\x16\x43onfigureAccessRequest\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"e\n\x17\x43onfigureAccessResponse\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\x11\n\tobstacles\x18\x02 \x03(\t\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"G\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nexpires_us\x18\x02 \x01(\x03\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"H\n\x13\x43reateTokenResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12!\n\x05token\x18\x02 \x01(\x0b\x32\x12.magnetar.v1.Token\"\x13\n\x11ListTokensRequest\"8\n\x12ListTokensResponse\x12\"\n\x06tokens\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Token\"7\n\x12RevokeTokenRequest\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"J\n\x13RevokeTokenResponse\x12!\n\x05token\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Token\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"\x0f\n\rWhoAmIRequest\"\x82\x01\n\x0eWhoAmIResponse\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12%\n\x04mode\x18\x02 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\"\n\x06grants\x18\x03 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x12\n\nexpires_us\x18\x04 \x01(\x03*p\n\nAccessMode\x12\x1b\n\x17\x41\x43\x43\x45SS_MODE_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x41\x43\x43\x45SS_MODE_OFF\x10\x01\x12\x17\n\x13\x41\x43\x43\x45SS_MODE_OBSERVE\x10\x02\x12\x17\n\x13\x41\x43\x43\x45SS_MODE_ENFORCE\x10\x03*\x95\x01\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x41\x43TION_PRODUCE\x10\x01\x12\x12\n\x0e\x41\x43TION_CONSUME\x10\x02\x12\x10\n\x0c\x41\x43TION_ADMIN\x10\x03\x12\x12\n\x0e\x41\x43TION_OPERATE\x10\x04\x12\x0f\n\x0b\x41\x43TION_VIEW\x10\x05\x12\x14\n\x10\x41\x43TION_REPLICATE\x10\x06\x32\x96\x05\n\rAccessService\x12P\n\x0b\x43hangeGrant\x12\x1f.magnetar.v1.ChangeGrantRequest\x1a .magnetar.v1.ChangeGrantResponse\x12M\n\nListGrants\x12\x1e.magnetar.v1.ListGrantsRequest\x1a\x1f.magnetar.v1.ListGrantsResponse\x12P\n\x0b\x43heckAccess\x12\x1f.magnetar.v1.CheckAccessRequest\x1a .magnetar.v1.CheckAccessResponse\x12\\\n\x0f\x43onfigureAccess\x12#.magnetar.v1.ConfigureAccessRequest\x1a$.magnetar.v1.ConfigureAccessResponse\x12P\n\x0b\x43reateToken\x12\x1f.magnetar.v1.CreateTokenRequest\x1a .magnetar.v1.CreateTokenResponse\x12M\n\nListTokens\x12\x1e.magnetar.v1.ListTokensRequest\x1a\x1f.magnetar.v1.ListTokensResponse\x12P\n\x0bRevokeToken\x12\x1f.magnetar.v1.RevokeTokenRequest\x1a .magnetar.v1.RevokeTokenResponse\x12\x41\n\x06WhoAmI\x12\x1a.magnetar.v1.WhoAmIRequest\x1a\x1b.magnetar.v1.WhoAmIResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18magnetar/v1/access.proto\x12\x0bmagnetar.v1\"\x8f\x01\n\x05Grant\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x0e\n\x06topics\x18\x02 \x01(\t\x12$\n\x07\x61\x63tions\x18\x03 \x03(\x0e\x32\x13.magnetar.v1.Action\x12\x15\n\rsubscriptions\x18\x04 \x01(\t\x12\x12\n\ngranted_by\x18\x05 \x01(\t\x12\x12\n\ngranted_us\x18\x06 \x01(\x03\"{\n\x08KafkaAcl\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x15\n\rresource_type\x18\x03 \x01(\r\x12\x11\n\toperation\x18\x04 \x01(\r\x12\x0c\n\x04name\x18\x05 \x01(\t\x12\x11\n\tis_prefix\x18\x06 \x01(\x08\"\xd1\x01\n\x05Token\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nexpires_us\x18\x03 \x01(\x03\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\x12\x12\n\ncreated_by\x18\x05 \x01(\t\x12\x12\n\ncreated_us\x18\x06 \x01(\x03\x12-\n\rscram_sha_256\x18\x07 \x01(\x0b\x32\x16.magnetar.v1.ScramKeys\x12-\n\rscram_sha_512\x18\x08 \x01(\x0b\x32\x16.magnetar.v1.ScramKeys\"Q\n\tScramKeys\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x0e\n\x06rounds\x18\x02 \x01(\r\x12\x12\n\nstored_key\x18\x03 \x01(\x0c\x12\x12\n\nserver_key\x18\x04 \x01(\x0c\"7\n\x0e\x41\x63\x63\x65ssSettings\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\"X\n\x12\x43hangeGrantRequest\x12!\n\x05grant\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Grant\x12\x0e\n\x06revoke\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"K\n\x13\x43hangeGrantResponse\x12\"\n\x06grants\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"\\\n\x15\x43hangeKafkaAclRequest\x12\"\n\x03\x61\x63l\x18\x01 \x01(\x0b\x32\x15.magnetar.v1.KafkaAcl\x12\x0e\n\x06revoke\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\")\n\x16\x43hangeKafkaAclResponse\x12\x0f\n\x07warning\x18\x01 \x01(\t\"|\n\x11ListGrantsRequest\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\r\n\x05topic\x18\x02 \x01(\t\x12\x12\n\ngranted_by\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\x12\r\n\x05limit\x18\x05 \x01(\r\x12\x13\n\nkafka_acls\x18\xf4\x03 \x01(\x08\"\x80\x01\n\x12ListGrantsResponse\x12\"\n\x06grants\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12\x0c\n\x04last\x18\x03 \x01(\t\x12*\n\nkafka_acls\x18\xf4\x03 \x03(\x0b\x32\x15.magnetar.v1.KafkaAcl\"q\n\x12\x43heckAccessRequest\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12#\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x13.magnetar.v1.Action\x12\r\n\x05topic\x18\x03 \x01(\t\x12\x14\n\x0csubscription\x18\x04 \x01(\t\"I\n\x13\x43heckAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\x12!\n\x05grant\x18\x02 \x01(\x0b\x32\x12.magnetar.v1.Grant\"P\n\x16\x43onfigureAccessRequest\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"e\n\x17\x43onfigureAccessResponse\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\x11\n\tobstacles\x18\x02 \x03(\t\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"G\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nexpires_us\x18\x02 \x01(\x03\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"H\n\x13\x43reateTokenResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12!\n\x05token\x18\x02 \x01(\x0b\x32\x12.magnetar.v1.Token\"\x13\n\x11ListTokensRequest\"8\n\x12ListTokensResponse\x12\"\n\x06tokens\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Token\"7\n\x12RevokeTokenRequest\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"J\n\x13RevokeTokenResponse\x12!\n\x05token\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Token\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"\x0f\n\rWhoAmIRequest\"\x82\x01\n\x0eWhoAmIResponse\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12%\n\x04mode\x18\x02 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\"\n\x06grants\x18\x03 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x12\n\nexpires_us\x18\x04 \x01(\x03*p\n\nAccessMode\x12\x1b\n\x17\x41\x43\x43\x45SS_MODE_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x41\x43\x43\x45SS_MODE_OFF\x10\x01\x12\x17\n\x13\x41\x43\x43\x45SS_MODE_OBSERVE\x10\x02\x12\x17\n\x13\x41\x43\x43\x45SS_MODE_ENFORCE\x10\x03*\x95\x01\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x41\x43TION_PRODUCE\x10\x01\x12\x12\n\x0e\x41\x43TION_CONSUME\x10\x02\x12\x10\n\x0c\x41\x43TION_ADMIN\x10\x03\x12\x12\n\x0e\x41\x43TION_OPERATE\x10\x04\x12\x0f\n\x0b\x41\x43TION_VIEW\x10\x05\x12\x14\n\x10\x41\x43TION_REPLICATE\x10\x06\x32\xf1\x05\n\rAccessService\x12P\n\x0b\x43hangeGrant\x12\x1f.magnetar.v1.ChangeGrantRequest\x1a .magnetar.v1.ChangeGrantResponse\x12M\n\nListGrants\x12\x1e.magnetar.v1.ListGrantsRequest\x1a\x1f.magnetar.v1.ListGrantsResponse\x12Y\n\x0e\x43hangeKafkaAcl\x12\".magnetar.v1.ChangeKafkaAclRequest\x1a#.magnetar.v1.ChangeKafkaAclResponse\x12P\n\x0b\x43heckAccess\x12\x1f.magnetar.v1.CheckAccessRequest\x1a .magnetar.v1.CheckAccessResponse\x12\\\n\x0f\x43onfigureAccess\x12#.magnetar.v1.ConfigureAccessRequest\x1a$.magnetar.v1.ConfigureAccessResponse\x12P\n\x0b\x43reateToken\x12\x1f.magnetar.v1.CreateTokenRequest\x1a .magnetar.v1.CreateTokenResponse\x12M\n\nListTokens\x12\x1e.magnetar.v1.ListTokensRequest\x1a\x1f.magnetar.v1.ListTokensResponse\x12P\n\x0bRevokeToken\x12\x1f.magnetar.v1.RevokeTokenRequest\x1a .magnetar.v1.RevokeTokenResponse\x12\x41\n\x06WhoAmI\x12\x1a.magnetar.v1.WhoAmIRequest\x1a\x1b.magnetar.v1.WhoAmIResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'magnetar.v1.access_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ACCESSMODE']._serialized_start=1906
-  _globals['_ACCESSMODE']._serialized_end=2018
-  _globals['_ACTION']._serialized_start=2021
-  _globals['_ACTION']._serialized_end=2170
+  _globals['_ACCESSMODE']._serialized_start=2109
+  _globals['_ACCESSMODE']._serialized_end=2221
+  _globals['_ACTION']._serialized_start=2224
+  _globals['_ACTION']._serialized_end=2373
   _globals['_GRANT']._serialized_start=42
   _globals['_GRANT']._serialized_end=185
   _globals['_KAFKAACL']._serialized_start=187
@@ -49,34 +49,38 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHANGEGRANTREQUEST']._serialized_end=752
   _globals['_CHANGEGRANTRESPONSE']._serialized_start=754
   _globals['_CHANGEGRANTRESPONSE']._serialized_end=829
-  _globals['_LISTGRANTSREQUEST']._serialized_start=831
-  _globals['_LISTGRANTSREQUEST']._serialized_end=934
-  _globals['_LISTGRANTSRESPONSE']._serialized_start=936
-  _globals['_LISTGRANTSRESPONSE']._serialized_end=1020
-  _globals['_CHECKACCESSREQUEST']._serialized_start=1022
-  _globals['_CHECKACCESSREQUEST']._serialized_end=1135
-  _globals['_CHECKACCESSRESPONSE']._serialized_start=1137
-  _globals['_CHECKACCESSRESPONSE']._serialized_end=1210
-  _globals['_CONFIGUREACCESSREQUEST']._serialized_start=1212
-  _globals['_CONFIGUREACCESSREQUEST']._serialized_end=1292
-  _globals['_CONFIGUREACCESSRESPONSE']._serialized_start=1294
-  _globals['_CONFIGUREACCESSRESPONSE']._serialized_end=1395
-  _globals['_CREATETOKENREQUEST']._serialized_start=1397
-  _globals['_CREATETOKENREQUEST']._serialized_end=1468
-  _globals['_CREATETOKENRESPONSE']._serialized_start=1470
-  _globals['_CREATETOKENRESPONSE']._serialized_end=1542
-  _globals['_LISTTOKENSREQUEST']._serialized_start=1544
-  _globals['_LISTTOKENSREQUEST']._serialized_end=1563
-  _globals['_LISTTOKENSRESPONSE']._serialized_start=1565
-  _globals['_LISTTOKENSRESPONSE']._serialized_end=1621
-  _globals['_REVOKETOKENREQUEST']._serialized_start=1623
-  _globals['_REVOKETOKENREQUEST']._serialized_end=1678
-  _globals['_REVOKETOKENRESPONSE']._serialized_start=1680
-  _globals['_REVOKETOKENRESPONSE']._serialized_end=1754
-  _globals['_WHOAMIREQUEST']._serialized_start=1756
-  _globals['_WHOAMIREQUEST']._serialized_end=1771
-  _globals['_WHOAMIRESPONSE']._serialized_start=1774
-  _globals['_WHOAMIRESPONSE']._serialized_end=1904
-  _globals['_ACCESSSERVICE']._serialized_start=2173
-  _globals['_ACCESSSERVICE']._serialized_end=2835
+  _globals['_CHANGEKAFKAACLREQUEST']._serialized_start=831
+  _globals['_CHANGEKAFKAACLREQUEST']._serialized_end=923
+  _globals['_CHANGEKAFKAACLRESPONSE']._serialized_start=925
+  _globals['_CHANGEKAFKAACLRESPONSE']._serialized_end=966
+  _globals['_LISTGRANTSREQUEST']._serialized_start=968
+  _globals['_LISTGRANTSREQUEST']._serialized_end=1092
+  _globals['_LISTGRANTSRESPONSE']._serialized_start=1095
+  _globals['_LISTGRANTSRESPONSE']._serialized_end=1223
+  _globals['_CHECKACCESSREQUEST']._serialized_start=1225
+  _globals['_CHECKACCESSREQUEST']._serialized_end=1338
+  _globals['_CHECKACCESSRESPONSE']._serialized_start=1340
+  _globals['_CHECKACCESSRESPONSE']._serialized_end=1413
+  _globals['_CONFIGUREACCESSREQUEST']._serialized_start=1415
+  _globals['_CONFIGUREACCESSREQUEST']._serialized_end=1495
+  _globals['_CONFIGUREACCESSRESPONSE']._serialized_start=1497
+  _globals['_CONFIGUREACCESSRESPONSE']._serialized_end=1598
+  _globals['_CREATETOKENREQUEST']._serialized_start=1600
+  _globals['_CREATETOKENREQUEST']._serialized_end=1671
+  _globals['_CREATETOKENRESPONSE']._serialized_start=1673
+  _globals['_CREATETOKENRESPONSE']._serialized_end=1745
+  _globals['_LISTTOKENSREQUEST']._serialized_start=1747
+  _globals['_LISTTOKENSREQUEST']._serialized_end=1766
+  _globals['_LISTTOKENSRESPONSE']._serialized_start=1768
+  _globals['_LISTTOKENSRESPONSE']._serialized_end=1824
+  _globals['_REVOKETOKENREQUEST']._serialized_start=1826
+  _globals['_REVOKETOKENREQUEST']._serialized_end=1881
+  _globals['_REVOKETOKENRESPONSE']._serialized_start=1883
+  _globals['_REVOKETOKENRESPONSE']._serialized_end=1957
+  _globals['_WHOAMIREQUEST']._serialized_start=1959
+  _globals['_WHOAMIREQUEST']._serialized_end=1974
+  _globals['_WHOAMIRESPONSE']._serialized_start=1977
+  _globals['_WHOAMIRESPONSE']._serialized_end=2107
+  _globals['_ACCESSSERVICE']._serialized_start=2376
+  _globals['_ACCESSSERVICE']._serialized_end=3129
 # @@protoc_insertion_point(module_scope)

@@ -123,29 +123,49 @@ class ChangeGrantResponse(_message.Message):
     warning: str
     def __init__(self, grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., warning: _Optional[str] = ...) -> None: ...
 
+class ChangeKafkaAclRequest(_message.Message):
+    __slots__ = ("acl", "revoke", "dry_run")
+    ACL_FIELD_NUMBER: _ClassVar[int]
+    REVOKE_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    acl: KafkaAcl
+    revoke: bool
+    dry_run: bool
+    def __init__(self, acl: _Optional[_Union[KafkaAcl, _Mapping]] = ..., revoke: bool = ..., dry_run: bool = ...) -> None: ...
+
+class ChangeKafkaAclResponse(_message.Message):
+    __slots__ = ("warning",)
+    WARNING_FIELD_NUMBER: _ClassVar[int]
+    warning: str
+    def __init__(self, warning: _Optional[str] = ...) -> None: ...
+
 class ListGrantsRequest(_message.Message):
-    __slots__ = ("principal", "topic", "granted_by", "after", "limit")
+    __slots__ = ("principal", "topic", "granted_by", "after", "limit", "kafka_acls")
     PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     GRANTED_BY_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
+    KAFKA_ACLS_FIELD_NUMBER: _ClassVar[int]
     principal: str
     topic: str
     granted_by: str
     after: str
     limit: int
-    def __init__(self, principal: _Optional[str] = ..., topic: _Optional[str] = ..., granted_by: _Optional[str] = ..., after: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
+    kafka_acls: bool
+    def __init__(self, principal: _Optional[str] = ..., topic: _Optional[str] = ..., granted_by: _Optional[str] = ..., after: _Optional[str] = ..., limit: _Optional[int] = ..., kafka_acls: bool = ...) -> None: ...
 
 class ListGrantsResponse(_message.Message):
-    __slots__ = ("grants", "more", "last")
+    __slots__ = ("grants", "more", "last", "kafka_acls")
     GRANTS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
+    KAFKA_ACLS_FIELD_NUMBER: _ClassVar[int]
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
     more: bool
     last: str
-    def __init__(self, grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., more: bool = ..., last: _Optional[str] = ...) -> None: ...
+    kafka_acls: _containers.RepeatedCompositeFieldContainer[KafkaAcl]
+    def __init__(self, grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., more: bool = ..., last: _Optional[str] = ..., kafka_acls: _Optional[_Iterable[_Union[KafkaAcl, _Mapping]]] = ...) -> None: ...
 
 class CheckAccessRequest(_message.Message):
     __slots__ = ("principal", "action", "topic", "subscription")

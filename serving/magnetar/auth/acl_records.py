@@ -5,6 +5,8 @@ An ACL's key is derived from all of its fields, so a record never changes, and e
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from hashlib import sha256
 from urllib.parse import quote
 
@@ -33,53 +35,60 @@ class AclRecords:
         present = (await compare_with_present(self._store, self._keyspace)).revision if to_revoke else 0
         stored = listing.items(self._store, self._keyspace.acls_prefix(quote(principal, safe=":@")), at_least=present)
         acls = [decode_acl(item.value) async for item in stored]
-        return [acl for acl in acls if context.allows(*_needed_to_manage(acl))]
+        return [acl for acl in acls if context.allows(*needed_to_manage(acl))]
 
     async def create(self, acl: AclRecord, context: Context) -> None:
         """Stores an ACL. The caller must have checked the feature level."""
-        context.check(*_needed_to_create(acl))
-        key = self._key(acl)
+        context.check(*needed_to_create(acl))
+        acl = marker_of(acl.principal) if acl.is_marker else acl
+        key = self.key(acl)
         written = await self._store.txn([absent(key)], [Put(key, encode_acl(acl))])
         if written.succeeded:
             await self._view.applied(written.revision)
 
     async def delete(self, acl: AclRecord, context: Context) -> None:
         """Deletes an ACL. If the ACL restricts its principal, the same transaction stores the marker."""
-        context.check(*_needed_to_manage(acl))
-        operations: list[Operation] = [Delete(self._key(acl))]
+        context.check(*needed_to_manage(acl))
+        operations: list[Operation] = [Delete(self.key(acl))]
         if acl.restricts and not acl.is_marker:
             marker = marker_of(acl.principal)
-            operations.append(Put(self._key(marker), encode_acl(marker)))
+            operations.append(Put(self.key(marker), encode_acl(marker)))
         await self._view.applied((await self._store.txn([], operations)).revision)
 
-    async def revoke_all(self, principal: str, context: Context) -> None:
-        """Deletes the principal's ACLs that the caller may manage, after the caller has revoked its grants.
+    @asynccontextmanager
+    async def revoking_all(self, principal: str, context: Context) -> AsyncIterator[None]:
+        """Deletes the principal's ACLs that the caller may manage, around a block that revokes all of its grants.
 
-        Only an operator also deletes the marker, because no other caller is sure to have revoked every grant.
+        The ACLs go first, because the caller may be revoking its own permissions. The marker goes last, and only an
+        operator deletes it, because no other caller is sure to have revoked every grant.
         """
         acls = await self.manageable(context, principal, to_revoke=True)
         for acl in acls:
             if not acl.is_marker:
                 await self.delete(acl, context)
+        yield
         if any(acl.restricts for acl in acls) and context.allows(Rule.OPERATE, Resource()):
             await self.delete(marker_of(principal), context)
 
-    def _key(self, acl: AclRecord) -> str:
+    def key(self, acl: AclRecord) -> str:
         fields = f"{acl.namespace}/{acl.resource_type:d}/{acl.operation:d}/{acl.is_prefix:d}/{acl.name}"
         return self._keyspace.acl(quote(acl.principal, safe=":@"), sha256(fields.encode()).hexdigest())
 
 
 def may_create(acl: AclRecord, context: Context) -> bool:
-    return context.allows(*_needed_to_create(acl))
+    return context.allows(*needed_to_create(acl))
 
 
-def _needed_to_create(acl: AclRecord) -> tuple[Rule, Resource]:
+def needed_to_create(acl: AclRecord) -> tuple[Rule, Resource]:
     """As with grants, only an operator may allow something to callers without a token."""
-    return (Rule.OPERATE, Resource()) if acl.principal == ANONYMOUS else _needed_to_manage(acl)
+    return (Rule.OPERATE, Resource()) if acl.principal == ANONYMOUS else needed_to_manage(acl)
 
 
-def _needed_to_manage(acl: AclRecord) -> tuple[Rule, Resource]:
-    """An ACL that restricts its principal affects all topics, so an administrator of some topics may not manage it."""
-    if acl.is_marker or acl.resource_type == ResourceType.CLUSTER:
+def needed_to_manage(acl: AclRecord) -> tuple[Rule, Resource]:
+    """An ACL that restricts its principal affects all topics, so an administrator of some topics may not manage it.
+
+    A stored marker has no namespace. To show or create one, the caller passes a copy with that of Kafka's clients.
+    """
+    if not acl.namespace or acl.resource_type == ResourceType.CLUSTER:
         return Rule.OPERATE, Resource()
     return Rule.GRANTS, Resource(f"{acl.namespace}/{EVERY if acl.restricts else acl.pattern}")

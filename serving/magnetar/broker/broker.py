@@ -377,7 +377,7 @@ class Broker:
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
         self.access: AccessView = AccessView(store, keyspace, now_us, audit, self.settings.access_max_age_s)
         self.access.identity_provider = identity_provider
-        self.access_admin = AccessAdmin(store, keyspace, self.access, now_us, self.clock.is_trusted)
+        self.access_admin = AccessAdmin(store, keyspace, self.access, now_us, self.clock.is_trusted, self.settings)
         self.schemas = SchemaRegistry(store, keyspace, self.settings.kafka_namespace)
         last_known = SchemaRegistry(
             self.topics.last_known, keyspace, self.settings.kafka_namespace, enabled=self.features

@@ -58,7 +58,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         ResolveCopy Replicate
         SyncSubscriptions ReportAcks
         """,
-    frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ListGrants CheckAccess",
+    frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ChangeKafkaAcl ListGrants CheckAccess",
     frozenset({VIEW, OPERATE, OPERATOR}): """
         CheckPorts DescribePolicy
         ClusterHealth DescribeTraffic DescribeUsage DescribeBroker ListBrokers ListBookies ConfigureRepair

@@ -180,3 +180,15 @@ def test_apply_warns_of_a_revocation_that_no_bookie_has_copied(magnetar: Any, tm
         assert (applied.code, "warning: the change is in effect, but too few bookies" in applied.err) == (0, True)
     finally:
         server.end()
+
+
+def test_kafka_acls_are_listed_apart_from_the_grants(cli: Any, tmp_path: Path) -> None:
+    acl = {"principal": "token:kim", "operation": "read", "resource": "group", "name": "billing"}
+    (tmp_path / "acls.json").write_text(json.dumps({"kafka_acls": [acl]}))
+    assert "+ kafka-acl token:kim: operation read" in cli.call("apply", tmp_path / "acls.json").out
+    listing = ("access", "list", "token:kim")
+    assert cli.call(*listing).out.splitlines()[-1].split() == [*acl.values(), "literal", "public/default"]
+    grants = cli.call(*listing, "--output", "json")
+    assert (json.loads(grants.out), "--kafka-acls" in grants.err) == ([], True)
+    [listed] = json.loads(cli.call(*listing, "--kafka-acls", "--output", "json").out)
+    assert listed == acl | {"prefixed": False, "namespace": "public/default"}

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.client import EARLIEST, LATEST, Client, DeadLetter
+from magnetar.client import EARLIEST, LATEST, Client, DeadLetter, KafkaAcl
 from magnetar.console.app import create_app
 from magnetar.console.data.query_cache import QueryCache
 from magnetar.console.http.permissions import Permissions
@@ -242,7 +242,10 @@ async def test_grants_and_tokens_are_listed_and_revoked(browser: httpx.AsyncClie
     token = await access.tokens.create("ann", expires=timedelta(days=1))
     await access.grant("token:ann", "shop/us/*", "consume")
     await change(browser, "/access/change/grant", principal="token:ann", actions="produce, consume", topics="shop/eu/*")
+    await access.kafka_acls.create(KafkaAcl("token:ann", "read", "group", "<b>", prefixed=True))
     page = await browser.get("/access")
+    assert "token:ann read group" in main_text(page)
+    assert "&lt;b&gt;" in page.text
     assert "token:ann produce, consume shop/eu/*" in main_text(page)
     assert (token.id in page.text, token.secret in page.text) == (True, False)
     assert "fill in" in (await change(browser, "/access/change/revoke", principal="token:ann"))[0]

@@ -25,11 +25,20 @@ from magnetar.cli.framework.command import (
     run_with_client,
     show_list,
 )
-from magnetar.cli.framework.output import emit_json, emit_table, note, plain
+from magnetar.cli.framework.output import emit_json, emit_table, note, plain, printable
 from magnetar.cli.framework.quantities import parse_period
 
 if TYPE_CHECKING:
-    from magnetar.client import AccessDecision, AccessGrant, AccessIdentity, AccessStatus, AccessToken, Client, NewToken
+    from magnetar.client import (
+        AccessDecision,
+        AccessGrant,
+        AccessIdentity,
+        AccessStatus,
+        AccessToken,
+        Client,
+        KafkaAcl,
+        NewToken,
+    )
 
 app = typer.Typer(no_args_is_help=True)
 tokens = typer.Typer(help="Create, list and revoke tokens.", no_args_is_help=True)
@@ -37,6 +46,7 @@ app.add_typer(tokens, name="token")
 
 ACTIONS = ("produce", "consume", "admin", "view", "operate", "replicate")
 COLUMNS = ["principal", "actions", "topics", "subscriptions", "granted by", "at"]
+ACL_COLUMNS = ["principal", "operation", "resource", "name", "pattern", "namespace"]
 
 
 class AccessModeOption(enum.StrEnum):
@@ -153,12 +163,46 @@ def list_(
     by: Annotated[
         str | None, typer.Option("--by", metavar="PRINCIPAL", help="List only the grants that this principal made.")
     ] = None,
+    kafka_acls: Annotated[
+        bool, typer.Option("--kafka-acls", help="List only Kafka ACLs, which JSON output otherwise omits.")
+    ] = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Lists the grants on all topics that you administer."""
-    show_list(lambda client: client.admin.access.list(principal, topic, by), COLUMNS, _row, output, server, timeout)
+    """Lists the grants and Kafka ACLs on all topics that you administer."""
+    if kafka_acls and by:
+        raise typer.BadParameter("Kafka ACLs do not record who made them: leave out --by")
+    if kafka_acls:
+        show_list(
+            lambda client: client.admin.access.kafka_acls.list(principal, topic),
+            ACL_COLUMNS,
+            _acl_row,
+            output,
+            server,
+            timeout,
+        )
+        return
+
+    async def body(client: Client) -> tuple[list[AccessGrant], list[KafkaAcl]]:
+        access = client.admin.access
+        return await access.list(principal, topic, by), [] if by else await access.kafka_acls.list(principal, topic)
+
+    grants, acls = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json(plain(grants))
+        if acls:
+            note("there are also Kafka ACLs: list them with --kafka-acls")
+        return
+    emit_table(COLUMNS, [_row(one) for one in grants])
+    if acls:
+        print()
+        emit_table(ACL_COLUMNS, [_acl_row(one) for one in acls], title="Kafka ACLs")
+
+
+def _acl_row(one: KafkaAcl) -> tuple[object, ...]:
+    pattern = "prefixed" if one.prefixed else "literal"
+    return one.principal, one.operation, one.resource, printable(one.name), pattern, one.namespace
 
 
 @app.command()

@@ -12,7 +12,7 @@ from typing import Literal, TypeAlias, get_args
 
 from magnetar.client._compat import keep_compatible
 from magnetar.client._core.lifetime import Lifetime
-from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._core.names import checked_name, checked_namespace, full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.rpc import ACCESS_SERVICE
@@ -38,6 +38,11 @@ _MODES: Mapping[str, access_pb2.AccessMode] = {
     "observe": access_pb2.ACCESS_MODE_OBSERVE,
     "enforce": access_pb2.ACCESS_MODE_ENFORCE,
 }
+ACL_RESOURCES: Mapping[str, int] = {"topic": 2, "group": 3, "cluster": 4, "transactional-id": 5}
+ACL_OPERATIONS: Mapping[str, int] = {
+    "none": 0, "all": 2, "read": 3, "write": 4, "create": 5, "delete": 6, "alter": 7, "describe": 8,
+    "cluster-action": 9, "describe-configs": 10, "alter-configs": 11, "idempotent-write": 12,
+}  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +63,28 @@ class AccessGrant:
     subscriptions: str
     granted_by: str
     granted: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaAcl:
+    """One of Kafka's ACLs that is not a grant. It applies only to Kafka's protocol.
+
+    Attributes:
+        principal: "token:NAME", "user:SUBJECT" or "anonymous".
+        operation: What is allowed, such as "read", "create" or "describe-configs". The operation "none" on the group
+            "" allows nothing, and makes the principal need ACLs for groups and transactional ids.
+        resource: "topic", "group", "transactional-id" or "cluster".
+        name: The name of the resource, or "*" for all names. The cluster's name is "kafka-cluster".
+        prefixed: Whether the ACL applies to all names that begin with `name`.
+        namespace: The `kafka_namespace` of the brokers.
+    """
+
+    principal: str
+    operation: str
+    resource: str
+    name: str
+    prefixed: bool = False
+    namespace: str = "public/default"
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +182,57 @@ class AccessTokens(AdminCalls):
         return AccessToken(*_token_fields(response.token))
 
 
+class KafkaAcls(AdminCalls):
+    """Manages the ACLs of Kafka's that are not grants, as `client.admin.access.kafka_acls`."""
+
+    _service = ACCESS_SERVICE
+
+    async def list(self, principal: str | None = None, topic: str | None = None) -> list[KafkaAcl]:
+        """Returns the ACLs that the caller may manage.
+
+        Args:
+            principal: If set, selects the ACLs of this principal.
+            topic: If set, selects the ACLs that apply to this topic.
+        """
+        request = access_pb2.ListGrantsRequest(
+            principal=principal or "",
+            topic="" if topic is None else full_topic(topic),
+            limit=PAGE_SIZE,
+            kafka_acls=True,
+        )
+        acls: list[KafkaAcl] = []
+        while True:
+            page = await self._ask("ListGrants", request, access_pb2.ListGrantsResponse)
+            acls += map(_acl, page.kafka_acls)
+            if not page.more or not page.kafka_acls:
+                return sorted(acls, key=lambda one: (one.principal, one.resource, one.name, one.operation))
+            request.after = page.last
+
+    async def create(self, acl: KafkaAcl, *, dry_run: bool = False) -> None:
+        """Stores an ACL unless it exists.
+
+        After its first ACL for a group or a transactional id, a principal needs ACLs for both.
+        """
+        await self._change(acl, revoke=False, dry_run=dry_run)
+
+    async def delete(self, acl: KafkaAcl, *, dry_run: bool = False) -> None:
+        """Deletes an ACL if it exists. This never widens the principal's access."""
+        await self._change(acl, revoke=True, dry_run=dry_run)
+
+    async def _change(self, acl: KafkaAcl, *, revoke: bool, dry_run: bool) -> None:
+        check_acl(acl)
+        message = access_pb2.KafkaAcl(
+            principal=acl.principal,
+            namespace=acl.namespace,
+            resource_type=ACL_RESOURCES[acl.resource],
+            operation=ACL_OPERATIONS[acl.operation],
+            name=acl.name,
+            is_prefix=acl.prefixed,
+        )
+        request = access_pb2.ChangeKafkaAclRequest(acl=message, revoke=revoke, dry_run=dry_run)
+        _warn((await self._call("ChangeKafkaAcl", request, access_pb2.ChangeKafkaAclResponse)).warning)
+
+
 class AccessControl(AdminCalls):
     """Manages grants and their enforcement. A principal with `admin` on topics may grant permissions on them."""
 
@@ -163,6 +241,7 @@ class AccessControl(AdminCalls):
     def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime) -> None:
         super().__init__(brokers, lifetime)
         self.tokens = AccessTokens(brokers, lifetime)
+        self.kafka_acls = KafkaAcls(brokers, lifetime)
 
     async def grant(
         self,
@@ -338,6 +417,19 @@ def _grant(grant: access_pb2.Grant) -> AccessGrant:
         grant.granted_by,
         from_microseconds(grant.granted_us),
     )
+
+
+def check_acl(acl: KafkaAcl) -> None:
+    """Raises InvalidArgument if the ACL has an invalid operation, resource or namespace. Brokers check the rest."""
+    for key, known in (("operation", ACL_OPERATIONS), ("resource", ACL_RESOURCES)):
+        if getattr(acl, key) not in known:
+            raise InvalidArgument(f"{key} must be one of {', '.join(known)}")
+    checked_namespace(acl.namespace)
+
+
+def _acl(acl: access_pb2.KafkaAcl) -> KafkaAcl:
+    operation, resource = _name_of(ACL_OPERATIONS, acl.operation), _name_of(ACL_RESOURCES, acl.resource_type)
+    return KafkaAcl(acl.principal, operation, resource, acl.name, acl.is_prefix, acl.namespace)
 
 
 def _token_fields(token: access_pb2.Token) -> tuple[str, str, datetime, str, datetime]:

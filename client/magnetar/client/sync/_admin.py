@@ -119,6 +119,14 @@ class AccessTokens(Facade[aio_access.AccessTokens]):
     revoke = blocking(aio_access.AccessTokens.revoke)
 
 
+class KafkaAcls(Facade[aio_access.KafkaAcls]):
+    __doc__ = aio_access.KafkaAcls.__doc__
+
+    list = blocking(aio_access.KafkaAcls.list)
+    create = blocking(aio_access.KafkaAcls.create)
+    delete = blocking(aio_access.KafkaAcls.delete)
+
+
 class AccessControl(Facade[aio_access.AccessControl]):
     __doc__ = aio_access.AccessControl.__doc__
 
@@ -132,6 +140,7 @@ class AccessControl(Facade[aio_access.AccessControl]):
     def __init__(self, portal: Callable[[], Portal], inner: aio_access.AccessControl) -> None:
         super().__init__(portal, inner)
         self.tokens = AccessTokens(portal, inner.tokens)
+        self.kafka_acls = KafkaAcls(portal, inner.kafka_acls)
 
 
 class Schemas(Facade[registry.Schemas]):

@@ -7,11 +7,14 @@ other brokers apply it within a second.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from urllib.parse import quote
 
+from magnetar.auth.acl_admin import KafkaAclAdmin
 from magnetar.auth.acl_records import AclRecords
+from magnetar.auth.acls import marker_of
 from magnetar.auth.authorizer import AccessView
 from magnetar.auth.grants import (
     ALL_TOPICS,
@@ -27,6 +30,7 @@ from magnetar.broker.health.plaintext import read_plain_links
 from magnetar.broker.server.limits import page_size
 from magnetar.catalog.errors import checked_name, operation_refused, too_many_changes, topic_name
 from magnetar.catalog.updates import RecordUpdater
+from magnetar.kafka.protocol.acls import UnsupportedAcl, check_storable
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.barrier import access_warning
 from magnetar.metadata.cluster.feature_level import feature_blocker
@@ -46,10 +50,19 @@ from magnetar.metadata.model.access_codec import (
     mode_to_message,
     token_to_message,
 )
-from magnetar.metadata.model.access_records import OF_THE_CLUSTER, AccessMode, Action, GrantRecord, TokenRecord
+from magnetar.metadata.model.access_records import (
+    OF_THE_CLUSTER,
+    AccessMode,
+    AclOperation,
+    AclRecord,
+    Action,
+    GrantRecord,
+    ResourceType,
+    TokenRecord,
+)
 from magnetar.metadata.model.codec import DamagedRecord, decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import ACCESS, GEO, VIEW
+from magnetar.metadata.model.levels import ACCESS, GEO, KAFKA_ACLS, VIEW
 from magnetar.metadata.model.records import BrokerRegistration
 from magnetar.metadata.store import (
     Compare,
@@ -64,8 +77,9 @@ from magnetar.metadata.store import (
 from magnetar.node.authorization import ANONYMOUS, Resource, Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument
+from magnetar.node.settings import BrokerSettings
 from magnetar.v1 import access_pb2 as pb
-from magnetar.wire.names import InvalidName
+from magnetar.wire.names import InvalidName, TopicName
 
 _RULE_OF = {
     Action.PRODUCE: Rule.PRODUCE,
@@ -95,6 +109,7 @@ class AccessAdmin:
         view: AccessView,
         now_us: Callable[[], int],
         trusts_clock: Callable[[], bool],
+        settings: BrokerSettings,
     ) -> None:
         self._store = store
         self._keyspace = keyspace
@@ -102,6 +117,9 @@ class AccessAdmin:
         self._now_us = now_us
         self._trusts_clock = trusts_clock
         self.acls = AclRecords(store, keyspace, view)
+        self._kafka_acls = KafkaAclAdmin(
+            self.acls, view, settings.kafka_namespace, serves_kafka=bool(settings.kafka_listen)
+        )
 
     # --- grants ---
 
@@ -120,14 +138,14 @@ class AccessAdmin:
         operator_stays: list[Compare] = []
         if request.revoke and Action.OPERATE in (wanted.actions or Action):
             operator_stays = await self._check_operated(wanted.principal, map(self._key, changed))
-        for grant in changed:
-            after = await self._change(grant, change, operator_stays, dry_run=request.dry_run)
-            stored.pop(_identity(grant), None)
-            if after is not None:
-                stored[_identity(grant)] = after
         is_partial = wanted.actions or request.grant.topics or request.grant.subscriptions
-        if request.revoke and not is_partial and not request.dry_run:
-            await self.acls.revoke_all(wanted.principal, context)
+        revokes_all = request.revoke and not is_partial and not request.dry_run
+        async with self.acls.revoking_all(wanted.principal, context) if revokes_all else nullcontext():
+            for grant in changed:
+                after = await self._change(grant, change, operator_stays, dry_run=request.dry_run)
+                stored.pop(_identity(grant), None)
+                if after is not None:
+                    stored[_identity(grant)] = after
         shown = [grant for grant in stored.values() if _may_manage(grant, context)]
         warning = await access_warning(self._store) if request.revoke and not request.dry_run else ""
         return pb.ChangeGrantResponse(grants=map(grant_to_message, shown), warning=warning)
@@ -175,6 +193,8 @@ class AccessAdmin:
 
     @rpc("ListGrants", needs=Rule.GRANTS, changes=Changes.NOTHING)
     async def list_grants(self, request: pb.ListGrantsRequest, context: Context) -> pb.ListGrantsResponse:
+        if request.kafka_acls:
+            return self._kafka_acls.page(request, page_size(request.limit), context)
         topic = topic_name(request.topic) if request.topic else ""
         size = page_size(request.limit)
         found = [
@@ -192,6 +212,14 @@ class AccessAdmin:
             more=len(found) > size,
             last=page[-1][0] if page else "",
         )
+
+    @rpc("ChangeKafkaAcl", needs=Rule.GRANTS, changes=Changes.AUDITED)
+    async def change_kafka_acl(self, request: pb.ChangeKafkaAclRequest, context: Context) -> pb.ChangeKafkaAclResponse:
+        if why := await feature_blocker(self._store, self._keyspace, KAFKA_ACLS):
+            raise operation_refused(f"Kafka's ACLs cannot be stored yet: {why}")
+        await self._kafka_acls.change(_checked_acl(request.acl), request, context)
+        warning = await access_warning(self._store) if request.revoke and not request.dry_run else ""
+        return pb.ChangeKafkaAclResponse(warning=warning)
 
     @rpc("CheckAccess", needs=Rule.GRANTS, changes=Changes.NOTHING)
     async def check(self, request: pb.CheckAccessRequest, context: Context) -> pb.CheckAccessResponse:
@@ -384,6 +412,19 @@ def _checked(message: pb.Grant, *, is_revoked: bool) -> GrantRecord:
             f"{wide[0]} applies to the whole cluster: grant it on '{ALL_TOPICS}' (topics=`{grant.topics}`)"
         )
     return grant
+
+
+def _checked_acl(message: pb.KafkaAcl) -> AclRecord:
+    try:
+        TopicName.parse(f"{message.namespace}/topic")
+        principal = checked_principal(message.principal)
+        kind, operation = ResourceType(message.resource_type), AclOperation(message.operation)
+        acl = AclRecord(principal, message.namespace, kind, message.name, message.is_prefix, operation)
+        if replace(acl, namespace="") != marker_of(principal):
+            check_storable(acl)
+    except (ValueError, UnsupportedAcl) as error:
+        raise invalid_argument(str(error)) from None
+    return acl
 
 
 def _check_may_give(grant: GrantRecord, context: Context) -> None:

@@ -215,7 +215,8 @@ class LivePages:
         user = await get("identity", access.whoami, LISTS_S)
         grants = await get("grants", access.list, LISTS_S) if has_permission(user.value, "admin", "operate") else None
         tokens = await get("tokens", access.tokens.list, LISTS_S) if has_permission(user.value, "operate") else None
-        return access_page(user, grants, tokens, paging_of(request), may_change=self._permissions.changes)
+        acls = None if grants is None else await get("Kafka ACLs", access.kafka_acls.list, LISTS_S)
+        return access_page(user, grants, tokens, paging_of(request), may_change=self._permissions.changes, acls=acls)
 
     async def bookie(self, request: Request) -> Page:
         id = request.path_params["bookie"]

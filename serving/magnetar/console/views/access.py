@@ -20,7 +20,7 @@ from magnetar.console.widgets.page import (
 from magnetar.console.widgets.paging import Paging
 
 if TYPE_CHECKING:
-    from magnetar.client import AccessGrant, AccessIdentity, AccessToken
+    from magnetar.client import AccessGrant, AccessIdentity, AccessToken, KafkaAcl
     from magnetar.console.data.query_cache import Seen
 
 _MODES = {
@@ -46,8 +46,9 @@ def access_page(
     paging: Paging,
     *,
     may_change: bool,
+    acls: Seen[list[KafkaAcl]] | None = None,
 ) -> Page:
-    """Builds the page. `grants` and `tokens` are None if the user may not list them."""
+    """Builds the page. `grants`, `tokens` and `acls` are None if the user may not list them."""
     user = identity.value
     if user is None:
         return Page("Access", empty(identity, ""), missing([identity]))
@@ -60,6 +61,11 @@ def access_page(
             Section("Grants that you manage", (*GRANT_COLUMNS, *action), rows, empty(grants, "No grants found."))
         )
         total = len(granted)
+    if acls is not None and acls.value:
+        stored = [one for one in acls.value if paging.matches(one.principal, one.name)]
+        columns = "principal", "operation", "resource", "name", "pattern"
+        sections.append(Section("Kafka ACLs", columns, [_acl(one) for one in paging.of(stored)], "No ACLs found."))
+        total = max(total, len(stored))
     if tokens is not None:
         issued = [one for one in tokens.value or () if paging.matches(f"token:{one.name}")]
         rows = [_token(one, may_change=may_change) for one in paging.of(issued)]
@@ -69,7 +75,7 @@ def access_page(
     return Page(
         "Access",
         f"{_MODES.get(user.mode, user.mode)}. You are connected as {user.principal}",
-        remarks=missing(one for one in (identity, grants, tokens) if one is not None),
+        remarks=missing(one for one in (identity, grants, tokens, acls) if one is not None),
         actions=[("Grant permissions", change_path("/access", "grant"))] if may_change and grants else [],
         form=paging.form("principal or topic") if grants else None,
         sections=sections,
@@ -86,6 +92,11 @@ def _revoke(grant: AccessGrant) -> Cell:
         "subscriptions": grant.subscriptions,
     }
     return Cell("Revoke", href=f"{change_path('/access', 'revoke')}?{urlencode(values)}", tone="bad")
+
+
+def _acl(acl: KafkaAcl) -> tuple[Cell, ...]:
+    pattern = "prefixed" if acl.prefixed else "literal"
+    return tuple(map(Cell, (acl.principal, acl.operation, acl.resource, acl.name, pattern)))
 
 
 def _token(token: AccessToken, *, may_change: bool) -> tuple[Cell, ...]:

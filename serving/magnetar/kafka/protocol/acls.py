@@ -83,6 +83,14 @@ def record_of(creation: Message, namespace: str) -> GrantRecord | AclRecord:
     return GrantRecord(principal, topics, frozenset({action}))
 
 
+def check_storable(acl: AclRecord) -> None:
+    """Raises UnsupportedAcl or InvalidName unless CreateAcls could have stored this record."""
+    _check_enforceable(Acl(acl.resource_type, acl.name, PatternType.LITERAL, USER, acl.operation).message())
+    _check_name(acl.resource_type, acl.name, acl.is_prefix)
+    if action := _ACTIONS.get((acl.resource_type, acl.operation)):
+        raise UnsupportedAcl(f"this ACL is a grant: grant the action {action.value} instead")
+
+
 def _check_enforceable(creation: Message) -> None:
     if creation["permission_type"] != ALLOW:
         raise UnsupportedAcl("grants can only allow, and everything else is denied: use the permission type ALLOW")

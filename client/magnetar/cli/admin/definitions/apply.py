@@ -42,7 +42,8 @@ def apply(
         typer.Option(
             parser=not_empty,
             metavar="SCOPE",
-            help="Revoke the grants that the file lacks, within this tenant or tenant/namespace. '*' means everywhere.",
+            help="Revoke the grants and Kafka ACLs that the file lacks, within this tenant or tenant/namespace. "
+            "'*' means everywhere.",
         ),
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Confirm changes that can drop messages.")] = False,

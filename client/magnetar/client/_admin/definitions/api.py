@@ -40,8 +40,8 @@ class Definitions(AdminCalls):
 
         Args:
             definitions: The definitions, a dict with the structure of a file, or the path of a file.
-            prune_grants: If set, the plan revokes the grants that the definitions lack, within this `tenant` or
-                `tenant/namespace`, or everywhere for "*".
+            prune_grants: If set, the plan revokes the grants and Kafka ACLs that the definitions lack, within this
+                `tenant` or `tenant/namespace`, or everywhere for "*".
 
         Raises:
             InvalidArgument: The definitions are invalid. The message names the entry and the key.
@@ -107,7 +107,7 @@ class Definitions(AdminCalls):
                     self._admin, Step(step.stage, step.entry, "topics.add_partitions", step.arguments), total=total
                 )
         except OrderRefused:
-            if step.stage is not Stage.REVOCATIONS:
+            if step.method != "access.revoke":
                 raise
             target = GrantTarget(step.arguments[0], step.keywords["topics"], step.keywords["subscriptions"])
             held = await held_grants(self._admin, target.principal)
@@ -121,7 +121,7 @@ class Definitions(AdminCalls):
 
         Args:
             prefix: If set, only the definitions of this `tenant` or `tenant/namespace` are returned.
-            grants: Whether to include the grants. Without them, the permission `view` is enough.
+            grants: Whether to include the grants and Kafka ACLs. Without them, the permission `view` is enough.
         """
         prefix = prefix and checked_prefix(prefix)
         request = admin_pb2.ListTopicsRequest(prefix=prefix, limit=1, with_namespaces=True)

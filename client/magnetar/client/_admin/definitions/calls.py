@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from operator import attrgetter
 from typing import Any, TypeAlias, TypeVar
 
+from magnetar.client._admin.access import KafkaAcl
 from magnetar.client._admin.definitions.steps import Step
 from magnetar.client._admin.results import TopicDescription
 from magnetar.client._core.names import checked_name, checked_namespace
@@ -78,6 +79,11 @@ def checked_prefix(prefix: str) -> str:
 def is_under(prefix: str, topics: str) -> bool:
     """Returns whether a topic, or every topic of a pattern, is in the tenant or namespace. "" contains all."""
     return not prefix or topics.startswith(f"{prefix}/")
+
+
+def is_acl_under(prefix: str, acl: KafkaAcl) -> bool:
+    """Like `is_under`. An ACL on the cluster belongs to no tenant."""
+    return is_under(prefix, "*/*/*" if acl.resource == "cluster" else f"{acl.namespace}/*")
 
 
 def is_schedule(topic: TopicDescription) -> bool:

@@ -6,12 +6,12 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import date
 from difflib import get_close_matches
 from typing import Any, NamedTuple, get_args
 
-from magnetar.client._admin.access import AccessAction
+from magnetar.client._admin.access import AccessAction, KafkaAcl, check_acl
 from magnetar.client._admin.definitions import syntax
 from magnetar.client._admin.definitions.keys import POLICY_KEYS, read_value, written_value
 from magnetar.client._compat import keep_compatible
@@ -25,9 +25,10 @@ from magnetar.wire.names import DEFAULT_NAMESPACE, DEFAULT_TENANT
 SHARDS_MAX = 64
 PARTITIONS_MAX = 1_024
 ACTIONS: tuple[AccessAction, ...] = get_args(AccessAction)
-SECTIONS = "cluster", "namespaces", "topics", "grants"
+SECTIONS = "cluster", "namespaces", "topics", "grants", "kafka_acls"
 TOPIC_KEYS = "shards", "partitions", "subscriptions"
 GRANT_KEYS = "principal", "actions", "topics", "subscriptions"
+ACL_KEYS = "principal", "operation", "resource", "name", "prefixed", "namespace"
 CLUSTER = "cluster"
 
 _SECRET = re.compile(r"mgt_[\w-]{40,}")
@@ -68,6 +69,7 @@ class ClusterDefinitions:
     _namespaces: Mapping[str, Values]
     _topics: Mapping[str, TopicDefinition]
     _grants: Mapping[GrantTarget, frozenset[str]]
+    _kafka_acls: tuple[KafkaAcl, ...] = ()
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> ClusterDefinitions:
@@ -96,6 +98,7 @@ class ClusterDefinitions:
             _entries("namespaces", document, checked_namespace, _policy),
             _entries("topics", document, full_topic, _topic),
             _grants(document.get("grants", [])),
+            _kafka_acls(document.get("kafka_acls", [])),
         )
 
     def to_dict(self) -> dict[str, Any]:
@@ -104,6 +107,7 @@ class ClusterDefinitions:
             "namespaces": {name: _written(policy) for name, policy in self._namespaces.items()},
             "topics": {name: _written_topic(topic) for name, topic in self._topics.items()},
             "grants": [_written_grant(*grant) for grant in self._grants.items()],
+            "kafka_acls": [asdict(acl) for acl in self._kafka_acls],
         }
         cluster = {} if self._cluster is None else {CLUSTER: _written(self._cluster)}
         return cluster | {name: section for name, section in sections.items() if section}
@@ -271,6 +275,23 @@ def _actions(value: object) -> frozenset[str]:
     if not isinstance(actions, list) or not actions or not all(action in ACTIONS for action in actions):
         raise ValueError(f"actions must be a list of one or more of {', '.join(ACTIONS)}")
     return frozenset(actions)
+
+
+def _kafka_acls(tables: object) -> tuple[KafkaAcl, ...]:
+    if not isinstance(tables, list):
+        raise InvalidArgument("kafka_acls: begin each ACL with the heading [[kafka_acls]], in double brackets")
+    acls = []
+    for number, table in enumerate(tables, 1):
+        with _at(f"Kafka ACL {number}"):
+            table = {"prefixed": False, "namespace": f"{DEFAULT_TENANT}/{DEFAULT_NAMESPACE}", **_table(table, ACL_KEYS)}
+            for key in ACL_KEYS:
+                kind, expected = (bool, "true or false") if key == "prefixed" else (str, "one text in quotes")
+                if not isinstance(table.get(key), kind):
+                    raise ValueError(f"{key} must be {expected}" if key in table else f"the key {key} is missing")
+            _grant_text("principal", table["principal"])
+            acls.append(KafkaAcl(**table))
+            check_acl(acls[-1])
+    return tuple(dict.fromkeys(acls))
 
 
 # --- writing ---

@@ -7,7 +7,15 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
-from magnetar.client._admin.definitions.calls import AdminApi, Progress, about, is_schedule, is_under, open_shards
+from magnetar.client._admin.definitions.calls import (
+    AdminApi,
+    Progress,
+    about,
+    is_acl_under,
+    is_schedule,
+    is_under,
+    open_shards,
+)
 from magnetar.client._admin.definitions.document import (
     CLUSTER,
     SHARDS_MAX,
@@ -49,11 +57,13 @@ async def export(
     found = await progress.map(lambda name: _topic(admin, policy_of, name), topics)
     with about("grants"):
         grants = await held_grants(admin) if with_grants else {}
+        acls = await admin.access.kafka_acls.list() if with_grants else []
     return ClusterDefinitions(
         cluster,
         {name: policy for name, policy in zip(namespaces, policies, strict=True) if policy},
         {name: topic for name, topic in zip(topics, found, strict=True) if topic is not None},
         {target: grants[target] for target in sorted(grants) if is_under(prefix, target.topics)},
+        tuple(acl for acl in acls if is_acl_under(prefix, acl)),
     )
 
 

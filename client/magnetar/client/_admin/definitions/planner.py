@@ -7,12 +7,22 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import datetime, timedelta
 from fnmatch import fnmatchcase
 from typing import Any
 
-from magnetar.client._admin.definitions.calls import AdminApi, Progress, about, call, is_schedule, is_under, open_shards
+from magnetar.client._admin.access import KafkaAcl
+from magnetar.client._admin.definitions.calls import (
+    AdminApi,
+    Progress,
+    about,
+    call,
+    is_acl_under,
+    is_schedule,
+    is_under,
+    open_shards,
+)
 from magnetar.client._admin.definitions.document import (
     CLUSTER,
     ClusterDefinitions,
@@ -49,7 +59,7 @@ from magnetar.wire.names import REDRIVE
 DEAD_LETTER_POLICY = {"ttl": timedelta(0), "quota_bytes": 0, "expire_subscriptions": timedelta(0)}
 """The values that brokers give a dead letter topic, so that it inherits nothing that drops its messages."""
 
-_KINDS = "cluster", "namespace", "topic", "subscription", "grant"
+_KINDS = "cluster", "namespace", "topic", "subscription", "grant", "kafka-acl"
 _POLICY_CALLS = {
     "cluster": ("cluster.policy", Stage.CLUSTER_POLICY, Stage.CLUSTER_POLICY),
     "namespace": ("namespaces.policy", Stage.NAMESPACE_POLICIES, Stage.NAMESPACE_COPIES),
@@ -94,6 +104,8 @@ class Planner:
         await progress.map(self._topic, wanted._topics)
         if wanted._grants or prune_under is not None:
             await self._grants(prune_under)
+        if wanted._kafka_acls or prune_under is not None:
+            await self._kafka_acls(prune_under)
         changes = [
             replace(one, drops_from=tuple(sorted(self._drops.get((one.name, one.key), ())))) for one in self._changes
         ]
@@ -341,6 +353,35 @@ class Planner:
             return Step(Stage.GRANTS, str(target), "access.grant", (target.principal,), keys)
         self._changes.append(DefinitionChange("revoke", "grant", target.principal, before=keys))
         return Step(Stage.REVOCATIONS, str(target), "access.revoke", (target.principal,), keys)
+
+    # --- Kafka's ACLs ---
+
+    async def _kafka_acls(self, prune_under: str | None) -> None:
+        """Plans the changes of ACLs. One with the operation `none` is never pruned, because that would widen access."""
+        with about("kafka_acls"):
+            held = await self._admin.access.kafka_acls.list()
+        present, wanted = set(map(_acl_identity, held)), set(self._wanted._kafka_acls)
+        steps = [self._acl_step("grant", acl) for acl in self._wanted._kafka_acls if _acl_identity(acl) not in present]
+        if prune_under is not None:
+            unlisted = (acl for acl in held if acl not in wanted and acl.operation != "none")
+            steps += [self._acl_step("revoke", acl) for acl in unlisted if is_acl_under(prune_under, acl)]
+        self._progress.total += len(steps)
+        await self._progress.map(lambda step: call(self._admin, step, dry_run=True), steps)
+        self._steps += steps
+
+    def _acl_step(self, action: str, acl: KafkaAcl) -> Step:
+        keys = {key: value for key, value in asdict(acl).items() if key != "principal"}
+        entry = f"Kafka ACL of {acl.principal} on {acl.resource} {acl.name[:100]!a}"
+        if action == "grant":
+            self._changes.append(DefinitionChange("grant", "kafka-acl", acl.principal, after=keys))
+            return Step(Stage.KAFKA_ACLS, entry, "access.kafka_acls.create", (acl,))
+        self._changes.append(DefinitionChange("revoke", "kafka-acl", acl.principal, before=keys))
+        return Step(Stage.REVOCATIONS, entry, "access.kafka_acls.delete", (acl,))
+
+
+def _acl_identity(acl: KafkaAcl) -> KafkaAcl:
+    """Brokers store the operation `none` without a namespace."""
+    return replace(acl, namespace="") if acl.operation == "none" else acl
 
 
 async def held_grants(admin: AdminApi, principal: str | None = None) -> dict[GrantTarget, frozenset[str]]:

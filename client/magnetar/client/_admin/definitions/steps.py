@@ -33,8 +33,9 @@ class DefinitionChange:
 
     Attributes:
         action: "create", "update", "grant" or "revoke".
-        kind: "cluster", "namespace", "topic", "subscription" or "grant".
-        name: The namespace, the topic, `TOPIC/SUBSCRIPTION`, or the principal of a grant. Empty for the cluster.
+        kind: "cluster", "namespace", "topic", "subscription", "grant" or "kafka-acl".
+        name: The namespace, the topic, `TOPIC/SUBSCRIPTION`, or the principal of a grant or an ACL.
+            Empty for the cluster.
         key: The key that is updated. Empty for other actions.
         before: The key's value as a file would have it, or None if it was inherited. For "revoke", what is revoked.
         after: The key's new value, or None if it will be inherited. For "create" and "grant", a dict of all keys.
@@ -68,6 +69,8 @@ class Stage(enum.IntEnum):
     OLDEST_SUBSCRIPTIONS = enum.auto()
     """A topic can delete what its first subscription skips, so the one with the oldest start is created first."""
     SUBSCRIPTIONS = enum.auto()
+    KAFKA_ACLS = enum.auto()
+    """A grant allows every group until its principal has an ACL for one, so the ACLs come first."""
     GRANTS = enum.auto()
     """Grants come late, so that a producer which waits for one cannot create its topic by using it."""
     REVOCATIONS = enum.auto()

@@ -93,7 +93,8 @@ def toml_text(document: Mapping[str, Any]) -> str:
     tables = [("[cluster]", document["cluster"])] if "cluster" in document else []
     for section in ("namespaces", "topics"):
         tables += [(f"[{section}.{quoted(name)}]", table) for name, table in document.get(section, {}).items()]
-    tables += [("[[grants]]", table) for table in document.get("grants", ())]
+    for section in ("grants", "kafka_acls"):
+        tables += [(f"[[{section}]]", table) for table in document.get(section, ())]
     lines = []
     for heading, table in tables:
         lines.append(heading)
