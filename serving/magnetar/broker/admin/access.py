@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 from magnetar.auth.acl_admin import KafkaAclAdmin
 from magnetar.auth.acl_records import AclRecords
+from magnetar.auth.acl_validation import UnsupportedAcl, check_storable
 from magnetar.auth.acls import marker_of
 from magnetar.auth.authorizer import AccessView
 from magnetar.auth.grants import (
@@ -30,7 +31,6 @@ from magnetar.broker.health.plaintext import read_plain_links
 from magnetar.broker.server.limits import page_size
 from magnetar.catalog.errors import checked_name, operation_refused, too_many_changes, topic_name
 from magnetar.catalog.updates import RecordUpdater
-from magnetar.kafka.protocol.acls import UnsupportedAcl, check_storable
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.barrier import access_warning
 from magnetar.metadata.cluster.feature_level import feature_blocker

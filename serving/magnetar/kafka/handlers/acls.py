@@ -11,11 +11,12 @@ from dataclasses import replace
 from functools import partial
 
 from magnetar.auth.acl_records import may_create
+from magnetar.auth.acl_validation import UnsupportedAcl
 from magnetar.auth.grants import allowing
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import operation_refused
 from magnetar.kafka.handlers.native_admin import NativeCalls
-from magnetar.kafka.protocol.acls import Acl, UnsupportedAcl, acl_of, acls_of, matches, record_of
+from magnetar.kafka.protocol.acls import Acl, acl_of, acls_of, matches, record_of
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.model.access_codec import grant_to_message

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from magnetar.auth.acl_validation import UnsupportedAcl
 from magnetar.catalog.errors import rpc_error_of
-from magnetar.kafka.protocol.acls import UnsupportedAcl
 from magnetar.kafka.protocol.apis import KafkaRequest, Message
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.authorization import Authorizer

@@ -14,17 +14,22 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import NamedTuple
 
+from magnetar.auth.acl_validation import (
+    ACL_OF_ACTION,
+    ACTION_OF_ACL,
+    UnsupportedAcl,
+    check_operation,
+    check_resource_name,
+)
 from magnetar.auth.acls import CLUSTER_NAME, EVERY
 from magnetar.auth.grants import ALL_TOPICS, topics_cover
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.principals import principal_of, user_of
 from magnetar.metadata.model.access_records import AclOperation, AclRecord, Action, GrantRecord, ResourceType
-from magnetar.wire.names import InvalidName, check_name
 
 ANY = 1
 """In a filter, the code that matches every resource type, pattern type, operation or permission type."""
 ALLOW = 3
-NAME_LENGTH_MAX = 1_000
 USER = "User:"
 
 
@@ -32,28 +37,6 @@ class PatternType(IntEnum):
     MATCH = 2
     LITERAL = 3
     PREFIXED = 4
-
-
-_ACLS: dict[Action, tuple[int, int]] = {
-    Action.PRODUCE: (ResourceType.TOPIC, AclOperation.WRITE),
-    Action.CONSUME: (ResourceType.TOPIC, AclOperation.READ),
-    Action.ADMIN: (ResourceType.TOPIC, AclOperation.ALL),
-    Action.VIEW: (ResourceType.CLUSTER, AclOperation.DESCRIBE),
-    Action.OPERATE: (ResourceType.CLUSTER, AclOperation.ALL),
-}
-_ACTIONS = {acl: action for action, acl in _ACLS.items()}
-_OPERATIONS = frozenset(AclOperation) - {AclOperation.NONE, AclOperation.ANY}
-_ON_CLUSTER = (
-    AclOperation.ALL,
-    AclOperation.CREATE,
-    AclOperation.DESCRIBE,
-    AclOperation.DESCRIBE_CONFIGS,
-    AclOperation.IDEMPOTENT_WRITE,
-)
-
-
-class UnsupportedAcl(Exception):
-    """An ACL cannot be enforced. The message has the reason and the alternative."""
 
 
 class Acl(NamedTuple):
@@ -75,20 +58,12 @@ def record_of(creation: Message, namespace: str) -> GrantRecord | AclRecord:
     kind, operation = ResourceType(creation["resource_type"]), AclOperation(creation["operation"])
     principal, name = principal_of(creation["principal"].removeprefix(USER)), creation["resource_name"]
     is_prefix = creation.get("resource_pattern_type") == PatternType.PREFIXED
-    _check_name(kind, name, is_prefix)
+    check_resource_name(kind, name, is_prefix)
     acl = AclRecord(principal, namespace, kind, name, is_prefix, operation)
-    if (action := _ACTIONS.get((kind, operation))) is None:
+    if (action := ACTION_OF_ACL.get((kind, operation))) is None:
         return acl
     topics = ALL_TOPICS if kind is ResourceType.CLUSTER else f"{namespace}/{acl.pattern}"
     return GrantRecord(principal, topics, frozenset({action}))
-
-
-def check_storable(acl: AclRecord) -> None:
-    """Raises UnsupportedAcl or InvalidName unless CreateAcls could have stored this record."""
-    _check_enforceable(Acl(acl.resource_type, acl.name, PatternType.LITERAL, USER, acl.operation).message())
-    _check_name(acl.resource_type, acl.name, acl.is_prefix)
-    if action := _ACTIONS.get((acl.resource_type, acl.operation)):
-        raise UnsupportedAcl(f"this ACL is a grant: grant the action {action.value} instead")
 
 
 def _check_enforceable(creation: Message) -> None:
@@ -96,27 +71,12 @@ def _check_enforceable(creation: Message) -> None:
         raise UnsupportedAcl("grants can only allow, and everything else is denied: use the permission type ALLOW")
     if creation["host"] != EVERY:
         raise UnsupportedAcl("grants apply to all hosts: use the host *")
-    if creation["resource_type"] not in list(ResourceType):
-        raise UnsupportedAcl("only topics, groups, transactional ids and the cluster have ACLs: remove this ACL")
-    if creation["operation"] not in _OPERATIONS:
-        raise UnsupportedAcl("the operation is not supported: use one such as READ, WRITE, DESCRIBE or ALL")
-    if creation["resource_type"] == ResourceType.CLUSTER and creation["operation"] not in _ON_CLUSTER:
-        names = ", ".join(one.name for one in _ON_CLUSTER)
-        raise UnsupportedAcl(f"this operation on the cluster cannot be allowed on its own: use one of {names}")
+    check_operation(creation["resource_type"], creation["operation"])
     if not creation["principal"].startswith(USER):
         raise UnsupportedAcl(f"only users can have ACLs: write the principal as {USER}NAME")
     # Version 0 has no pattern type, and all of its names are literal.
     if creation.get("resource_pattern_type") not in (None, PatternType.LITERAL, PatternType.PREFIXED):
         raise UnsupportedAcl("the pattern type of a new ACL is invalid: use LITERAL or PREFIXED")
-
-
-def _check_name(kind: ResourceType, name: str, is_prefix: bool) -> None:
-    if kind is ResourceType.CLUSTER and (is_prefix or name != CLUSTER_NAME):
-        raise InvalidName(f"invalid name of the cluster: use the literal name {CLUSTER_NAME}")
-    if kind is ResourceType.TOPIC and (is_prefix or name != EVERY):
-        check_name("topic", name)
-    if not 0 < len(name) <= NAME_LENGTH_MAX:
-        raise InvalidName(f"invalid name in the ACL: use 1 to {NAME_LENGTH_MAX} characters")
 
 
 def acl_of(record: AclRecord, namespace: str) -> Acl | None:
@@ -131,7 +91,7 @@ def acls_of(grant: GrantRecord, namespace: str) -> Iterator[tuple[Acl, Action]]:
     """Yields an ACL for each action of the grant that applies to the cluster or to topics of the namespace."""
     user, name = USER + user_of(grant.principal), grant.topics.rpartition("/")[2]
     is_prefix = name.endswith(EVERY) and name != EVERY
-    for action, (resource_type, operation) in _ACLS.items():
+    for action, (resource_type, operation) in ACL_OF_ACTION.items():
         if action not in grant.actions:
             continue
         if resource_type == ResourceType.CLUSTER:
