@@ -9,8 +9,9 @@ import pytest
 from magnetar.catalog.layout import even_ranges, new_topic
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.node.rpc import RpcError
+from magnetar.rpc.message_sizes import ORDINARY_BATCH_BYTES
 from magnetar.shard.geo.link import Round, Target, one_request, targets_of
-from magnetar.shard.geo.pieces import PIECE_BYTES_MAX, Ends
+from magnetar.shard.geo.pieces import Ends
 from magnetar.v1 import common_pb2
 from magnetar.wire.entry import EntryBatch
 from testing.broker_world import batch
@@ -44,7 +45,7 @@ def test_a_round_passes_skipped_batches_and_offsets_without_messages() -> None:
 
 
 def test_pieces_that_exceed_one_request_wait_for_the_next() -> None:
-    half = bytes(PIECE_BYTES_MAX // 2)
+    half = bytes(ORDINARY_BATCH_BYTES // 2)
     assert [len(one_request(some)) for some in ([half * 2], [half, b"a"], [half, half, b"a"])] == [1, 2, 1]
 
 

@@ -23,7 +23,7 @@ from magnetar.ledger.effects import (
 from magnetar.ledger.errors import LedgerBusy, LostReason, WriterClosed
 from magnetar.ledger.fragments import Unreplicated, with_ensemble
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus
-from magnetar.ledger.writer import CommitOutcome, WriterCore, WriterLimits
+from magnetar.ledger.writer import ENTRY_BYTES_MAX, CommitOutcome, WriterCore, WriterLimits
 from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, Fragment, LedgerRecord, LedgerState
 from magnetar.wire import envelope
 from testing.ledger_world import TOKEN, as_sends, ledger_record, registration
@@ -479,7 +479,7 @@ def test_only_open_ledgers_are_written(make: MakeWriter) -> None:
 def test_an_entry_that_no_frame_could_carry_is_refused(make: MakeWriter) -> None:
     writer = make()
     with pytest.raises(ValueError, match="too large"):
-        writer.core.add(b"x" * (8 << 20))
+        writer.core.add(bytes(ENTRY_BYTES_MAX))
     assert writer.core.next_entry == 0
 
 

@@ -60,6 +60,7 @@ from magnetar.bookie.storage.entry_store import (
 from magnetar.ledger.transport.bookie_rpc import AddResult, AddStatus, PendingResult
 from magnetar.ledger.transport.eager_future import EagerFuture
 from magnetar.node.logs import STDERR
+from magnetar.rpc.message_sizes import LARGE_BATCH_BYTES
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.runtime.delays import RecentDelays
 from magnetar.runtime.shielding import shield
@@ -68,6 +69,11 @@ GROUP_BYTES_MAX = 2 << 20
 """The maximum size of a group. Writing a batch blocks the interpreter, for a few milliseconds at this size."""
 GROUP_ITEMS_MAX = 4096
 LEDGERS_REMEMBERED_MAX = 16_384
+LARGE_BYTES_MAX = 128 << 20
+"""Adds of large entries are accepted while less than this is queued of them.
+
+They have their own limit, because they would never fit into a busy queue, and would leave no room in it for fences.
+"""
 CONTROL_RESERVE_BYTES = 1 << 20
 """Queue capacity reserved for fences and deletions, because fences must reach even an overloaded bookie."""
 STALL_PAUSE_S = 0.002
@@ -130,6 +136,7 @@ class GroupCommit:
         self._die = die
         self._crash = crash
         self._queue: deque[_Queued] = deque()
+        self._large_bytes = 0
         self.held_bytes = 0
         """Bytes of all items that are queued or being committed."""
         self._states: OrderedDict[int, LedgerStatus] = OrderedDict()
@@ -163,7 +170,12 @@ class GroupCommit:
         If the queue is full, every add immediately gets BUSY.
         """
         size_bytes = sum([add.size_bytes for add in adds])
-        if self._closing or (self.held_bytes and self.held_bytes + size_bytes > self._queue_bytes_max):
+        if size_bytes > LARGE_BATCH_BYTES:
+            is_full = self._large_bytes >= LARGE_BYTES_MAX
+        else:
+            small_bytes = self.held_bytes - self._large_bytes
+            is_full = small_bytes > 0 and small_bytes + size_bytes > self._queue_bytes_max
+        if self._closing or is_full:
             busy: EagerFuture[list[AddResult]] = EagerFuture(self._loop)
             reason = "the bookie is shutting down" if self._closing else "the queue is full"
             busy.set_result([AddResult(AddStatus.BUSY, reason)] * len(adds))
@@ -172,7 +184,8 @@ class GroupCommit:
 
     async def control(self, item: Control) -> Done:
         """Commits an item other than an add. The item is rejected if the queue is full."""
-        if self._closing or self.held_bytes + ITEM_OVERHEAD_BYTES > self._queue_bytes_max + CONTROL_RESERVE_BYTES:
+        small_bytes = self.held_bytes - self._large_bytes
+        if self._closing or small_bytes + ITEM_OVERHEAD_BYTES > self._queue_bytes_max + CONTROL_RESERVE_BYTES:
             return Done("the bookie is shutting down" if self._closing else "the queue is full")
         done: list[Done] = await self._enqueue([item], ITEM_OVERHEAD_BYTES)
         return done[0]
@@ -205,6 +218,8 @@ class GroupCommit:
         queued = _Queued(self._loop, items, size_bytes)
         self._queue.append(queued)
         self.held_bytes += size_bytes
+        if size_bytes > LARGE_BATCH_BYTES:
+            self._large_bytes += size_bytes
         if self.held_bytes * 2 >= self._queue_bytes_max:
             self.has_capacity = False
             self._capacity.clear()
@@ -246,6 +261,8 @@ class GroupCommit:
         for ledger_id, state in admission.states.items():
             self._remember(ledger_id, state)
         self.held_bytes -= sum([queued.size_bytes for queued in group])
+        if self._large_bytes:
+            self._large_bytes -= sum(one.size_bytes for one in group if one.size_bytes > LARGE_BATCH_BYTES)
         if not self.has_capacity and self.held_bytes * 2 < self._queue_bytes_max:
             self.has_capacity = True
             self._capacity.set()

@@ -31,11 +31,12 @@ from magnetar.ledger.transport.bookie_rpc import (
     TimedWrites,
 )
 from magnetar.ledger.transport.probe import NO_LEDGER, REACHED_BY
+from magnetar.rpc.message_sizes import LARGEST_FRAME_BYTES
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.runtime.tasks import TaskSet
 from magnetar.wire.envelope import DamagedEnvelope, Envelope, count_intact, peek, peek_intact, verify
 
-GROUP_ENTRY_BYTES_MAX = 8 << 20
+GROUP_ENTRY_BYTES_MAX = LARGEST_FRAME_BYTES
 TOKEN_BYTES_MAX = 64
 ID_MAX = (1 << 63) - 1
 """The highest ledger or entry id. Ledger ids start at 1, because the store uses id 0 for its own counters."""
@@ -228,7 +229,7 @@ def check_add(group: AddGroup) -> Add:
     if not 0 < group.ledger_id <= ID_MAX:
         raise DamagedEnvelope(f"invalid ledger id: ledger=`{group.ledger_id}`")
     if not group.entries or size_bytes > GROUP_ENTRY_BYTES_MAX:
-        raise DamagedEnvelope(f"a group must contain at least one entry and at most 8 MiB: bytes=`{size_bytes}`")
+        raise DamagedEnvelope(f"a group must contain at least one entry and fit into a frame: bytes=`{size_bytes}`")
     if not 0 < len(group.token) <= TOKEN_BYTES_MAX:
         raise DamagedEnvelope(f"the ledger's token is missing or too long: bytes=`{len(group.token)}`")
     envelopes = _run_of(group) or _verified_one_by_one(group)

@@ -163,7 +163,9 @@ class _Conversation:
         writer.add_done_callback(lambda _: self._progress.notify())
         try:
             while (data := await self._stream.read()) is not None:
-                await self._take(self._parse(data), writer)
+                taking = self._take(self._parse(data), writer)
+                del data  # The parsed items are copies.
+                await taking
             await self._wait_below(0, writer)
         except RpcError:
             with suppress(TimeoutError):
@@ -220,6 +222,7 @@ class _Conversation:
             frame, cost = self._next_frame()
             self._writing = True
             await self._stream.write(frame)
+            del frame  # An idle stream holds no frame.
             self._writing = False
             self._in_flight_bytes -= cost
             self._progress.notify()

@@ -40,7 +40,7 @@ class UnknownLedgers:
     async def _measured(self, ledger_ids: list[int]) -> dict[int, int]:
         """Returns the size of each ledger, which is recorded in its last entry.
 
-        The entries are read one at a time, because each may be as large as 8 MiB.
+        The entries are read one at a time, because each may be as large as 64 MiB.
         """
         sizes = dict.fromkeys(ledger_ids, 0)
         states = await self._entries.load(ledger_ids)

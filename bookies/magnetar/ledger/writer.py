@@ -76,10 +76,13 @@ from magnetar.metadata.model.records import (
     LedgerRecord,
     LedgerState,
 )
+from magnetar.rpc.message_sizes import LARGE_BATCH_BYTES, LARGEST_ENTRY_BYTES
 from magnetar.wire import envelope
 
-ENTRY_BYTES_MAX = 8 * 1024 * 1024 - 64 * 1024
-"""The maximum size of an entry, including envelope and payload. Every channel has a hard frame limit of 8 MiB."""
+ENTRY_BYTES_MAX = LARGEST_ENTRY_BYTES
+"""The maximum size of an entry, including envelope and payload."""
+LARGE_LAG_ENTRIES = 2
+"""By how many large entries a member may exceed `lag_bytes_max`. Otherwise the last member to respond would fail."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,6 +214,7 @@ class WriterCore:
         self._broadcast_entries_max = 0 if recovery or self.quorum.striped else entries_max
         self._broadcast_bytes_max = min(self.limits.group_bytes_max, self.limits.lag_bytes_max)
         self._sequence = 0
+        self._large_lag_bytes = 0
         self._avoid: dict[str, float] = {}
         self._review = True
         self._wake_at = inf
@@ -316,6 +320,8 @@ class WriterCore:
         entry = PendingEntry(self.next_entry, data)
         self.next_entry += 1
         self.in_flight_bytes += len(data)
+        if len(data) > LARGE_BATCH_BYTES:
+            self._large_lag_bytes = max(self._large_lag_bytes, LARGE_LAG_ENTRIES * len(data))
         self._pending.append(entry)
         self._queued.append(entry)
 
@@ -633,11 +639,11 @@ class WriterCore:
     def _retain(self, entry: PendingEntry) -> None:
         self._retained.append(entry)
         self._retained_bytes += len(entry.data)
-        while self._retained_bytes > self.limits.retained_bytes_max:
+        while self._retained_bytes > self.limits.retained_bytes_max + self._large_lag_bytes:
             self._retained_bytes -= len(self._retained.popleft().data)
 
     def _check_lag(self, now: float) -> None:
-        bytes_max = self.limits.lag_bytes_max + self.in_flight_bytes
+        bytes_max = self.limits.lag_bytes_max + self.in_flight_bytes + self._large_lag_bytes
         entries_max = self.limits.lag_entries_max + len(self._pending)
         for member in self._members:
             if member.outstanding_bytes > bytes_max or member.outstanding_entries > entries_max:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import signal
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, nullcontext
 from datetime import timedelta, tzinfo
@@ -565,7 +566,7 @@ class Client(OnlyAsync):
             name=name,
             batching=Batching(),
             compression="none",
-            max_pending_bytes=PENDING_BYTES_DEFAULT,
+            max_pending_bytes=sys.maxsize,  # The caller already holds the messages, and sends them without waiting.
             access="shared",
             create=False,
             only_subscription=subscription,

@@ -101,7 +101,7 @@ class IdempotencyKeyReused(InvalidArgument):
 
 
 class MessageTooLarge(MagnetarError):
-    """A message's payload, key and properties exceed 5 MiB in total. Nothing was sent."""
+    """A message's payload, key and properties exceed the topic's limit, 5 MiB by default. Nothing was stored."""
 
 
 class PartlyStored(MagnetarError):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -40,7 +40,7 @@ from magnetar.client._producer.outcomes import Span, SpansEnded, failure_of_call
 from magnetar.client._producer.pulsar_keys import HASHES
 from magnetar.client._producer.receipts import MessageIds, Receipt
 from magnetar.client._producer.router import Router
-from magnetar.client._producer.scheduled import ScheduledSends, due_time_us, scheduled_properties
+from magnetar.client._producer.scheduled import SCHEDULED_BYTES_MAX, ScheduledSends, due_time_us, scheduled_properties
 from magnetar.client._producer.sequences import Numbering
 from magnetar.client._producer.throttled_timeout import wait_while_throttled
 from magnetar.client._producer.validation import (
@@ -63,6 +63,7 @@ from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client.errors import (
     InvalidArgument,
     MagnetarError,
+    MessageTooLarge,
     QueueFull,
     TopicNotFound,
 )
@@ -120,7 +121,7 @@ def _with_properties(
     properties: Sequence[Mapping[str, str] | None] | None,
     event_times: Sequence[datetime | None] | None,
     first_sequence: int | None,
-    slot_of: Callable[[bytes], int],
+    router: Router,
 ) -> list[tuple[OutgoingMessage, int]]:
     """Returns each message with its cost. Raises InvalidArgument or MessageTooLarge."""
     messages: list[tuple[OutgoingMessage, int]] = []
@@ -128,8 +129,8 @@ def _with_properties(
         payload, key = payloads[index], None if keys is None else keys[index]
         extra = properties_size(pairs) if pairs else 0
         if (size := len(payload) + len(key or b"") + extra) > MESSAGE_BYTES_MAX:
-            raise too_large(size)
-        slot = -1 if key is None else slot_of(key)
+            router.check_size(size)
+        slot = -1 if key is None else router.slot_of(key)
         sequence = None if first_sequence is None else first_sequence + index
         time_us = None if event_times is None or (time := event_times[index]) is None else to_microseconds(time)
         messages.append(((payload, key, slot, pairs, time_us, sequence), cost_of(len(payload), key, extra, time_us)))
@@ -386,7 +387,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         producer stops: open a new producer with the same name, and resend from the first unconfirmed message.
 
         Args:
-            payload: Bytes, at most 5 MiB together with the key and properties. With a `schema`, a model instance or a
+            payload: Bytes, by default at most 5 MiB with the key and properties. With a `schema`, a model instance or a
                 dict.
             key: Messages with the same key are delivered in the order in which they were sent. An int or a UUID is sent
                 as its text.
@@ -415,13 +416,12 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             due_us = self._due_in_schedule(key, sequence, idempotency_key, deliver_at, deliver_after)
             if due_us is not None:
                 options: dict[str, Any] = {"key": key, "properties": properties, "event_time": event_time}
-                return await self._scheduled.send(
-                    self._payload_of(payload), due_us, sequence=sequence, idempotency_key=idempotency_key, **options
-                )
+                return await self._schedule(payload, due_us, sequence, idempotency_key, options)
         if self._deletions.waiting and cast("object", payload) is not TOMBSTONE:
             await self._deletions.wait()  # Otherwise an earlier `delete` could delete this message.
         if sequence is not None and self._numbering is None and self._router.has_counted():
             await self._router.drain()  # See `_lowest_sequence`.
+        had_failure = bool(self._router.failed)
         try:
             receipt = self.send_nowait(
                 payload,
@@ -431,11 +431,34 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
                 sequence=sequence,
                 idempotency_key=idempotency_key,
             )
-        except QueueFull:
+        except (QueueFull, MessageTooLarge) as error:
+            await self._raise_if_final(error, had_failure)
             message, cost = self._checked(payload, key, properties, event_time, sequence, idempotency_key)
             await self._take_capacity(cost, sequence)
             receipt = self._enqueue(message, cost, idempotency_key)
         return await receipt
+
+    async def _raise_if_final(self, error: MagnetarError, had_failure: bool) -> None:
+        """Raises a MessageTooLarge if it may be that of an earlier message, or if the topic's limit is unchanged."""
+        if isinstance(error, MessageTooLarge):
+            if had_failure or not await self._router.is_limit_raised():
+                raise error
+            self._raise_failure()
+
+    async def _schedule(
+        self,
+        payload: Any,
+        due_us: int,
+        sequence: int | None,
+        idempotency_key: IdempotencyKey | None,
+        options: dict[str, Any],
+    ) -> MessageId:
+        data, router = self._payload_of(payload), self._router
+        if len(data) > SCHEDULED_BYTES_MAX and router.size_bytes_max == MESSAGE_BYTES_MAX:
+            await router.is_limit_raised()
+        return await self._scheduled.send(
+            data, due_us, router.size_bytes_max, sequence=sequence, idempotency_key=idempotency_key, **options
+        )
 
     def _due_in_schedule(
         self,
@@ -543,11 +566,13 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         chunks = list(_chunks(values, encoded, SEND_MANY_CHUNK if sequence is None else max(1, len(values))))
         try:
             if any(cost > MESSAGE_BYTES_MAX for _, _, cost in chunks):
-                check_sizes(values, encoded)
+                if max(map(len, values)) >= self._router.size_bytes_max:
+                    await self._router.is_limit_raised()
+                    self._lifetime.check()
+                check_sizes(values, encoded, self._router.check_size)
             column = None if properties is None else property_column(properties, len(values))
-            slot_of = self._router.slot_of
             each = (
-                _with_properties(values, encoded, column, event_times, sequence, slot_of)
+                _with_properties(values, encoded, column, event_times, sequence, self._router)
                 if column or event_times
                 else None
             )
@@ -733,7 +758,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             extra = properties_size(pairs)
         size = len(data) + extra + (len(key_bytes) if key_bytes else 0)
         if size > MESSAGE_BYTES_MAX:
-            raise too_large(size)
+            self._router.check_size(size)
         if sequence is not None:
             _check_sequence(sequence)
         cost = size + MESSAGE_OVERHEAD if time_us is None else cost_of(len(data), key_bytes, extra, time_us)
@@ -1049,7 +1074,7 @@ class TransactionSends:
         if not self._is_scheduled:
             return message, cost
         data, key_bytes, slot, pairs, time_us, _ = message
-        pairs = scheduled_properties(data, pairs, due_us)
+        pairs = scheduled_properties(data, pairs, due_us, self._producer._router.size_bytes_max)
         return (data, key_bytes, slot, pairs, time_us, None), cost_of(
             len(data), key_bytes, properties_size(pairs), time_us
         )
@@ -1060,12 +1085,12 @@ class TransactionSends:
         values = list(payload_column(payloads if schema is None else map(schema.payload, payloads)))
         encoded = None if keys is None else list(key_column(keys, values))
         if (cost := total_cost(values, encoded)) > MESSAGE_BYTES_MAX:
-            check_sizes(values, encoded)
+            check_sizes(values, encoded, self._producer._router.check_size)
         return values, encoded, cost
 
     def each_of(self, chunk: _Chunk) -> list[tuple[OutgoingMessage, int]]:
         """Returns the messages of a `checked_many` result one by one, each with its trace context."""
-        each = _with_properties(chunk[0], chunk[1], None, None, None, self._producer._router.slot_of)
+        each = _with_properties(chunk[0], chunk[1], None, None, None, self._producer._router)
         return [self._producer._with_context(*one) for one in each]
 
     def add(self, call: tuple[OutgoingMessage, int] | _Chunk) -> None:

@@ -19,7 +19,7 @@ from magnetar.client._core.dead_letters import reason_of
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
 from magnetar.client._producer.batching import cost_of, properties_size
 from magnetar.client._producer.receipts import MessageIds
-from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, PROPERTIES_MAX, checked_properties
+from magnetar.client._producer.validation import PROPERTIES_MAX, checked_properties
 from magnetar.client.errors import MagnetarError
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
@@ -243,7 +243,7 @@ class _TracedProducer(Producer[Any]):
         each: Sequence[tuple[OutgoingMessage, int]] | None,
         sequence: int | None,
     ) -> MessageIds:
-        each = each or _with_properties(values, keys, None, None, sequence, self._router.slot_of)
+        each = each or _with_properties(values, keys, None, None, sequence, self._router)
         own_links = [_links([_context_in(own)]) if own else [] for (_, _, _, own, _, _), _ in each]
         links = [link for some in own_links for link in some][:LINKS_MAX]
         kind = trace.SpanKind.CLIENT if values and all(own_links) else trace.SpanKind.PRODUCER
@@ -275,7 +275,7 @@ class _TracedProducer(Producer[Any]):
         payload, key, slot, own, time_us, sequence = message
         pairs = _merged(own or {}, added)
         traced_cost = cost_of(len(payload), key, properties_size(pairs), time_us)
-        is_too_large = traced_cost > MESSAGE_BYTES_MAX or len(pairs) > PROPERTIES_MAX
+        is_too_large = traced_cost > self._router.size_bytes_max or len(pairs) > PROPERTIES_MAX
         if not added or is_too_large or self._router.refusal([(payload, key, pairs)]):
             return message, cost
         return (payload, key, slot, pairs, time_us, sequence), traced_cost

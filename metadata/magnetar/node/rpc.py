@@ -41,6 +41,7 @@ from magnetar.node.authorization import (
 )
 from magnetar.rpc.addressing import identity_metadata, target_of
 from magnetar.rpc.channel import error_metadata
+from magnetar.rpc.message_sizes import ORDINARY_FRAME_BYTES
 from magnetar.v1 import common_pb2
 
 _STATUS: Mapping[int, grpc.StatusCode] = {
@@ -75,6 +76,10 @@ log = structlog.get_logger("magnetar.rpc")
 
 ABORT_BYTES_MAX = 1500
 """The maximum size of an error message. It is also encoded in the metadata, which clients limit to 8 KiB."""
+WITH_BATCHES = frozenset({"ProduceRequest", "AddEntriesRequest", "ReplicateRequest"})
+"""The only requests that may be as large as a large message. Parsing any other one would block the server for long."""
+BATCHES_REQUEST_S = 300.0
+"""Replaces REQUEST_S for such a request, which may come from another region."""
 REQUEST_S = 60.0
 """The time that a caller has to send its request, or the hello frame of a stream."""
 GONE = (grpc.RpcError, grpc.aio.UsageError, grpc.aio.InternalError, grpc.aio.AbortError, asyncio.InvalidStateError)
@@ -129,6 +134,8 @@ def unavailable(message: str, *, retry_after_ms: int = 0) -> RpcError:
 
 def parse(message_class: type[MessageT], data: bytes) -> MessageT:
     """Parses the message. Raises RpcError with the reason MALFORMED if it is invalid."""
+    if len(data) > ORDINARY_FRAME_BYTES and (name := message_class.DESCRIPTOR.name) not in WITH_BATCHES:
+        raise malformed(f"the {name} is too large (length=`{len(data)}` max=`{ORDINARY_FRAME_BYTES}`)")
     message = message_class()
     try:
         message.ParseFromString(data)
@@ -500,7 +507,7 @@ class Entrance:
 
     async def only_request(self, stream: ServerStream) -> bytes:
         """Reads and authorizes the request of a method that takes a single request. Raises RpcError."""
-        data = await _read_in_time(stream.context)
+        data = await _read_in_time(stream.context, has_batches=self.method.input_type.name in WITH_BATCHES)
         if data is grpc.aio.EOF:
             raise malformed(f"the call has no {self.method.input_type.name}")
         if self.authorizer is not None and (self.rule in OF_RESOURCES or self._is_forwardable):
@@ -523,14 +530,15 @@ class Entrance:
         return caller.port is PortKind.SERVERS and caller.principal == "broker" and self._is_forwardable
 
 
-async def _read_in_time(context: GrpcContext) -> Any:
+async def _read_in_time(context: GrpcContext, *, has_batches: bool = False) -> Any:
     """Reads the first request of a call. Without a deadline, an unfinished request would hold its memory forever."""
+    timeout_s = BATCHES_REQUEST_S if has_batches else REQUEST_S
     try:
-        async with asyncio.timeout(REQUEST_S):
+        async with asyncio.timeout(timeout_s):
             return await context.read()
     except TimeoutError:
         raise unavailable(
-            f"the request did not arrive within {REQUEST_S:g} s: check the network and try again"
+            f"the request did not arrive within {timeout_s:g} s: check the network and try again"
         ) from None
 
 

@@ -11,12 +11,13 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
+from magnetar.rpc.message_sizes import LARGEST_FRAME_BYTES
 from magnetar.rpc.renewed_roots import next_change, without_superseded
 from magnetar.v1 import common_pb2
 
 Options: TypeAlias = tuple[tuple[str, int | str], ...]
 
-MESSAGE_BYTES_MAX = 8 << 20
+MESSAGE_BYTES_MAX = LARGEST_FRAME_BYTES
 """The hard limit on the size of one frame, on every channel."""
 
 CONNECTION_OPTIONS: Options = (

@@ -224,6 +224,11 @@ POLICIES: Mapping[str, PolicySetting] = {
         "on: a repeated idempotency key with another payload is an error.",
         choices=ON_OFF,
     ),
+    "max_message_bytes": PolicySetting(
+        Kind.SIZE, "keeping.max_message_bytes", "maximum message size",
+        "Allow larger messages and batches than the brokers do, up to 64MiB.",
+        zero="as brokers",
+    ),
     "pulsar_deduplication": PolicySetting(
         Kind.CHOICE, "keeping.pulsar_deduplication", "Pulsar deduplication",
         "on: drop repeated sequence ids of Pulsar's producers.",

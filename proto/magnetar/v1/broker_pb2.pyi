@@ -229,18 +229,36 @@ class ClaimTopicResponse(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., outdated: bool = ...) -> None: ...
 
 class ProduceRequest(_message.Message):
-    __slots__ = ("hello", "open", "batches", "close", "changes")
+    __slots__ = ("hello", "open", "batches", "close", "changes", "turn")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     OPEN_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     CLOSE_FIELD_NUMBER: _ClassVar[int]
     CHANGES_FIELD_NUMBER: _ClassVar[int]
+    TURN_FIELD_NUMBER: _ClassVar[int]
     hello: _common_pb2.Hello
     open: OpenProducer
     batches: ProduceBatches
     close: CloseProducer
     changes: ProducerChanges
-    def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., open: _Optional[_Union[OpenProducer, _Mapping]] = ..., batches: _Optional[_Union[ProduceBatches, _Mapping]] = ..., close: _Optional[_Union[CloseProducer, _Mapping]] = ..., changes: _Optional[_Union[ProducerChanges, _Mapping]] = ...) -> None: ...
+    turn: RequestTurn
+    def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., open: _Optional[_Union[OpenProducer, _Mapping]] = ..., batches: _Optional[_Union[ProduceBatches, _Mapping]] = ..., close: _Optional[_Union[CloseProducer, _Mapping]] = ..., changes: _Optional[_Union[ProducerChanges, _Mapping]] = ..., turn: _Optional[_Union[RequestTurn, _Mapping]] = ...) -> None: ...
+
+class RequestTurn(_message.Message):
+    __slots__ = ("handle", "size_bytes")
+    HANDLE_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    handle: int
+    size_bytes: int
+    def __init__(self, handle: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
+
+class ProducerTurn(_message.Message):
+    __slots__ = ("handle", "is_granted")
+    HANDLE_FIELD_NUMBER: _ClassVar[int]
+    IS_GRANTED_FIELD_NUMBER: _ClassVar[int]
+    handle: int
+    is_granted: bool
+    def __init__(self, handle: _Optional[int] = ..., is_granted: bool = ...) -> None: ...
 
 class ProducerChanges(_message.Message):
     __slots__ = ("requests",)
@@ -285,20 +303,22 @@ class CloseProducer(_message.Message):
     def __init__(self, handle: _Optional[int] = ...) -> None: ...
 
 class ProduceResponse(_message.Message):
-    __slots__ = ("hello", "opened", "stored", "errors", "windows", "error")
+    __slots__ = ("hello", "opened", "stored", "errors", "windows", "turns", "error")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     OPENED_FIELD_NUMBER: _ClassVar[int]
     STORED_FIELD_NUMBER: _ClassVar[int]
     ERRORS_FIELD_NUMBER: _ClassVar[int]
     WINDOWS_FIELD_NUMBER: _ClassVar[int]
+    TURNS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     hello: _common_pb2.HelloReply
     opened: _containers.RepeatedCompositeFieldContainer[ProducerOpened]
     stored: StoredBatches
     errors: _containers.RepeatedCompositeFieldContainer[ProducerError]
     windows: _containers.RepeatedCompositeFieldContainer[ProducerWindow]
+    turns: _containers.RepeatedCompositeFieldContainer[ProducerTurn]
     error: _common_pb2.Error
-    def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., opened: _Optional[_Iterable[_Union[ProducerOpened, _Mapping]]] = ..., stored: _Optional[_Union[StoredBatches, _Mapping]] = ..., errors: _Optional[_Iterable[_Union[ProducerError, _Mapping]]] = ..., windows: _Optional[_Iterable[_Union[ProducerWindow, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., opened: _Optional[_Iterable[_Union[ProducerOpened, _Mapping]]] = ..., stored: _Optional[_Union[StoredBatches, _Mapping]] = ..., errors: _Optional[_Iterable[_Union[ProducerError, _Mapping]]] = ..., windows: _Optional[_Iterable[_Union[ProducerWindow, _Mapping]]] = ..., turns: _Optional[_Iterable[_Union[ProducerTurn, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class ProducerOpened(_message.Message):
     __slots__ = ("handle", "last_sequence", "recent", "window_bytes", "parents", "stored_epoch", "checks_idempotency_keys", "gaps_above")

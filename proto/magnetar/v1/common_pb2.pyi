@@ -93,7 +93,7 @@ class Hello(_message.Message):
     def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., name: _Optional[str] = ..., credential: _Optional[bytes] = ...) -> None: ...
 
 class HelloReply(_message.Message):
-    __slots__ = ("protocol", "features", "node_id", "cluster", "max_message_bytes", "max_frame_bytes", "address", "max_producer_changes", "cluster_id")
+    __slots__ = ("protocol", "features", "node_id", "cluster", "max_message_bytes", "max_frame_bytes", "address", "max_producer_changes", "cluster_id", "grants_turns")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -103,6 +103,7 @@ class HelloReply(_message.Message):
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     MAX_PRODUCER_CHANGES_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    GRANTS_TURNS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     features: _containers.RepeatedScalarFieldContainer[str]
     node_id: str
@@ -112,7 +113,8 @@ class HelloReply(_message.Message):
     address: str
     max_producer_changes: int
     cluster_id: str
-    def __init__(self, protocol: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., node_id: _Optional[str] = ..., cluster: _Optional[str] = ..., max_message_bytes: _Optional[int] = ..., max_frame_bytes: _Optional[int] = ..., address: _Optional[str] = ..., max_producer_changes: _Optional[int] = ..., cluster_id: _Optional[str] = ...) -> None: ...
+    grants_turns: bool
+    def __init__(self, protocol: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., node_id: _Optional[str] = ..., cluster: _Optional[str] = ..., max_message_bytes: _Optional[int] = ..., max_frame_bytes: _Optional[int] = ..., address: _Optional[str] = ..., max_producer_changes: _Optional[int] = ..., cluster_id: _Optional[str] = ..., grants_turns: bool = ...) -> None: ...
 
 class CallTarget(_message.Message):
     __slots__ = ("address", "cluster_ids", "is_configured", "may_relay")

@@ -201,7 +201,7 @@ class GreetPeerRequest(_message.Message):
     def __init__(self, instance: _Optional[str] = ...) -> None: ...
 
 class GreetPeerResponse(_message.Message):
-    __slots__ = ("instance", "obstacle", "max_message_bytes", "knows_caller", "without_schemas", "schema_residue", "next_schema_id", "kafka_namespace", "other_residues")
+    __slots__ = ("instance", "obstacle", "max_message_bytes", "knows_caller", "without_schemas", "schema_residue", "next_schema_id", "kafka_namespace", "other_residues", "takes_large_messages")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     OBSTACLE_FIELD_NUMBER: _ClassVar[int]
     MAX_MESSAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -211,6 +211,7 @@ class GreetPeerResponse(_message.Message):
     NEXT_SCHEMA_ID_FIELD_NUMBER: _ClassVar[int]
     KAFKA_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     OTHER_RESIDUES_FIELD_NUMBER: _ClassVar[int]
+    TAKES_LARGE_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     instance: str
     obstacle: str
     max_message_bytes: int
@@ -220,7 +221,8 @@ class GreetPeerResponse(_message.Message):
     next_schema_id: int
     kafka_namespace: str
     other_residues: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, instance: _Optional[str] = ..., obstacle: _Optional[str] = ..., max_message_bytes: _Optional[int] = ..., knows_caller: bool = ..., without_schemas: bool = ..., schema_residue: _Optional[int] = ..., next_schema_id: _Optional[int] = ..., kafka_namespace: _Optional[str] = ..., other_residues: _Optional[_Iterable[int]] = ...) -> None: ...
+    takes_large_messages: bool
+    def __init__(self, instance: _Optional[str] = ..., obstacle: _Optional[str] = ..., max_message_bytes: _Optional[int] = ..., knows_caller: bool = ..., without_schemas: bool = ..., schema_residue: _Optional[int] = ..., next_schema_id: _Optional[int] = ..., kafka_namespace: _Optional[str] = ..., other_residues: _Optional[_Iterable[int]] = ..., takes_large_messages: bool = ...) -> None: ...
 
 class ExchangeMarkerRequest(_message.Message):
     __slots__ = ("sender", "confirmed", "offered", "schema_residue", "stamp")

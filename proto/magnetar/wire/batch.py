@@ -91,6 +91,7 @@ __all__ = [
     "Columns",
     "MalformedBatch",
     "UnknownExtension",
+    "body_size_of",
     "count_kafka_batches",
     "count_of",
     "decode_batch",
@@ -155,7 +156,7 @@ KAFKA_RECORDS = 9 | MUST_UNDERSTAND
 COUNT_MAX = 1_000_000
 """Maximum number of messages in a batch."""
 
-BODY_BYTES_MAX = 64 << 20
+BODY_BYTES_MAX = 65 << 20
 """Maximum uncompressed size of a body.
 
 Brokers reject larger bodies, so a consumer with the same limit can read every stored batch.
@@ -364,6 +365,11 @@ def parse_header(data: bytes | memoryview, *, check: bool = True) -> BatchHeader
         _check_slots(data, header)
         _check_extensions(data, header)
     return header
+
+
+def body_size_of(data: bytes | memoryview) -> int:
+    """Returns the size of a valid batch's uncompressed body, without parsing the rest of its header."""
+    return int.from_bytes(data[64:68], "big")
 
 
 def count_of(data: bytes | memoryview) -> int:

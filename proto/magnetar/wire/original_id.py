@@ -10,6 +10,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 
@@ -29,15 +30,19 @@ def original_id_in(properties: Mapping[str, str] | None, topic: str) -> str | No
     return match[1] if match and match[2] == topic else None
 
 
-def with_original_id(properties: Mapping[str, str], id: str, topic: str, other_bytes: int) -> dict[str, str]:
+def with_original_id(
+    properties: Mapping[str, str], id: str, topic: str, other_bytes: int, size_bytes_max: int = 0
+) -> dict[str, str]:
     """Returns the properties for a copy that will be stored in `topic`.
 
     The id is left out if it would make the message too large, because the copy could then never be published.
 
     Args:
         other_bytes: The size of the message's payload and key.
+        size_bytes_max: The topic's limit, if it applies to the copy. It does not to a large dead letter or due message.
     """
     added = {**properties, ORIGINAL_ID: f"{id}@{topic}"}
     size_bytes = sum(len(property_bytes(name + value)) + _PROPERTY_OVERHEAD_MAX for name, value in added.items())
-    fits = other_bytes + size_bytes <= _MESSAGE_BYTES_MAX and len(added) <= _PROPERTIES_MAX
+    limit = size_bytes_max or (math.inf if other_bytes > _MESSAGE_BYTES_MAX else _MESSAGE_BYTES_MAX)
+    fits = other_bytes + size_bytes <= limit and len(added) <= _PROPERTIES_MAX
     return added if fits else dict(properties)

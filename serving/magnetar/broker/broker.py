@@ -69,6 +69,7 @@ from magnetar.broker_api.idempotency import IdempotencyKeys
 from magnetar.broker_api.lookup import Lookup
 from magnetar.broker_api.publishing import Publishing
 from magnetar.broker_api.schemas import TopicSchemas
+from magnetar.broker_api.size_limits import SizeLimits
 from magnetar.catalog.errors import is_operational
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
@@ -84,6 +85,7 @@ from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.instance import read_instance
 from magnetar.metadata.model.access_records import AccessMode
+from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import (
     CLOCK_CHECKPOINT,
@@ -434,12 +436,13 @@ class Broker:
         self.transactions = Transactions(
             self, store, keyspace, registry, self.clock.now_us, rng, self._groups.join_transaction
         )
+        self.sizes = SizeLimits(self.topics, self.features, self.settings.max_message_bytes, self._check_peer)
         self._resolver = Resolver(
             self.topics,
             self.ownership,
             self._owner_address,
             self._broker_addresses,
-            self.settings.max_message_bytes,
+            self.sizes,
             self.schedules.exists,
             KnownTopicNames(self.topics.last_known, keyspace),
         )
@@ -538,9 +541,7 @@ class Broker:
         )
         self._inherited_keys = InheritedKeys(self._owners)
         keys = IdempotencyKeys(self.topics, self.features, self.metrics.idempotency, self._inherited_keys.ask_parent)
-        publishing = Publishing(
-            lookup, self.topics, self.access, self.features, self.budget, self.settings.max_message_bytes, keys
-        )
+        publishing = Publishing(lookup, self.topics, self.access, self.features, self.budget, self.sizes, keys)
         limits, geo = LimitAdmin(self.topics.limits, store, keyspace), self.geo
         self._local_calls = LocalCalls()
         return BrokerApi(
@@ -704,6 +705,10 @@ class Broker:
             return [f"broker {self.settings.id} has no session: the metadata store does not respond"]
         return self.fitness.problems()
 
+    async def _check_peer(self, namespace: GeoNamespace) -> None:
+        connection, _ = await self.geo.connections.to(namespace)
+        await connection.check_large_messages()
+
     def _notices(self) -> list[str]:
         of_protocols = [notice for protocol in self.protocols for notice in protocol.notices()]
         return [*self.ports.notices(self.access.mode), *self.transactions.notices(), *of_protocols]
@@ -711,6 +716,8 @@ class Broker:
     def _watch_sizes(self) -> None:
         self.metrics.watch(
             pending_bytes=lambda: self.budget.used_bytes,
+            large_batches=lambda: len(self.api.publishing.turns.granted),
+            large_batches_waiting=lambda: len(self.api.publishing.turns.waiting),
             served_shards=lambda: len(self.served),
             shards_at_rest=lambda: self.served.idle_count,
             owned_shards=lambda: len(self.ownership.mine()),

@@ -4,6 +4,7 @@
 2. It stops reading from a client while there is no `capacity`, and while the tenant's `share` is full.
 3. It checks a batch's sequence numbers in the shard's producer table, calls `admit` for a new batch, and appends it
    with `ServedShard.push`. Nothing may yield to the event loop between these three calls.
+4. A large batch first waits for one of the `turns`, and keeps it with `hold_turn` once it is appended.
 """
 
 from __future__ import annotations
@@ -14,19 +15,21 @@ from collections.abc import Container, Iterable
 from magnetar.auth.authorizer import AccessView
 from magnetar.broker_api.idempotency import IdempotencyKeys
 from magnetar.broker_api.lookup import Client, Lookup
+from magnetar.broker_api.size_limits import SizeLimits
 from magnetar.catalog.errors import checked_name, topic_name
 from magnetar.catalog.producer_names import named_producer_id
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.node.authorization import Caller, Resource, Rule
 from magnetar.node.rpc import RpcError, invalid_argument, malformed
+from magnetar.rpc.message_sizes import ORDINARY_BATCH_BYTES, ORDINARY_BODY_BYTES
 from magnetar.shard.limits.fair_share import FairShares
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import PRODUCER_ID_BYTES
+from magnetar.shard.producers.turns import Turn, Turns
 from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, SchedulerTask
 from magnetar.shard.shard import ServedShard, check_tag, fenced
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import (
-    BODY_BYTES_MAX,
     KEY_HASH,
     PULSAR,
     BatchBody,
@@ -37,9 +40,6 @@ from magnetar.wire.batch import (
 )
 
 QUOTA_RETRY_MS = 1_000
-
-BATCH_BYTES_MAX = (8 << 20) - (64 << 10)
-"""The maximum batch size. A batch and the headers that the broker adds must fit into one gRPC message to a bookie."""
 
 COLUMN_BYTES_MAX = 64 << 10
 """The bytes that a message's encoding may take in addition to its payload, key and properties."""
@@ -61,15 +61,21 @@ class Publishing:
         access: AccessView,
         features: Container[str],
         budget: ByteBudget,
-        max_message_bytes: int,
+        sizes: SizeLimits,
         idempotency: IdempotencyKeys,
     ) -> None:
         self.idempotency = idempotency
         self._lookup, self._topics, self._access, self._features = lookup, topics, access, features
         self._budget = budget
-        self.max_message_bytes = max_message_bytes
+        self.sizes = sizes
+        self.turns = Turns()
         self.next_opening = itertools.count(1).__next__
         self.share = FairShares().publishing
+
+    @property
+    def max_message_bytes(self) -> int:
+        """The size limit of topics whose policy does not raise it."""
+        return self.sizes.default_bytes
 
     def window_bytes(self, least_bytes: int, most_bytes: int) -> int:
         """Returns the bytes that each producer may have in flight, between a minimum and a maximum."""
@@ -83,6 +89,7 @@ class Publishing:
         shard = await self._lookup.shard(topic, request.shard_id)
         if request.name and not shard.producers.knows(request.producer_id, request.epoch):
             await self._check_epoch(topic, request, shard)
+        await self.sizes.load_source(self._topics.known_layout(topic))
         await shard.may_open_producers(request.exclusive_epoch)
         client.check(Rule.PRODUCE, Resource(topic))  # Permissions may have changed during the wait.
         return shard
@@ -141,7 +148,23 @@ class Publishing:
             await shard.pending.capacity()
         await self._budget.capacity()
 
-    def check_batch(self, shard: ServedShard, header: BatchHeader, data: bytes) -> RpcError | None:
+    def hold_turn(self, turn: Turn, shard: ServedShard, size_bytes: int) -> None:
+        """Ends a granted turn when the batch that was just appended is stored, or the shard has given it up.
+
+        Until then, the batch does not count toward the broker's budget, which it would use up for all other topics.
+        """
+
+        def end() -> None:
+            self._budget.take(size_bytes)  # The shard releases these bytes too.
+            self.turns.end(turn)
+
+        self.turns.arrived(turn)
+        self._budget.release(size_bytes)
+        shard.pending.when_released(end)
+
+    def check_batch(
+        self, shard: ServedShard, header: BatchHeader, data: bytes, is_scheduler: bool = False
+    ) -> RpcError | None:
         """Returns why the shard can never store this batch of the native format, or None."""
         if header.first_sequence <= header.previous:
             return malformed(
@@ -154,14 +177,16 @@ class Publishing:
                 "the batch has slots outside its shard: resolve the topic again and regroup the messages "
                 f"(shard=`{shard.shard_id}` slots=`{header.min_slot}-{header.max_slot}`)",
             )
-        limit = self.max_message_bytes
-        too_large = header.length > limit if header.count > 1 else header.body_size > limit + COLUMN_BYTES_MAX
-        if too_large or header.length > BATCH_BYTES_MAX or header.body_size > BODY_BYTES_MAX:
-            return RpcError(
-                common_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,
-                f"the batch is too large: send smaller messages (bytes=`{header.length}` "
-                f"uncompressed=`{header.body_size}` messages=`{header.count}` max=`{limit}`)",
-            )
+        limit = self.sizes.default_bytes
+        if header.length > limit or header.body_size > limit:
+            limit = self.sizes.accepted(shard.topic, header.body_size, is_scheduler=is_scheduler)
+            if _exceeds(header, limit):
+                return RpcError(
+                    common_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,
+                    "the batch is too large: send smaller messages, or raise the topic's policy max_message_bytes "
+                    f"(bytes=`{header.length}` uncompressed=`{header.body_size}` messages=`{header.count}` "
+                    f"max=`{limit}`)",
+                )
         if (
             not shard.has_native_keys
             and header.keyed
@@ -178,6 +203,13 @@ class Publishing:
         if isinstance(scheduler, SchedulerTask) and (problem := scheduler.why_full(producer_id)):
             return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, problem, retry_after_ms=QUOTA_RETRY_MS)
         return (check_tag(tag, self._features) or shard.check_transaction(tag)) if tag else None
+
+
+def _exceeds(header: BatchHeader, limit: int) -> bool:
+    if header.count > 1:
+        return header.length > limit or header.body_size > ORDINARY_BODY_BYTES
+    encoded_bytes_max = max(ORDINARY_BATCH_BYTES, limit + limit // 64)  # Compression makes random data larger.
+    return header.body_size > limit + COLUMN_BYTES_MAX or header.length > encoded_bytes_max
 
 
 def _check_producer(topic: str, request: broker_pb2.OpenProducer) -> None:

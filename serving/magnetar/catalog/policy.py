@@ -34,6 +34,7 @@ from magnetar.metadata.model.records import (
     TopicPurpose,
     TopicRecord,
 )
+from magnetar.rpc.message_sizes import LARGEST_MESSAGE_BYTES
 from magnetar.wire.pulsar.policy import SCHEMA_RULES
 
 DEFAULT = Policy(
@@ -56,6 +57,7 @@ DEFAULT = Policy(
         erase_deleted=None,  # This means off.
         pulsar_deduplication=None,  # This means off.
         pulsar_schemas=None,  # This stands for SCHEMA_RULE_DEFAULT.
+        max_message_bytes=None,  # This stands for the brokers' setting.
     ),
     placement=PlacementPolicy(racks=RackMode.PREFER),
     tiering=TieringPolicy(NEVER_OFFLOAD, LOCAL_RETENTION_US, local_bytes=0),
@@ -165,6 +167,8 @@ def check(applied: Policy, before: Policy = DEFAULT) -> None:
         )
     if (window_us := applied.keeping.idempotency_window_us) is not None and window_us < IDEMPOTENCY_WINDOW_US_MIN:
         raise InvalidPolicy("idempotency_window must be at least a second")
+    if (applied.keeping.max_message_bytes or 0) > LARGEST_MESSAGE_BYTES:
+        raise InvalidPolicy(f"max_message_bytes can be at most {LARGEST_MESSAGE_BYTES >> 20}MiB")
     if applied.keeping.pulsar_schemas not in (None, *SCHEMA_RULES):
         raise InvalidPolicy(f"pulsar_schemas must be one of {', '.join(SCHEMA_RULES)}")
     for name, (_, field) in FIELDS.items():

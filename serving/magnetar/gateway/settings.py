@@ -16,6 +16,7 @@ PULLS_PER_STREAM = 25
 """Pulls have a higher limit than streams, because they share their consumers and buffer nothing while they wait."""
 
 REQUEST_BYTES_MAX = 8 << 20
+"""The limit on a request, unless it publishes to a topic that allows large messages."""
 PUBLISHED_MAX = 10_000
 """The maximum number of messages in one publish request."""
 RECEIVED_MAX = 1000

@@ -34,12 +34,13 @@ from magnetar.catalog.errors import checked_name, not_owner, rpc_error_of, topic
 from magnetar.catalog.geo_roles import WrongRole, for_client
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.codec import start_position_from_message
-from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LEASES, LIMITS
+from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LARGE_MESSAGES, LEASES, LIMITS
 from magnetar.native.handshake import handshake, violation
 from magnetar.native.outbox import Outbox
 from magnetar.native.parts import PARTS, PartCutter
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
+from magnetar.rpc.message_sizes import is_oversized
 from magnetar.runtime.shielding import shield
 from magnetar.shard.dispatch.dispatcher import Deliver, LoadedRun
 from magnetar.shard.dispatch.leases import LeaseAction
@@ -144,12 +145,14 @@ class OpenConsumer:
         return self._session.holds_back(self.handle)
 
     def deliver(self, delivery: Deliver) -> None:
-        if not self._session.reads_kafka_records:
-            if isinstance(delivery.batch, LoadedRun):
+        if not (self._session.reads_kafka_records and self._session.reads_large_batches):
+            run = delivery.batch
+            if not isinstance(run, LoadedRun):
+                if self._cannot_read(delivery):
+                    return
+            elif self._is_outdated or any(self._why_unreadable(part.data) for part in run.parts):
                 for one in delivery.singly():
                     self.deliver(one)
-                return
-            if self._cannot_read(delivery):
                 return
         if self.source is not None:
             if delivery.selection and (cutter := self._session.cutter) is not None:
@@ -160,23 +163,30 @@ class OpenConsumer:
         self._session.deliver(self.handle, delivery)
 
     def _cannot_read(self, delivery: Deliver) -> bool:
-        """Returns whether delivery must stop because an older client cannot decode batches published by Kafka clients.
+        """Returns whether delivery must stop because an older client cannot read the batch.
 
         From the first such batch onward the consumer receives nothing, and it is closed with an error.
         """
-        if not self._is_outdated and kafka_records_of(delivery.batch.data) is not None:
+        if not self._is_outdated and (which := self._why_unreadable(delivery.batch.data)):
             self._is_outdated = True
-            asyncio.get_running_loop().call_soon(self._end_outdated)
+            asyncio.get_running_loop().call_soon(self._end_outdated, which)
         return self._is_outdated
 
-    def _end_outdated(self) -> None:
+    def _why_unreadable(self, batch: bytes | memoryview) -> str:
+        if not self._session.reads_kafka_records and kafka_records_of(batch) is not None:
+            return "Kafka clients published"
+        return (
+            "are in a batch of 8 MiB or more" if not self._session.reads_large_batches and is_oversized(batch) else ""
+        )
+
+    def _end_outdated(self, which: str) -> None:
         if self.state is not OpenConsumerState.CLOSED:
             self.close(taken=())
             self._session.report_failed(
                 self,
                 RpcError(
                     common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
-                    "this client is too old to read the next messages, which Kafka clients published: upgrade it",
+                    f"this client is too old to read the next messages, which {which}: upgrade it",
                 ),
             )
 
@@ -188,7 +198,8 @@ class OpenConsumer:
         self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, consumer_count=consumers))
 
     def caught_up(self, offset: int) -> None:
-        self._session.outbox.caught_up(self.handle, offset)
+        if not self._is_outdated:  # Otherwise the client would move past the batch that it did not get.
+            self._session.outbox.caught_up(self.handle, offset)
 
     def activated(self, next_offset: int) -> None:
         self._session.outbox.activated(self.handle)
@@ -204,7 +215,8 @@ class OpenConsumer:
         self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, release_within_ms=within_ms))
 
     def end_of_shard(self, offset: int, seeks: int) -> None:
-        self._session.outbox.end_of_shard(self.handle, offset, seeks)
+        if not self._is_outdated:
+            self._session.outbox.end_of_shard(self.handle, offset, seeks)
 
     def sought(self, cursor_epoch: int, seeks: int, positions: int) -> None:
         notice = broker_pb2.ConsumerNotice(handle=self.handle, sought=cursor_epoch, seeks=seeks, positions=positions)
@@ -302,6 +314,7 @@ class ConsumeSession:
         self.knows_geo = False
         self._features: Container[str] = ()
         self.reads_kafka_records = False
+        self.reads_large_batches = False
         self._client = ""
         self._cluster = ""
         # None marks a closed handle. Requests that are still in flight for it are dropped.
@@ -337,6 +350,7 @@ class ConsumeSession:
         self.can_release = DELIVERY in frame.hello.features
         self.knows_geo = GEO in frame.hello.features
         self.reads_kafka_records = KAFKA in frame.hello.features
+        self.reads_large_batches = LARGE_MESSAGES in frame.hello.features
         if PARTS not in frame.hello.features:
             self.cutter = None
         self._client = f"{frame.hello.name[:NAME_CHARACTERS_MAX]} {self._stream.peer}".strip()
@@ -759,6 +773,7 @@ class ConsumeSession:
                     await self._stream.write(data)
                 except GONE:
                     return  # The client has disconnected, which also ends the reader task.
+                del frame, data  # An idle stream holds no frame.
                 self.outbox.written(delivered)
                 self._progress.set()
                 if is_last and not (self._wake.is_set() or self._ending):

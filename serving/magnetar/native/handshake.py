@@ -36,6 +36,7 @@ def handshake(hello: common_pb2.Hello, stream: ServerStream, broker: BrokerApi) 
         max_frame_bytes=MESSAGE_BYTES_MAX,
         address=stream.address_for(broker.lookup.own_address()),
         max_producer_changes=PRODUCER_CHANGES_MAX,
+        grants_turns=True,
     )
 
 

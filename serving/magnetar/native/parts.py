@@ -59,15 +59,20 @@ class PartCutter:
 
     def __init__(self) -> None:
         self._unpacked = SizedCache[tuple[int, int, bytes], _Native | _Kafka | _Uncut](CACHE_BYTES_MAX)
+        self._large: dict[tuple[int, int, bytes], _Native | _Kafka | _Uncut] = {}
+        """The last batch that is too large for the cache."""
 
     def narrow(self, shard_id: int, delivery: Deliver) -> Deliver:
         """Returns the delivery with a part in place of its batch and selection, unless that is no smaller."""
         stored = delivery.batch
         # Compaction can replace the batch at an offset, so the key includes the header with its checksum.
         key = shard_id, stored.first_offset, bytes(stored.data[: batches.HEADER_SIZE])
-        if (unpacked := self._unpacked.get(key)) is None:
+        if (unpacked := self._unpacked.get(key) or self._large.get(key)) is None:
             unpacked = _unpack(stored)
-            self._unpacked.put(key, unpacked, unpacked.size_bytes)
+            if stored.size_bytes > UNPACKED_BYTES_MAX:
+                self._large = {key: unpacked}
+            else:
+                self._unpacked.put(key, unpacked, unpacked.size_bytes)
         if isinstance(unpacked, _Uncut):
             return delivery
         ranges = selection.ranges(delivery.selection, stored.count)
@@ -78,7 +83,7 @@ class PartCutter:
 
 
 def _unpack(stored: LoadedBatch) -> _Native | _Kafka | _Uncut:
-    size_bytes_max = min(UNPACKED_BYTES_MAX, EXPANSION_MAX * stored.size_bytes)
+    size_bytes_max = max(stored.size_bytes, min(UNPACKED_BYTES_MAX, EXPANSION_MAX * stored.size_bytes))
     try:
         header = batches.parse_header(stored.data)
         if header.count != stored.count or header.count > MESSAGES_MAX:

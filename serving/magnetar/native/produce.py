@@ -18,6 +18,7 @@ Rules:
    limit delays responses instead (`shard/limits/held_responses.py`).
 5. A batch that may repeat an idempotency key is rejected too. Its error waits until the repeats are known, and lists
    them (`broker_api/idempotency.py`).
+6. A client asks for a turn before it sends a large batch (`shard/producers/turns.py`). Its other handles continue.
 """
 
 from __future__ import annotations
@@ -31,12 +32,14 @@ from functools import partial
 import structlog
 
 from magnetar.broker_api.api import BrokerApi
+from magnetar.broker_api.publishing import COLUMN_BYTES_MAX
 from magnetar.catalog.errors import operation_refused, rpc_error_of, topic_name
 from magnetar.catalog.geo_roles import for_client
 from magnetar.metadata.model.levels import ELASTIC, GEO, LIMITS, SCHEDULE_SENDERS
+from magnetar.metadata.store import MetadataError
 from magnetar.native.handshake import PRODUCER_CHANGES_MAX, handshake, violation
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, malformed, parse
+from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, malformed, parse, unavailable
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.runtime.tasks import TaskSet
 from magnetar.shard.exclusive_access import ProducerExcluded
@@ -50,6 +53,7 @@ from magnetar.shard.limits.held_responses import (
 )
 from magnetar.shard.limits.rates import Charge
 from magnetar.shard.producers.dedup import NO_SEQUENCE, LastStored, Verdict
+from magnetar.shard.producers.turns import Turn
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.scheduling.senders import with_sender
 from magnetar.shard.shard import ServedShard, fenced, superseded
@@ -135,6 +139,7 @@ class OpenProducer:
         "state",
         "tenant",
         "throttle",
+        "turn",
         "window_bytes",
     )
 
@@ -158,6 +163,7 @@ class OpenProducer:
         self.is_scheduler = False
         self.throttle = UNLIMITED
         self.held: HeldResponses | None = None
+        self.turn: Turn | None = None
 
     # --- called by the shard ---
 
@@ -221,6 +227,7 @@ class OpenProducer:
 
     def close(self) -> None:
         self.state = OpenProducerState.CLOSED
+        self.session.end_turn(self)
         if self.shard is not None:
             self.shard.close_producer(self)
         if self.held is not None:
@@ -294,6 +301,8 @@ class ProduceSession:
         self._stored: list[tuple[int, int, int, int]] = []
         self._errors: list[broker_pb2.ProducerError] = []
         self._windows: dict[int, broker_pb2.ProducerWindow] = {}
+        self._turns: dict[int, bool] = {}
+        """The handles that are told about their turns in the next frame, and whether these are granted."""
         self._crowded: dict[ServedShard, None] = {}
 
     async def run(self) -> None:
@@ -336,6 +345,8 @@ class ProduceSession:
                 accepting = self._accept_batches(sent.handles[:], sent.batches[:], sent.tags[:])
                 del frame, sent  # The slices are copies, and every waiting stream would also keep its last frame.
                 await accepting
+            elif kind == "turn":
+                await self._request_turn(frame.turn)
             else:
                 self._open_and_close(frame.changes.requests if kind == "changes" else [frame])
 
@@ -373,6 +384,8 @@ class ProduceSession:
             if share is not None and share.is_full:
                 await share.wait()
             self._accept_batch(handle, data, tag, share)
+            if producer is not None and producer.turn is not None:
+                self.end_turn(producer)
 
     def _accept_batch(self, handle: int, data: bytes, tag: bytes, share: TenantShare | None) -> None:
         producer = self._producers.get(handle)
@@ -421,7 +434,8 @@ class ProduceSession:
         verdict = shard.producers.decide(header, producer.epoch, producer.opening)
         if verdict is _APPEND:
             publishing = self._publishing
-            refused = publishing.check_batch(shard, header, data) or publishing.admit(shard, header.producer_id, tag)
+            refused = publishing.check_batch(shard, header, data, producer.is_scheduler)
+            refused = refused or publishing.admit(shard, header.producer_id, tag)
             try:
                 fingerprints = fingerprints_in(data, header)
             except MalformedBatch as error:
@@ -441,7 +455,10 @@ class ProduceSession:
             producer.in_flight += 1
             producer.outstanding_bytes += len(data)
             shard.push(producer, header, data, tag, share, fingerprints)
-            if shard.pending.exhausted:
+            if producer.turn is not None and producer.turn in publishing.turns.granted:
+                publishing.hold_turn(producer.turn, shard, len(data))
+                producer.turn = None
+            elif shard.pending.exhausted:
                 self._crowded[shard] = None
         elif verdict is Verdict.DUPLICATE:
             self._broker.metrics.duplicate_batches.inc()
@@ -474,6 +491,39 @@ class ProduceSession:
             )
         if producer.state is OpenProducerState.FAILING and producer.failure is None:
             producer.fail(refused, sequence)
+
+    # --- turns for large batches ---
+
+    async def _request_turn(self, request: broker_pb2.RequestTurn) -> None:
+        producer, sizes = self._producers.get(request.handle), self._publishing.sizes
+        if producer is None or (shard := producer.shard) is None:
+            return
+        self.end_turn(producer)
+        limit = sizes.accepted(shard.topic, request.size_bytes, is_scheduler=producer.is_scheduler)
+        if request.size_bytes > limit + COLUMN_BYTES_MAX:
+            try:
+                await sizes.refresh(shard.topic)
+            except (RpcError, MetadataError) as error:
+                producer.fail(_error_for_client(error, "reading a size limit failed", shard.topic, shard.shard_id))
+        if request.size_bytes and producer.state is _OPEN:
+            producer.turn = Turn(
+                request.size_bytes,
+                partial(self._report_turn, producer.handle, is_granted=True),
+                lambda: producer.fail(unavailable("a large batch arrived too slowly while other producers waited")),
+                partial(self._report_turn, producer.handle, is_granted=False),
+            )
+            self._publishing.turns.request(producer.turn)
+
+    def _report_turn(self, handle: int, *, is_granted: bool) -> None:
+        self._turns[handle] = is_granted
+        self._wake.notify()
+
+    def end_turn(self, producer: OpenProducer) -> None:
+        """Ends the producer's turn, if it has one whose batch was not appended."""
+        turn, producer.turn = producer.turn, None
+        if turn is not None:
+            self._turns.pop(producer.handle, None)
+            self._publishing.turns.end(turn)
 
     # --- opening and closing ---
 
@@ -640,7 +690,7 @@ class ProduceSession:
 
     def _next_frame(self) -> bytes | None:
         """Returns a frame with the waiting responses, up to the per-frame limits, or None if there are none."""
-        if not (self._opened or self._stored or self._errors or self._windows):
+        if not (self._opened or self._stored or self._errors or self._windows or self._turns):
             return None
         opened, self._opened = self._opened[:OPENED_PER_FRAME_MAX], self._opened[OPENED_PER_FRAME_MAX:]
         stored, self._stored = self._stored[:RESPONSES_PER_FRAME_MAX], self._stored[RESPONSES_PER_FRAME_MAX:]
@@ -654,6 +704,10 @@ class ProduceSession:
         if self._windows:
             pieces.append(broker_pb2.ProduceResponse(windows=self._windows.values()).SerializeToString())
             self._windows.clear()
+        if self._turns:
+            turns = [broker_pb2.ProducerTurn(handle=one, is_granted=granted) for one, granted in self._turns.items()]
+            pieces.append(broker_pb2.ProduceResponse(turns=turns).SerializeToString())
+            self._turns.clear()
         if stored:
             handles, firsts, lasts, offsets = zip(*stored, strict=True)
             columns = broker_pb2.StoredBatches(

@@ -31,6 +31,9 @@ TIMEOUT_S = 10.0
 CLOSE_S = 1.0
 """Timeout for closing a producer. The shard's next owner republishes any message not confirmed by then."""
 
+PENDING_BYTES_MAX = 1 << 30
+"""More than the scheduler publishes at once, because all those messages must fit into the producer together."""
+
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 OF_ONE_MESSAGE = (InvalidArgument, MessageTooLarge)
@@ -91,7 +94,9 @@ class ScheduleClient:
         await shield(self._connected)
         found = self._producers.get((topic, name))
         if found is None:
-            found = await self._client.producer(topic, name=name, create=False).__aenter__()
+            found = self._client.producer(topic, name=name, create=False, max_pending_bytes=PENDING_BYTES_MAX)
+            found._router.sends_copies = True
+            await found.__aenter__()
             self._producers[topic, name] = found
         return found
 

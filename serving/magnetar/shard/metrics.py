@@ -344,6 +344,8 @@ class BrokerMetrics:
             "rebalance_problems", "Reasons why this broker's rebalancing is not making progress"
         )
         self.pending_bytes = gauge("pending_bytes", "Bytes of batches accepted and not yet stored")
+        self.large_batches = gauge("large_batches", "Batches above 5 MiB that are being received or stored")
+        self.large_batches_waiting = gauge("large_batches_waiting", "Batches above 5 MiB that wait for their turn")
         self.served_shards = gauge("served_shards", "Shards open at this broker")
         self.shards_at_rest = gauge(
             "shards_at_rest", "Idle shards that this broker owns and keeps closed until they are used"

@@ -422,7 +422,7 @@ async def test_a_message_that_its_topic_refuses_does_not_hold_up_others(
     async with client.producer("orders") as producer:
         for payload in (b"1", bytes(2_000_000), b"2"):
             await producer.send(payload, key="k", deliver_after=timedelta(hours=1))
-        broker.api.publishing.max_message_bytes = 1_000_000
+        broker.api.publishing.sizes.default_bytes = 1_000_000
         cluster.ahead_us += HOUR_US + 1
         assert [(await reader.receive()).payload for _ in range(2)] == [b"1", b"2"]
         task = next(shard.work.find(SchedulerTask) for shard in broker.served if SchedulerTask in shard.work)
@@ -430,7 +430,7 @@ async def test_a_message_that_its_topic_refuses_does_not_hold_up_others(
         [notice] = (await client.admin.cluster.health()).notices
         assert "1 message in public/default/orders.later cannot be published to the target topic" in notice
         assert "too large" in notice
-        broker.api.publishing.max_message_bytes = 5_000_000
+        broker.api.publishing.sizes.default_bytes = 5_000_000
         cluster.ahead_us += HOUR_US
         assert len((await reader.receive()).payload) == 2_000_000
         await eventually(lambda: not task.refused())
@@ -442,7 +442,7 @@ async def test_refused_messages_that_were_taken_back_leave_room_for_others(
     monkeypatch.setattr(scheduler_task, "REFUSED_MAX", 1)
     async with client.producer("orders") as producer:
         ids = [await producer.send(bytes(2_000_000), deliver_after=timedelta(hours=hours)) for hours in (1, 3)]
-    broker.api.publishing.max_message_bytes = 1_000_000
+    broker.api.publishing.sizes.default_bytes = 1_000_000
     task = next(shard.work.find(SchedulerTask) for shard in broker.served if SchedulerTask in shard.work)
     for id in ids:
         cluster.ahead_us += 2 * HOUR_US
@@ -469,7 +469,7 @@ async def test_a_refused_message_is_not_lost_when_a_later_one_is_stored_and_the_
     async with client.producer("orders") as producer:
         for payload in (b"1", bytes(200_000), b"2"):
             await producer.send(payload, key="k", deliver_after=timedelta(hours=1))
-        broker.api.publishing.max_message_bytes = 100_000
+        broker.api.publishing.sizes.default_bytes = 100_000
         cluster.ahead_us += HOUR_US + 1
         await asyncio.wait_for(all_stored.wait(), PATIENCE_S)
     await cluster.start_broker("broker1", trim_interval_s=0.05)

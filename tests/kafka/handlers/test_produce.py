@@ -197,7 +197,7 @@ async def test_what_was_under_way_at_a_lost_shard_is_perhaps_stored(cluster, cli
 
 async def test_after_a_refused_batch_later_ones_wait_for_it(broker, client, shard):
     """The shard knows nothing of the producer: it would accept any sequence."""
-    broker.api.publishing.max_message_bytes = 1_000
+    broker.api.publishing.sizes.default_bytes = 1_000
     large = record_batch([b"x" * 100_000], producer=(7, 0, 0))
     assert (await client.publish(large))[0] == ErrorCode.MESSAGE_TOO_LARGE
     assert (await client.publish(numbered(1)))[0] == ErrorCode.NOT_LEADER_OR_FOLLOWER
@@ -225,14 +225,14 @@ async def test_a_topic_limits_its_batches_and_the_limit_can_be_changed(broker, c
     assert await client.publish(first) == (0, 0)
     assert (await client.publish(second))[0] == ErrorCode.MESSAGE_TOO_LARGE
     assert [await client.publish(numbered(number, 10)) for number in (20, 30)] == [(0, 20), (0, 30)]
-    broker.api.publishing.max_message_bytes = -RECORDS_OVERHEAD_BYTES
+    broker.api.publishing.sizes.default_bytes = -RECORDS_OVERHEAD_BYTES
     assert await client.publish(first) == (0, 0)
 
 
 async def test_a_client_that_gives_up_a_batch_goes_on_without_it(broker, bootstrap, monkeypatch):
     """Its next record has the next sequence, which is too early as long as the refused one may come again."""
     monkeypatch.setattr(sequences, "GAP_S", 0.2)
-    broker.api.publishing.max_message_bytes = 1_000
+    broker.api.publishing.sizes.default_bytes = 1_000
     async with AIOKafkaProducer(
         bootstrap_servers=bootstrap, enable_idempotence=True, max_request_size=1 << 20
     ) as producer:

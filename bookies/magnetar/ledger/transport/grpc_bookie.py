@@ -75,6 +75,8 @@ For so little data, the fixed cost of another frame and another fsync exceeds th
 """
 HELD_BYTES_MAX = 64 << 20
 """The maximum size of a stream's queued and in-flight calls, in bytes. Further calls are rejected immediately."""
+CALL_BYTES_MAX = 8 << 20
+"""The most that one call counts. A large entry would never fit into a busy stream, and would leave no room in it."""
 RESPONSE_BYTES = 1024
 """The memory accounted for a response in addition to its envelopes."""
 LATE = "the bookie did not respond in time"
@@ -105,7 +107,7 @@ class _Call(EagerFuture[Sequence[ResultT]], Generic[ItemT, ResultT]):
         self._loop, self._listener, self._result = loop, None, None  # Inlines EagerFuture.__init__.
         self.items = items
         self.frame_bytes = frame_bytes
-        self.held_bytes = held_bytes
+        self.held_bytes = held_bytes if held_bytes < CALL_BYTES_MAX else CALL_BYTES_MAX
         self.since = 0.0
 
 
@@ -416,7 +418,9 @@ class _Pipe(Generic[ItemT, ResultT]):
             elif (frame := self._next_frame()) is not None:
                 if self._count_bytes is not None:
                     self._count_bytes(len(frame))
-                await stream.write(frame)
+                writing = stream.write(frame)
+                del frame  # An idle stream holds no frame.
+                await writing
 
     def _may_send_small_frame(self) -> bool:
         frames = self._small_frames
@@ -463,6 +467,8 @@ class _Pipe(Generic[ItemT, ResultT]):
                 one = sent.pop(first)
                 self._held_bytes -= one.held_bytes
                 one.set_result([results.get(request, omitted) for request in range(first, first + len(one.items))])
+                del one  # An idle stream holds no entries.
+            del results
             if self._queue:
                 self._work.notify()
 

@@ -8,7 +8,7 @@ import enum
 import itertools
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -37,12 +37,14 @@ from magnetar.cli.framework.quantities import parse_period
 from magnetar.cli.input.rows import Format, Group, SentAs
 from magnetar.cli.input.source import InputFailed, read_files
 from magnetar.cli.input.text_input import Reading
+from magnetar.rpc.message_sizes import DEFAULT_MESSAGE_BYTES
 
 if TYPE_CHECKING:
     from magnetar.client import Client, Producer
 
 GROUPS_IN_FLIGHT_MAX = 4
 """The maximum number of groups that have been sent but not yet stored."""
+LIMIT_LOOKUP_S = 5.0
 PENDING_BYTES_MAX = 1 << 40
 """Effectively disables the producer's own limit.
 
@@ -126,16 +128,15 @@ def produce(
     reading = Reading(format, key_column, sent_as, _codec(encoding), _separator(delimiter), header)
     stored, reused = _Stored(), list[int]()
 
-    def messages() -> AsyncIterator[Group]:
-        from magnetar.client._producer.validation import MESSAGE_BYTES_MAX
-
+    def messages(size_bytes_max: int = DEFAULT_MESSAGE_BYTES) -> AsyncIterator[Group]:
         if message:
             return _texts(message, key)
-        return read_files(files, replace(reading, message_bytes_max=MESSAGE_BYTES_MAX), count, progress)
+        return read_files(files, replace(reading, message_bytes_max=size_bytes_max), count, progress)
 
     async def send(client: Client) -> None:
         producer = client.producer(topic, compression=compression.value, max_pending_bytes=PENDING_BYTES_MAX)
-        groups = with_schema(client, topic, messages()) if schema else messages()
+        groups = messages() if message else messages(await _size_limit(client, producer))
+        groups = with_schema(client, topic, groups) if schema else groups
         # Start reading before the producer is opened, so that no topic is created if the input is unreadable.
         if (first := await anext(groups, None)) is not None:
             if not schema:
@@ -156,6 +157,20 @@ def produce(
     else:
         run(check(messages()))
     return _show(topic, stored.count, due, output, dry_run=dry_run, reused=sum(reused))
+
+
+async def _size_limit(client: Client, producer: Producer) -> int:
+    """Returns the limit on the messages of a producer that is not open yet, without creating its topic."""
+    from magnetar.client import MagnetarError, TopicNotFound
+
+    limit = 0
+    with suppress(MagnetarError):  # Opening the producer reports the error, after those of the input.
+        try:
+            layouts = producer._router._cluster.layouts
+            limit = (await layouts.get(producer.topic, create=False, timeout_s=LIMIT_LOOKUP_S)).batch_bytes_max
+        except TopicNotFound:
+            limit = (await client.admin.namespaces.policy(producer.topic.rpartition("/")[0])).max_message_bytes
+    return max(limit, DEFAULT_MESSAGE_BYTES)
 
 
 class _Stored:

@@ -170,8 +170,8 @@ class Rows:
         return lines
 
     def _check_size(self, size_bytes: int) -> None:
-        if size_bytes > ROW_BYTES_MAX:
-            raise MalformedInput(f"line {self.line + 1}: the row is longer than the limit of {ROW_BYTES_MAX:,} bytes")
+        if size_bytes > (limit := max(ROW_BYTES_MAX, self._message_bytes_max)):
+            raise MalformedInput(f"line {self.line + 1}: the row is longer than the limit of {limit:,} bytes")
 
     def _too_large(self, number: int, size_bytes: int) -> MalformedInput:
         return MalformedInput(

@@ -58,6 +58,7 @@ class PolicyValues(TypedDict, total=False):
     pulsar_deduplication: str | None
     pulsar_schemas: str | None
     erase_deleted: str | None
+    max_message_bytes: int | str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +202,7 @@ class PolicyDescription:
         pulsar_schemas: How the schema of a Pulsar client must relate to the topic's schemas: `backward`, `forward` or
             `full`, each optionally followed by `-transitive`, or `none` or `identical`.
         erase_deleted: Whether deleted messages are erased instead of being kept for undo: `on` or `off`.
+        max_message_bytes: The size limit of messages and batches, up to 64 MiB. 0 stands for the brokers' setting.
     """
 
     auto: str
@@ -232,6 +234,7 @@ class PolicyDescription:
     pulsar_schemas: str = SCHEMA_RULE_DEFAULT
     strict_idempotency: str = "off"
     erase_deleted: str = "off"
+    max_message_bytes: int = 0
 
 
 _OF_COMPACTION = "cleanup", "compaction_lag", "compaction_max_lag", "compaction_ratio", "tombstone_retention"

@@ -234,7 +234,9 @@ def _send(producer: Producer, message: Message) -> Receipt:
     return producer.send_nowait(
         TOMBSTONE if message.deleted else message.payload,
         key=key,
-        properties=with_original_id(own, str(message.original_id), producer.topic, size_bytes),
+        properties=with_original_id(
+            own, str(message.original_id), producer.topic, size_bytes, producer._router.size_bytes_max
+        ),
         event_time=message.event_time,
         sequence=message.id.offset,
     )

@@ -33,6 +33,7 @@ from magnetar.client._fetcher.nacks import DELAY_S_MAX
 from magnetar.client._producer.batching import TOMBSTONE, Batching, cost_of, properties_size
 from magnetar.client._producer.receipts import EndOf, Receipt
 from magnetar.client._producer.router import Router
+from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, too_large
 from magnetar.client._transport.connection import ProduceStream
 from magnetar.client._transport.features import check_delivery
 from magnetar.client._transport.lookup import Layout
@@ -281,11 +282,25 @@ class DeadLetters:
             await self._store(_undecoded(batch, index, with_records=index == 0), attempt, reason, deliveries)
             return
         try:
-            await self._store(_decoded(batch, index), attempt, reason, deliveries)
+            letter = _decoded(batch, index)
+            if batch.kafka_records is not None:
+                await self._check_decompressed(letter, len(batch.kafka_records))
+            await self._store(letter, attempt, reason, deliveries)
         except MessageTooLarge:
             if batch.kafka_records is None:
                 raise
             await self._store(_undecoded(batch, index, with_records=True), attempt, reason, deliveries)
+
+    async def _check_decompressed(self, letter: Letter, records_bytes: int) -> None:
+        """Raises MessageTooLarge if a Kafka record fits into its topic only because it is compressed."""
+        size = len(letter.payload) + len(letter.key or b"") + sum(map(len, letter.properties.values()))
+        if size > records_bytes:
+            layouts, timeout_s = self._cluster.layouts, self._cluster.timeout_s
+            limit = (self._layout and self._layout.message_bytes_max) or MESSAGE_BYTES_MAX
+            if size > limit:
+                limit = (await layouts.get(self._source, create=False, timeout_s=timeout_s)).message_bytes_max or limit
+            if size > limit:
+                raise too_large(size, limit)
 
     async def _store(self, letter: Letter, attempt: Attempt, reason: str, deliveries: int) -> None:
         if not self._is_prepared:

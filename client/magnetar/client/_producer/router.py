@@ -23,6 +23,7 @@ import random
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 
 from magnetar.client._core.epochs import take_next_epoch
@@ -35,6 +36,7 @@ from magnetar.client._producer.receipts import BatchEnded
 from magnetar.client._producer.shard_producer import ShardProducer
 from magnetar.client._producer.throttled_timeout import wait_while_throttled
 from magnetar.client._producer.topic_rules import fitted, refusal
+from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, too_large
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ProduceStream
 from magnetar.client._transport.features import PULSAR_EXTRAS, check_feature
@@ -51,6 +53,7 @@ from magnetar.client.errors import (
     RetriableError,
     TopicNotFound,
 )
+from magnetar.rpc.message_sizes import LARGEST_COPY_BYTES, LARGEST_MESSAGE_BYTES
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire.batch import FOR_SUBSCRIPTION, KEY_HASH
@@ -148,6 +151,9 @@ class Router:
         self._row_of_slot: array[int] = array("H")
         self.keyless_slot = slot_of(identity) if identity else None
         self.is_at_standby = False
+        self.sends_copies = False
+        """Whether the messages are copies of stored ones, so that only the broker checks their sizes."""
+        self._loop: asyncio.AbstractEventLoop | None = None
         self.has_scheduled = False
         """Whether an earlier producer with this name has opened the topic's schedule."""
         self._unlisten: Callable[[], None] | None = None
@@ -169,6 +175,7 @@ class Router:
         Args:
             exclusive: Whether to fence all other producers of the topic.
         """
+        self._loop = asyncio.get_running_loop()
         if self.key_hash:
             await check_feature(self._cluster.brokers, PULSAR_EXTRAS, "a producer cannot have a key_hash")
         await self._find_shards()
@@ -303,6 +310,31 @@ class Router:
         return refusal(
             layout, messages, needs_keys=layout.requires_keys and FOR_SUBSCRIPTION not in dict(self.extensions)
         )
+
+    @property
+    def size_bytes_max(self) -> int:
+        """The last known limit on a message. `refusal` applies a limit below the default."""
+        if self.sends_copies:
+            return LARGEST_COPY_BYTES
+        return max(MESSAGE_BYTES_MAX, (self._next or self._layout).batch_bytes_max)
+
+    def check_size(self, size: int) -> None:
+        """Raises MessageTooLarge, and then fetches the rules in the background. Any thread may call it."""
+        if size <= (limit := self.size_bytes_max):
+            return
+        if size > LARGEST_MESSAGE_BYTES:
+            raise too_large(size, limit)
+        if self._loop is not None and not self._has_ended:
+            self._loop.call_soon_threadsafe(self._cluster.layouts.ask, self._topic)
+        raise too_large(size, limit, f", or raise the policy of {self._topic}")
+
+    async def is_limit_raised(self) -> bool:
+        """Fetches the rules, and returns whether they allow larger messages than those that were known."""
+        before = self.size_bytes_max
+        if before < LARGEST_MESSAGE_BYTES:
+            with suppress(MagnetarError):
+                await self.refresh_rules()
+        return self.size_bytes_max > before
 
     async def refresh_rules(self) -> None:
         """Fetches the current rules. Raises MagnetarError."""

@@ -21,7 +21,7 @@ from magnetar.client._core.real_time import real_wall_clock_us
 from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client._producer.router import Router
 from magnetar.client._producer.sequences import Numbering
-from magnetar.client._producer.validation import IdempotencyKey, Key
+from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, IdempotencyKey, Key
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.features import check_delivery
 from magnetar.client._transport.rpc import ADMIN_SERVICE
@@ -82,9 +82,14 @@ def due_time_us(deliver_at: datetime | str | None, deliver_after: Duration | Non
     return due_us
 
 
-def scheduled_properties(payload: bytes, properties: Mapping[str, str] | None, due_us: int) -> dict[str, str]:
-    """Returns the properties with which a message is stored in the schedule. Raises MessageTooLarge."""
-    if len(payload) > SCHEDULED_BYTES_MAX:
+def scheduled_properties(
+    payload: bytes, properties: Mapping[str, str] | None, due_us: int, topic_bytes_max: int = MESSAGE_BYTES_MAX
+) -> dict[str, str]:
+    """Returns the properties with which a message is stored in the schedule. Raises MessageTooLarge.
+
+    If the topic's limit is above the default, only that limit applies, which the schedule's producer checks.
+    """
+    if len(payload) > SCHEDULED_BYTES_MAX and topic_bytes_max <= MESSAGE_BYTES_MAX:
         raise MessageTooLarge(
             f"a scheduled message can have at most {SCHEDULED_BYTES_MAX >> 20} MiB: split it, or send it when it is "
             f"due (bytes=`{len(payload)}`)"
@@ -140,6 +145,7 @@ class ScheduledSends:
         self,
         payload: bytes,
         due_us: int,
+        topic_bytes_max: int,
         *,
         key: Key | None,
         properties: Mapping[str, str] | None,
@@ -151,7 +157,7 @@ class ScheduledSends:
 
         Raises the same errors as `Producer.send`, and OrderRefused while the cluster's feature level is too low.
         """
-        own = scheduled_properties(payload, properties, due_us)
+        own = scheduled_properties(payload, properties, due_us, topic_bytes_max)
 
         def send_to(schedule: ScheduleProducer) -> Awaitable[MessageId]:
             return schedule.send(

@@ -287,6 +287,10 @@ class ShardProducer(ShardLink[ProduceStream]):
         elif self.outbox or self.chain.resend_size():
             self.wake()
 
+    def queue_advanced(self) -> None:
+        """Treats the wait for a large batch's turn like a rate limit, during which the timeout does not run."""
+        self.windowed(self.chain.window, throttled=True)
+
     def windowed(self, window_bytes: int, *, throttled: bool) -> None:
         if throttled:
             self._producer.throttled_at = self._loop.time()

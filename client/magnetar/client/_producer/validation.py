@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeAlias, cast
 from uuid import UUID
 
@@ -12,7 +12,7 @@ from magnetar.wire.columns import property_bytes
 from magnetar.wire.idempotency import KEY_BYTES_MAX
 
 MESSAGE_BYTES_MAX = 5 << 20
-"""Maximum total size of one message's payload, key and properties."""
+"""Maximum total size of one message's payload, key and properties, unless its topic's policy allows more."""
 
 Key: TypeAlias = str | bytes | int | UUID
 """A message key. An integer or a UUID is sent as its text."""
@@ -140,19 +140,19 @@ def _encoded_keys(keys: Iterable[Key | None]) -> list[bytes | None]:
     return [None if key is None else key.encode() if type(key) is str else key_to_bytes(key) for key in keys]
 
 
-def check_sizes(payloads: Sequence[bytes], keys: Sequence[bytes | None] | None) -> None:
-    """Raises MessageTooLarge if any payload and its key together exceed MESSAGE_BYTES_MAX."""
+def check_sizes(payloads: Sequence[bytes], keys: Sequence[bytes | None] | None, check: Callable[[int], None]) -> None:
+    """Calls `check` with the size of each payload and key that together exceed MESSAGE_BYTES_MAX."""
     longest = max(map(len, payloads), default=0)
     longest_key = max(map(len, filter(None, keys)), default=0) if keys is not None else 0
     if longest + longest_key <= MESSAGE_BYTES_MAX:
         return
     for payload, key in zip(payloads, keys or [None] * len(payloads), strict=True):
         if len(payload) + len(key or b"") > MESSAGE_BYTES_MAX:
-            raise too_large(len(payload) + len(key or b""))
+            check(len(payload) + len(key or b""))
 
 
-def too_large(size: int, limit: int = MESSAGE_BYTES_MAX) -> MessageTooLarge:
+def too_large(size: int, limit: int = MESSAGE_BYTES_MAX, remedy: str = "") -> MessageTooLarge:
     return MessageTooLarge(
-        f"payload, key and properties are too large together: split the message (bytes=`{size}` "
+        f"payload, key and properties are too large together: split the message{remedy} (bytes=`{size}` "
         f"max_message_bytes=`{limit}`)"
     )

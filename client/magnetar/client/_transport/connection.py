@@ -10,6 +10,8 @@ few and full under load. Two rules limit the number of small frames:
 - Many producers with small batches could fill the broker's queues. While UNANSWERED_MAX producers await a response, the
   other producers wait and their batches grow.
 
+A producer sends a large batch only when the broker has granted it a *turn*. Other producers continue meanwhile.
+
 A handle represents one producer or consumer on one shard, and keeps its own state. When a stream ends, it reports the
 reason to its handles.
 """
@@ -37,6 +39,7 @@ from magnetar.client._transport.broker_error import (
 )
 from magnetar.client._transport.routed_rpc import RoutedStream
 from magnetar.client._transport.rpc import BROKER_SERVICE, BrokerRpc, RpcStream
+from magnetar.rpc.message_sizes import LARGE_BATCH_BYTES
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.runtime.timeouts import stepped_timeout
 from magnetar.v1 import broker_pb2, common_pb2
@@ -80,12 +83,12 @@ UNREACHABLE_S = 0.1
 
 PROTOCOL_VERSION = 2
 CLIENT_NAME = "magnetar-python"
-FEATURES = ("elastic", "delivery", "kafka", "limits", "geo", "leases", "parts")
+FEATURES = ("elastic", "delivery", "kafka", "limits", "geo", "leases", "parts", "large-messages")
 """The features that this client supports. elastic: producers follow shard splits and merges. delivery: stream consumers
 release shards. kafka: the client can read messages that Kafka clients published.
 limits: producers wait while they are throttled, and stream consumers and readers accept a batch in parts.
 geo: the client knows the error NOT_PRIMARY. leases: queue consumers can inherit key order.
-parts: a delivery may have only the selected messages of its batch.
+parts: a delivery may have only the selected messages of its batch. large-messages: a batch may have 64 MiB.
 """
 
 _REQUEST_BATCHES_FIELD = 3
@@ -109,6 +112,7 @@ class ProducerHandle(Protocol):
 
     def opened(self, opened: broker_pb2.ProducerOpened) -> None: ...
     def stored(self, stored: StoredSequences) -> None: ...
+    def queue_advanced(self) -> None: ...
     def windowed(self, window_bytes: int, *, throttled: bool) -> None: ...
     def ended(self, refused: BrokerError, sequence: int) -> None:
         """Called when the handle is closed on both sides. `sequence` is the rejected batch's first sequence, or -1."""
@@ -295,6 +299,7 @@ class BrokerStream(ABC, Generic[HandleT]):
                 raise unavailable(f"the broker ended the stream (broker=`{self.address}`)")
             self.received_at = self._loop.time()
             self._receive(frame)
+            del frame  # An idle stream holds no frame.
 
     def _end(self, refused: BrokerError) -> None:
         self._over = refused
@@ -318,6 +323,9 @@ class ProduceStream(BrokerStream[ProducerHandle]):
     def __init__(self, rpc: BrokerRpc, address: str, ended: Callable[[], None]) -> None:
         self._control: deque[broker_pb2.ProduceRequest] = deque()
         self._changes_max = 0
+        self._grants_turns = False
+        self._turns: dict[int, bool] = {}
+        """The handles that have asked for a turn, and whether each has got it."""
         self._waiting: deque[int] = deque()
         self._queued: set[int] = set()
         self._unanswered: dict[int, float] = {}
@@ -336,6 +344,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         if number in self._handles:
             self.remove(number)
             self._unanswered.pop(number, None)
+            self._turns.pop(number, None)
             self._control.append(broker_pb2.ProduceRequest(close=broker_pb2.CloseProducer(handle=number)))
             self._work.notify()
             self._answered.set()
@@ -393,6 +402,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
     def _parse_hello(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
         response = broker_pb2.ProduceResponse.FromString(frame)
         self._changes_max = response.hello.max_producer_changes
+        self._grants_turns = response.hello.grants_turns
         return response.hello, response.error if response.HasField("error") else None
 
     def _control_frame(self) -> broker_pb2.ProduceRequest:
@@ -413,6 +423,12 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             number = self._waiting[0]
             handle = self._handles.get(number)
             next_size = handle.next_size() if handle is not None else 0
+            if (next_size > LARGE_BATCH_BYTES and self._grants_turns) or number in self._turns:
+                if batches:
+                    break
+                if (frame := self._turn_frame(number, handle, next_size)) is not None:
+                    return frame
+                continue
             if size and next_size and size + next_size > FRAME_BYTES_MAX:
                 break
             # Take one batch from each handle in round-robin order, so that a busy handle does not delay the others.
@@ -427,8 +443,25 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             handles.append(number)
             batches.append(data)
             size += len(data)
-        if not batches:
-            return None
+        return self._batches_frame(handles, batches, tags, size) if batches else None
+
+    def _turn_frame(self, number: int, handle: ProducerHandle | None, size: int) -> bytes | None:
+        """Returns the frame with which the first waiting handle requests, uses or gives back its turn, if any."""
+        if not self._turns.get(number):
+            self._queued.discard(self._waiting.popleft())
+            if number in self._turns:
+                return None
+            self._turns[number] = False
+        else:
+            del self._turns[number]
+            self._waiting.rotate(-1)
+            if handle is not None and size and (data := handle.next_batch()) is not None:
+                return self._batches_frame([number], [data], [handle.sent_tag], len(data))
+            size = 0
+        request = broker_pb2.RequestTurn(handle=number, size_bytes=size)
+        return broker_pb2.ProduceRequest(turn=request).SerializeToString()
+
+    def _batches_frame(self, handles: list[int], batches: list[bytes], tags: list[bytes] | None, size: int) -> bytes:
         if len(batches) < BATCHES_PER_FRAME_MAX and size < SMALL_FRAME_BYTES:
             self._awaited = handles[-1]
             self._answered.clear()
@@ -473,8 +506,13 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             if (handle := handles.get(number)) is not None:
                 handle.stored(StoredSequences(first, last, offset))
         for error in errors:
+            self._turns.pop(error.handle, None)
             if (handle := handles.pop(error.handle, None)) is not None:
                 handle.ended(BrokerError.of(error.error), error.sequence)
+        for turn in response.turns[:] if self._turns else ():
+            if turn.handle in self._turns and (handle := handles.get(turn.handle)) is not None:
+                self._turns[turn.handle] = turn.is_granted
+                handle.queue_advanced()
         for window in response.windows[:]:
             if (handle := handles.get(window.handle)) is not None:
                 handle.windowed(window.window_bytes, throttled=window.throttled)

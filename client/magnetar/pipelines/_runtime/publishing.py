@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
-from magnetar.client import Client, InvalidArgument, OrderRefused, Producer
+from magnetar.client import Client, InvalidArgument, OrderRefused, Producer, Receipt
 from magnetar.client._producer.batching import TOMBSTONE
 from magnetar.client.message import from_microseconds
 from magnetar.pipelines._model.functions import StepResult
@@ -230,9 +230,11 @@ class Publishing:
         deletion = await _deletion_payload(self._producers[target]) if has_deletions else b""
         at = 0
         while at < len(results):
-            receipts, size = [], 0
+            receipts, size = list[Receipt](), 0
             while at < len(results) and size < PUBLISHED_BYTES:
                 number, row = results[at]
+                if receipts and row.size_bytes > PUBLISHED_BYTES:
+                    break  # The dead letter of a large row may need all of the producer's capacity.
                 payload = deletion if has_deletions and _is_deletion(row) else row.value
                 receipts.append(self._producers[target].send_nowait(payload, sequence=number, **_message(row)))
                 size += row.size_bytes

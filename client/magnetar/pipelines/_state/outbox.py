@@ -16,6 +16,7 @@ from magnetar.pipelines._model.functions import InputRow, StepResult, size_with_
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.first_results import note_fields
 from magnetar.pipelines._state.store import RESULTS, TARGETS, PipelineState
+from magnetar.rpc.message_sizes import LARGEST_MESSAGE_BYTES
 from magnetar.wire.slots import slot_of
 
 PLACEHOLDER = StateRow(b"")
@@ -87,7 +88,9 @@ def dead_letter(row: InputRow, id: MessageId, *, topic: str, subscription: str, 
         row.properties, topic=topic, subscription=subscription, id=id, deliveries=1, reason=reason, time=time
     )
     payload = row.payload if row.sent is None else row.sent
-    if size_with_key(payload, row.key) + properties_size(properties) > MESSAGE_BYTES_MAX:
+    size_bytes = size_with_key(payload, row.key)
+    limit = MESSAGE_BYTES_MAX if size_bytes <= MESSAGE_BYTES_MAX else LARGEST_MESSAGE_BYTES
+    if size_bytes + properties_size(properties) > limit:
         properties = dict(row.properties)  # Omit the reason, which would make the message too large.
     return StepResult(payload, row.key, row.event_time_us, properties)
 

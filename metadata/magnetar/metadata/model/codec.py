@@ -744,6 +744,7 @@ def retention_policy_to_message(policy: RetentionPolicy) -> pb.KeepingPolicy:
         strict_idempotency=cast("bool", policy.strict_idempotency),
         pulsar_deduplication=cast("bool", policy.pulsar_deduplication),
         pulsar_schemas=policy.pulsar_schemas,
+        max_message_bytes=policy.max_message_bytes,
     )
 
 
@@ -765,6 +766,7 @@ def retention_policy_from_message(message: pb.KeepingPolicy) -> RetentionPolicy:
         tombstone_retention_us=given("tombstone_retention_us"),
         erase_deleted=message.erase_deleted if message.HasField("erase_deleted") else None,
         compare_keys=message.compare_keys if message.HasField("compare_keys") else None,
+        max_message_bytes=given("max_message_bytes"),
         idempotency_window_us=given("idempotency_window_us"),
         strict_idempotency=message.strict_idempotency if message.HasField("strict_idempotency") else None,
         pulsar_deduplication=message.pulsar_deduplication if message.HasField("pulsar_deduplication") else None,

@@ -163,6 +163,9 @@ KAFKA_ACLS = "kafka-acls"
 RESTORED_TOPICS = "restored-topics"
 """The record of a restored topic names its sources and their shards, and can hide the topic from patterns."""
 
+LARGE_MESSAGES = "large-messages"
+"""A policy can allow messages and batches of up to 64 MiB, each of which bookies store as one entry."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -212,11 +215,12 @@ FEATURE_LEVELS = {
     REPLICATION_FACTORS: 11,
     KAFKA_ACLS: 11,
     RESTORED_TOPICS: 11,
+    LARGE_MESSAGES: 11,
 }
 """The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)
-BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE, METADATA_COPY, GENERATIONS, UNDO, SEGMENT_MERGING)
+BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE, METADATA_COPY, GENERATIONS, UNDO, SEGMENT_MERGING, LARGE_MESSAGES)
 """The features that bookies must support, too.
 
 Bookies rewrite ledger records during repair, and an older bookie would drop the fields that it does not know.

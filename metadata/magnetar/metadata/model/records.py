@@ -566,6 +566,7 @@ class RetentionPolicy:
         erase_deleted: Whether deleted messages are erased instead of being kept for undo.
         pulsar_deduplication: Whether the broker drops repeated sequence ids of Pulsar's producers.
         pulsar_schemas: Which schemas Pulsar's clients may use. `wire/pulsar/policy.py` lists the values.
+        max_message_bytes: Raises the limit on messages and batches above the brokers' setting.
     """
 
     retention_us: int | None = None
@@ -585,6 +586,7 @@ class RetentionPolicy:
     pulsar_deduplication: bool | None = None
     pulsar_schemas: str | None = None
     erase_deleted: bool | None = None
+    max_message_bytes: int | None = None
 
     @property
     def compacts(self) -> bool:

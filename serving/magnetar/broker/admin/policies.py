@@ -7,6 +7,7 @@ from dataclasses import replace
 from operator import attrgetter
 
 from magnetar.broker.tier.service import TierService
+from magnetar.broker_api.size_limits import SizeLimits
 from magnetar.catalog.compaction import check_compactable, check_lags, is_only_requested, with_operator_values
 from magnetar.catalog.errors import namespace_name, operation_refused, topic_name
 from magnetar.catalog.placement import bookies_needed, check_placement, placement_for
@@ -38,6 +39,7 @@ from magnetar.metadata.model.levels import (
     DELIVERY,
     GEO,
     IDEMPOTENCY,
+    LARGE_MESSAGES,
     PAYLOAD_CHECKSUMS,
     PLACEMENT,
     PULSAR,
@@ -73,6 +75,7 @@ _FEATURES = (
         "the policies for Pulsar's clients cannot be set",
     ),
     (UNDO, attrgetter("keeping.erase_deleted"), "erase_deleted cannot be set"),
+    (LARGE_MESSAGES, attrgetter("keeping.max_message_bytes"), "max_message_bytes cannot be set"),
     (GEO, attrgetter("geo"), "geo-replication cannot be configured"),
 )
 """The feature that a change of each part of a policy needs, and the start of the error without that feature.
@@ -90,6 +93,7 @@ class PolicyAdmin:
         bookies: Bookies,
         replicas: Replicas,
         tier: TierService,
+        sizes: SizeLimits,
     ) -> None:
         self._topics = topics
         self._policies = topics.policies
@@ -98,6 +102,7 @@ class PolicyAdmin:
         self._bookies = bookies
         self._replicas = replicas
         self._tier = tier
+        self._sizes = sizes
 
     @rpc("DescribePolicy", needs=Rule.VIEW, changes=Changes.NOTHING)
     async def describe(self, request: pb.DescribePolicyRequest, context: Context) -> pb.DescribePolicyResponse:
@@ -195,6 +200,9 @@ class PolicyAdmin:
                 raise operation_refused(f"{refusal} yet: {blocker}")
         if before.keeping != after.keeping:
             await self._check_compaction(record, after, values.keeping, applied.keeping)
+        if (size_bytes := applied.keeping.max_message_bytes) and before.keeping != after.keeping:
+            planned = None if record is None else replace(record, policy=after)
+            await self._check_size(planned, namespace, size_bytes, applied_before.keeping.max_message_bytes or 0)
         if before.tiering != after.tiering:
             await self._check_tiering(
                 values.tiering, None if record is None else replace(record, policy=after), dry_run
@@ -203,6 +211,15 @@ class PolicyAdmin:
             self._check_primary(namespace)
         if record is not None:
             self._topics.check_change(record, replace(record, policy=after))
+
+    async def _check_size(self, record: TopicRecord | None, namespace: str, size_bytes: int, before_bytes: int) -> None:
+        default_bytes = self._sizes.default_bytes
+        if size_bytes != before_bytes and size_bytes < default_bytes:
+            raise InvalidPolicy(
+                f"max_message_bytes can only raise the brokers' limit: choose at least {default_bytes} bytes, or 0"
+            )
+        if size_bytes > max(before_bytes, default_bytes) and (why := await self._sizes.obstacle(namespace, record)):
+            raise operation_refused(f"max_message_bytes cannot be raised, because {why}")
 
     def _check_primary(self, namespace: str) -> None:
         record = self._topics.geo.of_topic(f"{namespace}/")

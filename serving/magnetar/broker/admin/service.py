@@ -48,6 +48,7 @@ from magnetar.broker.stats.overview import OverviewAdmin
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.broker.tier.service import TierService
+from magnetar.broker_api.size_limits import SizeLimits
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.pacing.traffic_reports import TrafficReports
@@ -86,6 +87,7 @@ class AdministeredBroker(OwningBroker, Protocol):
     clock: ClockTask
     metadata_space: MetadataSpaceTask
     tier: TierService
+    sizes: SizeLimits
     idle_shards: IdleShards
     features: EnabledFeatures
     group_reports: GroupReports
@@ -141,7 +143,7 @@ def admin_parts(
         groups,
         TopicAdmin(topics, broker.partitions, records, owners, broker.delete_topic, unused, namespace_seen),
         reshards,
-        PolicyAdmin(topics, store, keyspace, bookies, replicas, broker.tier),
+        PolicyAdmin(topics, store, keyspace, bookies, replicas, broker.tier, broker.sizes),
         CompactionAdmin(topics, owners, store, keyspace),
         LimitAdmin(topics.limits, store, keyspace),
         SubscriptionAdmin(topics, owners, groups, broker.features),

@@ -12,6 +12,7 @@ from magnetar.broker.server.rejections import rejection_of
 from magnetar.broker.server.similar_names import KnownTopicNames
 from magnetar.broker.topics.following import FollowedLayouts, Listener
 from magnetar.broker_api.publishing import COLUMN_BYTES_MAX
+from magnetar.broker_api.size_limits import SizeLimits
 from magnetar.catalog.companion_topics import Role
 from magnetar.catalog.errors import RETRY_AFTER_MS, NameNotFound, checked_name, topic_name
 from magnetar.catalog.geo_topics import check_claim
@@ -83,13 +84,13 @@ class Resolver:
         ownership: Ownership,
         address: Callable[[int], str],
         brokers: Callable[[], Sequence[str]],
-        max_message_bytes: int,
+        sizes: SizeLimits,
         is_schedule: Callable[[str], bool],
         names: KnownTopicNames,
     ) -> None:
         self._names = names
         self._is_schedule = is_schedule
-        self._max_message_bytes = max_message_bytes
+        self._sizes = sizes
         self._topics = topics
         self._ownership = ownership
         self._address = address
@@ -175,6 +176,8 @@ class Resolver:
         is_stale = self._ownership.session is None and request.accepts_stale
         if creates and not is_stale and role is not None and role.purpose is TopicPurpose.DEAD_LETTERS:
             await self._keep_dead_letters(topic, context)
+        if not is_stale:
+            await self._sizes.load_source(record)
         return record
 
     async def _existing(self, topic: str, context: Context) -> TopicRecord:
@@ -399,6 +402,7 @@ class Resolver:
         return layout
 
     def _made(self, record: TopicRecord, context: Context) -> bytes:
+        size_bytes_max = self._sizes.of(record)
         layout = broker_pb2.Layout(
             topic=record.topic,
             epoch=record.layout_epoch,
@@ -407,8 +411,8 @@ class Resolver:
             has_partitions=bool(record.partitions),
             has_pulsar_keys=record.has_pulsar_keys,
             partition_shards=partition_shards(record) if record.partitions else (),
-            batch_bytes_max=self._max_message_bytes,
-            message_bytes_max=self._max_message_bytes + COLUMN_BYTES_MAX,
+            batch_bytes_max=size_bytes_max,
+            message_bytes_max=size_bytes_max + COLUMN_BYTES_MAX,
             shards=[
                 broker_pb2.ShardLocation(
                     shard_id=shard.shard_id,

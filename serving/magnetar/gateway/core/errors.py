@@ -16,6 +16,10 @@ from magnetar.client.errors import MagnetarError, RetriableError
 SHOWN_CHARACTERS_MAX = 60
 
 
+class RequestTooLarge(errors.MessageTooLarge):
+    """A gRPC request exceeds its limit. It gets the status that gRPC itself uses for that."""
+
+
 class Overloaded(RetriableError):
     """A limit of the gateway was reached. The request had no effect."""
 
@@ -57,6 +61,7 @@ STATUSES: Mapping[type[BaseException], Status] = {
     errors.PartlyStored: Status("partly_stored", 409, "FAILED_PRECONDITION"),
     errors.ProducerFenced: Status("producer_fenced", 409, "ABORTED"),
     errors.NotPrimary: Status("not_primary", 409, "FAILED_PRECONDITION"),
+    RequestTooLarge: Status("too_large", 413, "RESOURCE_EXHAUSTED"),
     errors.MessageTooLarge: Status("too_large", 413, "INVALID_ARGUMENT"),
     UnsupportedBody: Status("unsupported_body", 415, "INVALID_ARGUMENT"),
     errors.IdempotencyKeyReused: Status("idempotency_key_reused", 422, "FAILED_PRECONDITION"),

@@ -76,6 +76,9 @@ class Gateway:
         ):
             yield reader
 
+    async def request_bytes_max(self, token: str, topic: str) -> int:
+        return await self._publisher.request_bytes_max(token, topic)
+
     @contextmanager
     def reserved(self, size_bytes: int) -> Iterator[None]:
         """Counts bytes of a request against the limit on requests in flight during the block. Raises Overloaded."""

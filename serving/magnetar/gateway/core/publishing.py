@@ -22,12 +22,12 @@ from magnetar.client import (
     TopicNotFound,
 )
 from magnetar.client._producer.outcomes import REFUSALS, failure_among
-from magnetar.client._producer.scheduled import due_time_us, scheduled_properties
+from magnetar.client._producer.scheduled import SCHEDULED_BYTES_MAX, due_time_us, scheduled_properties
 from magnetar.client.message import from_microseconds
 from magnetar.client.producer import SEQUENCE_MAX
 from magnetar.gateway.core.callers import Callers
 from magnetar.gateway.core.pool import Pool
-from magnetar.gateway.settings import PUBLISHED_MAX, Limits
+from magnetar.gateway.settings import PUBLISHED_MAX, REQUEST_BYTES_MAX, Limits
 
 TRACE_PROPERTIES = ("traceparent", "tracestate")
 PENDING_BYTES_MAX = 1 << 40
@@ -92,6 +92,12 @@ class Publisher:
             return await self._send(token, topic, new, name, sequence)
         return await self._send(token, topic, new, name, sequence)
 
+    async def request_bytes_max(self, token: str, topic: str) -> int:
+        """Returns the limit on a request to this topic, which has room for its largest message in base64."""
+        async with self.pool.use((token, topic, ""), lambda: self._open(token, topic, "")) as (producer, _):
+            await producer._router.is_limit_raised()
+            return max(REQUEST_BYTES_MAX, producer._router.size_bytes_max * 3 // 2)
+
     async def _send(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> Published:
         async with self.pool.use((token, topic, name), lambda: self._open(token, topic, name)) as (producer, lock):
             if not name:
@@ -131,9 +137,11 @@ async def _stored_singly(producer: Producer, new: NewMessages, sequence: int | N
     numbers = none if sequence is None else range(sequence, sequence + len(none))
     columns = new.keys or none, new.properties or none, new.event_times or none, numbers, new.idempotency_keys or none
     rows = list(zip(new.payloads, *columns, strict=True))
+    if max(map(len, new.payloads)) > SCHEDULED_BYTES_MAX:
+        await producer._router.is_limit_raised()
     checked = [producer._checked(*row)[0] for row in rows]
     for payload in () if due_us is None else new.payloads:
-        scheduled_properties(payload, None, 0)
+        scheduled_properties(payload, None, 0, producer._router.size_bytes_max)
     await producer._check_rules([(payload, key, pairs) for payload, key, _, pairs, _, _ in checked])
     sends = (
         producer.send(

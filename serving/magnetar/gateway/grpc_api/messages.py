@@ -13,10 +13,11 @@ from google.protobuf.message import Message as Protobuf
 
 from magnetar.api.v1 import gateway_pb2 as pb
 from magnetar.client import InvalidArgument, Message
-from magnetar.gateway.core.errors import Stalled
+from magnetar.gateway.core.errors import RequestTooLarge, Stalled
 from magnetar.gateway.core.gateway import Gateway
 from magnetar.gateway.core.properties import combined, separated
 from magnetar.gateway.core.publishing import NewMessages
+from magnetar.gateway.settings import REQUEST_BYTES_MAX
 
 P = TypeVar("P", bound=Protobuf)
 
@@ -24,7 +25,9 @@ GROUP_BYTES_MAX = 16 << 10
 """The memory of the confirmations that may join one waiting confirmation."""
 
 
-def parse(kind: type[P], data: bytes | None) -> P:
+def parse(kind: type[P], data: bytes | None, *, may_be_large: bool = False) -> P:
+    if data and len(data) > REQUEST_BYTES_MAX and not may_be_large:
+        raise RequestTooLarge(f"a request may have at most {REQUEST_BYTES_MAX} bytes: split it")
     try:
         return kind.FromString(data or b"")
     except DecodeError:

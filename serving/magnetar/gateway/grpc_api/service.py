@@ -10,11 +10,12 @@ from typing import Any
 
 import grpc
 import grpc.aio
+from google.protobuf.wrappers_pb2 import StringValue
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from magnetar.api.v1 import gateway_pb2 as pb
 from magnetar.client._core.names import checked_name, full_topic
-from magnetar.gateway.core.errors import INTERNAL, for_caller
+from magnetar.gateway.core.errors import INTERNAL, RequestTooLarge, for_caller
 from magnetar.gateway.core.gateway import Gateway, offsets_of
 from magnetar.gateway.core.positions import position_before, position_text, start_of
 from magnetar.gateway.core.publishing import outcomes_of
@@ -23,6 +24,7 @@ from magnetar.gateway.core.sizes import parts_of
 from magnetar.gateway.grpc_api.messages import Responses, converted, new_messages, parse
 from magnetar.gateway.grpc_api.subscriptions import SubscribeCall
 from magnetar.gateway.settings import RECEIVED_MAX, REQUEST_BYTES_MAX
+from magnetar.rpc.message_sizes import LARGEST_BATCH_BYTES
 
 SERVICE = pb.DESCRIPTOR.services_by_name["GatewayService"].full_name
 MANAGEMENT = pb.DESCRIPTOR.services_by_name["ManagementService"].full_name
@@ -32,7 +34,7 @@ UNARY_CALLS_MAX = 2000
 OPTIONS = (
     # By default, gRPC would share its port with a second gateway, which may belong to another cluster.
     ("grpc.so_reuseport", 0),
-    ("grpc.max_receive_message_length", REQUEST_BYTES_MAX),
+    ("grpc.max_receive_message_length", LARGEST_BATCH_BYTES),
     ("grpc.max_metadata_size", 16 << 10),
     # Pings detect a caller whose host has vanished, so that its messages are redelivered.
     ("grpc.keepalive_time_ms", 30_000),
@@ -85,12 +87,20 @@ class _Service:
     async def publish(self, data: bytes, context: Any) -> bytes:
         async with self._call("publish", context) as (token, metadata):
             with self._gateway.reserved(len(data)):
-                request = parse(pb.PublishRequest, data)
+                if len(data) > REQUEST_BYTES_MAX:
+                    await self._check_size(token, data)
+                request = parse(pb.PublishRequest, data, may_be_large=True)
                 delay_s = request.deliver_after_seconds if request.HasField("deliver_after_seconds") else None
                 new = new_messages(request.messages, delay_s).traced(metadata)
                 sequence = request.sequence if request.HasField("sequence") else None
                 stored = await self._gateway.publish(token, full_topic(request.topic), new, request.producer, sequence)
         return pb.PublishResponse(ids=stored.ids, payload_differs=stored.payload_differs).SerializeToString()
+
+    async def _check_size(self, token: str, data: bytes) -> None:
+        """Raises RequestTooLarge unless the topic allows the size. The request's messages are not parsed."""
+        topic = full_topic(parse(StringValue, data, may_be_large=True).value)  # The topic is the first field.
+        if len(data) > (limit := await self._gateway.request_bytes_max(token, topic)):
+            raise RequestTooLarge(f"a request may have at most {limit} bytes: split it")
 
     async def subscribe(self, _requests: object, context: Any) -> None:
         async with self._call("subscribe", context) as (token, _):

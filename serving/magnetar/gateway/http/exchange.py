@@ -76,12 +76,16 @@ class Exchange:
     def token(self) -> str:
         return self.gateway.callers.token_of(self.headers.get("authorization", ""))
 
-    async def body(self) -> bytes:
-        """Reads the whole body. Raises MessageTooLarge, Overloaded, UnsupportedBody or Disconnected."""
+    async def body(self, topic: str = "") -> bytes:
+        """Reads the whole body. Raises MessageTooLarge, Overloaded, UnsupportedBody or Disconnected.
+
+        Args:
+            topic: The topic to which the body is published. Its policy may allow a larger body.
+        """
         if (encoding := self.headers.get("content-encoding", "identity")).lower() != "identity":
             raise UnsupportedBody(f"send the body without compression (content_encoding=`{shown(encoding)}`)")
         pieces: list[bytes] = []
-        size_bytes, is_incomplete = 0, True
+        size_bytes, size_bytes_max, is_incomplete = 0, REQUEST_BYTES_MAX, True
         problem: MagnetarError | None = None
         # Many clients read the response only after they have sent everything, so a rejected body is read to its end.
         # The connection's deadline limits how long that takes.
@@ -91,8 +95,10 @@ class Exchange:
                 raise Disconnected
             size_bytes, is_incomplete = size_bytes + len(event["body"]), event["more_body"]
             try:
-                if size_bytes > REQUEST_BYTES_MAX:
-                    raise MessageTooLarge(f"a request body may have at most {REQUEST_BYTES_MAX} bytes: split it")
+                if size_bytes > size_bytes_max and topic and problem is None:
+                    size_bytes_max = await self.gateway.request_bytes_max(self.token, topic)
+                if size_bytes > size_bytes_max and (problem is None or not topic):
+                    raise MessageTooLarge(f"a request body may have at most {size_bytes_max} bytes: split it")
                 if problem is None:
                     self.reservations.enter_context(self.gateway.reserved(len(event["body"])))
                     pieces.append(event["body"])

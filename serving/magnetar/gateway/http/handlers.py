@@ -34,7 +34,8 @@ Values = Mapping[str, Any]
 
 
 async def publish(exchange: Exchange, values: Values) -> None:
-    new = messages_in(await exchange.body(), exchange.headers.get("content-type", ""), values).traced(exchange.headers)
+    content_type = exchange.headers.get("content-type", "")
+    new = messages_in(await exchange.body(_topic(values)), content_type, values).traced(exchange.headers)
     name = "" if values["producer"] is None else checked_name("producer", values["producer"])
     if not name:  # Some HTTP libraries add the header to every request, and a sequence already prevents duplicates.
         new = with_idempotency_header(new, exchange.headers.getlist("idempotency-key"))

@@ -13,6 +13,7 @@
    batch. `partitions/sequences.py` ensures this for idempotent producers, and `partitions/retries.py` for all others.
 6. A rate limit never fails a batch. It delays the connection's next request (`network/quotas.py`).
 7. A transactional batch waits until its shard knows the transaction (`partitions/transactional.py`).
+8. A large batch waits for its turn (`shard/producers/turns.py`) as it does for capacity.
 """
 
 from __future__ import annotations
@@ -37,9 +38,12 @@ from magnetar.kafka.partitions.validation import BatchValidator
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.authorization import Resource, Rule
+from magnetar.node.rpc import RpcError
+from magnetar.rpc.message_sizes import LARGE_BATCH_BYTES
 from magnetar.shard.exclusive_access import ProducerExcluded
 from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.producers.dedup import Verdict
+from magnetar.shard.producers.turns import Turn
 from magnetar.v1 import common_pb2
 from magnetar.wire.kafka_records import (
     NO_PRODUCER,
@@ -158,14 +162,21 @@ class ProduceRequests:
             if producer.opening is not None and self.quotas.admit(connection, producer.opening.shard.topic) is None:
                 return None
             batch_bytes = len(batch.records)
+            size_bytes_max = self._publishing.max_message_bytes + RECORDS_OVERHEAD_BYTES
+            if batch_bytes > size_bytes_max:
+                size_bytes_max = await self._topic_limit(producer, batch_bytes)
             needs_keys = self._follow_topic(producer)
-            if batch_bytes <= self._publishing.max_message_bytes + RECORDS_OVERHEAD_BYTES:
+            if batch_bytes <= size_bytes_max:
                 await self._validator.validate(batch, connection.host, producer.rules, needs_keys=needs_keys)
             has_capacity = self._has_capacity(producer) or await self._wait_for_capacity(connection, producer, due_s)
             share = self._publishing.share(self._tenant) if has_capacity else None
             if share is not None and share.is_full:
                 await _wait_for_share(connection, share, due_s)
-            if not self._take(connection, producer, batch, has_capacity, share):
+            if has_capacity and LARGE_BATCH_BYTES < batch_bytes <= size_bytes_max:
+                is_current = await self._take_in_turn(connection, producer, batch, share, size_bytes_max, due_s)
+            else:
+                is_current = self._take(connection, producer, batch, has_capacity, share, size_bytes_max)
+            if not is_current:
                 connection.disconnect("a newer connection uses the same producer id")
                 return None
             if batch.unverified_offset >= 0 and producer.opening is not None:
@@ -321,6 +332,14 @@ class ProduceRequests:
             return topic.policy.keeping.compacts  # The log learns of a changed policy only seconds later.
         return shard.log.keeping.compaction is not None
 
+    async def _topic_limit(self, producer: PartitionProducer, batch_bytes: int) -> int:
+        """Returns the topic's limit on a batch. Reads it again if it seems too low. Raises MetadataUnavailable."""
+        topic, sizes = topic_name(f"{self._namespace}/{producer.topic}"), self._publishing.sizes
+        if batch_bytes > sizes.of(self._broker.topics.known_layout(topic)) + RECORDS_OVERHEAD_BYTES:
+            with suppress(RpcError):
+                await sizes.refresh(topic)
+        return sizes.of(self._broker.topics.known_layout(topic)) + RECORDS_OVERHEAD_BYTES
+
     def _has_capacity(self, producer: PartitionProducer) -> bool:
         opening = producer.opening
         return opening is not None and not opening.is_stalled and self._publishing.has_capacity(opening.shard)
@@ -343,6 +362,32 @@ class ProduceRequests:
             return False
         return True
 
+    async def _take_in_turn(
+        self,
+        connection: KafkaConnection,
+        producer: PartitionProducer,
+        batch: ProducedBatch,
+        share: TenantShare | None,
+        size_bytes_max: int,
+        due_s: float,
+    ) -> bool:
+        """Like `_take`, for a large batch. Without a turn by `due_s`, the client is told to retry."""
+        granted, turns, appended_bytes = asyncio.Event(), self._publishing.turns, 0
+        turns.request(turn := Turn(len(batch.records), granted.set))
+        try:
+            with connection.flow.paused(), suppress(TimeoutError):
+                async with asyncio.timeout_at(due_s):
+                    await granted.wait()
+            shard = None if producer.opening is None else producer.opening.shard
+            before_bytes = 0 if shard is None else shard.pending.used_bytes
+            is_current = self._take(connection, producer, batch, turn in turns.granted, share, size_bytes_max)
+            if shard is not None and (appended_bytes := shard.pending.used_bytes - before_bytes) > 0:
+                self._publishing.hold_turn(turn, shard, appended_bytes)
+            return is_current
+        finally:
+            if appended_bytes <= 0:
+                turns.end(turn)
+
     def _take(
         self,
         connection: KafkaConnection,
@@ -350,6 +395,7 @@ class ProduceRequests:
         batch: ProducedBatch,
         has_capacity: bool,
         share: TenantShare | None,
+        size_bytes_max: int,
     ) -> bool:
         """Passes the batch to its producer. Returns False if a newer connection has opened the producer."""
         opening = producer.opening
@@ -361,7 +407,7 @@ class ProduceRequests:
             producer.refuse(batch, *problem)
             return True
         append_time_ms = time.time_ns() // 1_000_000 if producer.rules.has_append_time else None
-        size_bytes_max = min(producer.rules.size_bytes_max, self._publishing.max_message_bytes + RECORDS_OVERHEAD_BYTES)
+        size_bytes_max = min(producer.rules.size_bytes_max, size_bytes_max)
         verdict = producer.take(
             batch, share, has_capacity=has_capacity, append_time_ms=append_time_ms, size_bytes_max=size_bytes_max
         )

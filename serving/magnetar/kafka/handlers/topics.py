@@ -18,6 +18,7 @@ from magnetar.catalog.partitions import PARTITIONS_MAX, Partitions, partition_sh
 from magnetar.catalog.policy import TIME_MAX_US, InvalidPolicy, policy_of, rules_of
 from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.partitions.configs import (
+    MESSAGE_BYTES,
     RETENTION_BYTES,
     RETENTION_MS,
     TIERING_SETTINGS,
@@ -44,10 +45,11 @@ from magnetar.kafka.partitions.topic_ids import NO_ID
 from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
-from magnetar.metadata.model.levels import COMPACTION, REPLICATION_FACTORS
+from magnetar.metadata.model.levels import COMPACTION, LARGE_MESSAGES, REPLICATION_FACTORS
 from magnetar.metadata.model.records import Cleanup, Policy, TieringPolicy, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Rule
 from magnetar.node.rpc import RpcError
+from magnetar.rpc.message_sizes import LARGEST_MESSAGE_BYTES
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import common_pb2
 from magnetar.wire.kafka import client_ids
@@ -117,6 +119,8 @@ class TopicRequests:
         if COMPACTION in self._broker.features:
             keeping = compaction_after(keeping, settings, settings)
             check_lags(keeping)
+        if raised_bytes := await self._raised_limit(TopicRecord(topic, 0, ()), settings):
+            keeping = replace(keeping, max_message_bytes=raised_bytes)
         partitions = Partitions(keeping, tuple(sorted(settings.items())))
         if REPLICATION_FACTORS in self._broker.features:
             partitions = replace(partitions, replication_factor=_replication_factor(asked))
@@ -225,7 +229,7 @@ class TopicRequests:
         settings = dict(record.kafka_settings)
         if CLEANUP in settings:
             settings = with_cleanup(settings, record.policy.keeping)
-        return shown_topic(settings, applied, self._broker.publishing.max_message_bytes)
+        return shown_topic(settings, applied, self._broker.publishing.sizes.of(record))
 
     async def _alter_configs(self, request: KafkaRequest) -> Response:
         async def alter(asked: Message) -> Message:
@@ -241,6 +245,9 @@ class TopicRequests:
                 named = {one["name"] for one in asked["configs"]}
                 await self._topics.check_kafka_allowed(before.topic)
                 named |= dict(before.kafka_settings).keys() - dict(after.kafka_settings).keys()
+                if MESSAGE_BYTES in named and (size := await self._raised_limit(after, dict(after.kafka_settings))):
+                    keeping = replace(after.policy.keeping, max_message_bytes=size)
+                    after = replace(after, policy=replace(after.policy, keeping=keeping))
                 compacted = self._compacted(after, named)
                 if is_planned or not await self._has_store(dict(after.kafka_settings), named):
                     return compacted
@@ -251,6 +258,16 @@ class TopicRequests:
 
         found = await _each(request, request.body["resources"], alter, ("resource_type", "resource_name"))
         return {"responses": found}
+
+    async def _raised_limit(self, record: TopicRecord, settings: Mapping[str, str]) -> int:
+        """Returns the policy `max_message_bytes` for a newly set `max.message.bytes`, or 0 if the policy stays.
+
+        The setting never lowers the policy, on which other clients may rely. It is accepted even if it has no effect.
+        """
+        sizes, wanted = self._broker.publishing.sizes, min(int(settings.get(MESSAGE_BYTES, 0)), LARGEST_MESSAGE_BYTES)
+        if LARGE_MESSAGES not in self._broker.features or wanted <= sizes.of(record):
+            return 0
+        return 0 if await sizes.obstacle(self._settings.kafka_namespace, record) else wanted
 
     def _compacted(self, record: TopicRecord, changed: Collection[str]) -> TopicRecord:
         """Applies the changed compaction settings, if the feature level allows compaction. Raises InvalidPolicy."""

@@ -36,6 +36,7 @@ from magnetar.kafka.protocol.apis import (
 )
 from magnetar.kafka.protocol.requests import (
     FRAME_BYTES_MAX,
+    HUGE_BYTES,
     Frame,
     RequestHeader,
     is_known,
@@ -324,10 +325,11 @@ class ConnectionProtocol(ClientConnection):
                 raise MalformedMessage(f"the broker does not support version {header.version} of API {header.key}")
             self._transport.writelines(unsupported_version(header))
             return
-        if frame.size_bytes > MAY_WAIT_BYTES_MAX and header.key in MAY_WAIT and header.key != ApiKey.PRODUCE:
+        size_bytes_max = MAY_WAIT_BYTES_MAX if header.key in MAY_WAIT else HUGE_BYTES
+        if frame.size_bytes > size_bytes_max and header.key != ApiKey.PRODUCE:
             name = ApiKey(header.key).name.lower()
             raise MalformedMessage(
-                f"the {name} request is too large (bytes=`{frame.size_bytes}` max=`{MAY_WAIT_BYTES_MAX}`)"
+                f"the {name} request is too large (bytes=`{frame.size_bytes}` max=`{size_bytes_max}`)"
             )
         if self._lost and header.key != ApiKey.PRODUCE:
             return

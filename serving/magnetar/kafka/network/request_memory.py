@@ -18,6 +18,8 @@ There are two budgets: `prompt` for requests that make normal progress, and a se
    client holds more memory.
 5. Once decoded into objects, a large request takes many times its wire size. Only a few such requests are therefore
    handled at once, and `long_requests` shares the permits fairly among clients.
+6. A request above HUGE_BYTES would use up either budget. It waits for one of the `turns` instead, and keeps that turn
+   until it has been handled.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from magnetar.broker_api.network.iteration_budget import IterationBudget
 from magnetar.broker_api.network.slow_requests import SlowRequests
 from magnetar.kafka.network.fair_semaphore import FairSemaphore
 from magnetar.kafka.network.response_memory import UnreadResponses
+from magnetar.shard.producers.turns import Turns
 
 PROMPT_BYTES_MAX = 64 << 20
 """The size of the `prompt` budget. Hosts below their equal share may fill it up to twice this size."""
@@ -77,6 +80,7 @@ class RequestMemory(SlowRequests):
 
     def __init__(self, prompt_bytes_max: int = PROMPT_BYTES_MAX, slow_bytes_max: int = SLOW_BYTES_MAX) -> None:
         self.prompt = PromptBudget(prompt_bytes_max)
+        self.turns = Turns()
         self.long_requests = FairSemaphore(LONG_REQUESTS_MAX)
         self.iteration = IterationBudget(PIPELINED_PER_ITERATION)
         self.unread_responses = UnreadResponses()

@@ -14,10 +14,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from magnetar.broker_api.network.slow_requests import Disconnect
 from magnetar.kafka.network.request_memory import PROMPT_S, RequestMemory
-from magnetar.kafka.protocol.requests import Frame, Frames
+from magnetar.kafka.protocol.requests import HUGE_BYTES, Frame, Frames
+from magnetar.shard.producers.turns import Turn
 
 WAITING_MAX = 16
 UNFINISHED_S = 30.0
@@ -63,6 +65,10 @@ class RequestQueue:
         self._progress_check: asyncio.TimerHandle | None = None
         """While large requests are held, the timer that checks whether the connection is making progress."""
         self._capacity: asyncio.Task[None] | None = None
+        self._turns: deque[Turn] = deque()
+        """The turns of the huge requests that have arrived and are not handled yet."""
+        self._next_turn: Turn | None = None
+        """The turn of the huge request that is arriving."""
         self._paused = self._stopped = self._closed = False
         self._pauses = 0
         """The number of `pause` calls that have not been followed by `resume`."""
@@ -78,6 +84,9 @@ class RequestQueue:
         if found:
             self._is_excused = True
             self._end_arrival()
+            if self._next_turn is not None:
+                self._turns.append(self._next_turn)
+                self._next_turn = None
             self.waiting.extend(found)
             self.arrived.set()
             if size_bytes := sum(map(_from_budget, found)):
@@ -88,6 +97,11 @@ class RequestQueue:
         if self._slow_from is not None:
             if not self._taken_bytes:
                 self._count_slow()
+        elif self.frames.arrived_bytes + missing - 4 > HUGE_BYTES:
+            if self._next_turn is None and not self._closed:
+                lost = partial(self._disconnect, "a large request took too long while other clients waited")
+                self._next_turn = Turn(self.frames.arrived_bytes + missing, self._read_or_pause, lost)
+                self._memory.turns.request(self._next_turn)
         elif missing > SMALL_BYTES and self._capacity is None and not self._closed:
             if not self._memory.prompt.admits(self._host, missing):
                 self._capacity = asyncio.create_task(self._wait_for_capacity(missing), name="wait for memory")
@@ -103,6 +117,8 @@ class RequestQueue:
         return frame
 
     def handled(self, frame: Frame) -> None:
+        if self._turns and frame.size_bytes > HUGE_BYTES:
+            self._memory.turns.end(self._turns.popleft())
         if self._held_bytes:
             self._handled_s = self._loop.time()
             self._return(_from_budget(frame))
@@ -135,6 +151,9 @@ class RequestQueue:
         if self._progress_check is not None:
             self._progress_check.cancel()
         self._return(self._held_bytes)
+        turns, self._turns, self._next_turn = [self._next_turn, *self._turns], deque(), None
+        for turn in filter(None, turns):
+            self._memory.turns.end(turn)
         self.waiting.clear()
         self.arrived.clear()
 
@@ -220,6 +239,7 @@ class RequestQueue:
 
     def _read_or_pause(self) -> None:
         pause = self._stopped or self._pauses > 0 or self._capacity is not None or len(self.waiting) > WAITING_MAX
+        pause = pause or self._next_turn in self._memory.turns.waiting
         self._is_excused |= pause
         if pause != self._paused and not self._transport.is_closing():
             self._paused = pause
@@ -227,4 +247,4 @@ class RequestQueue:
 
 
 def _from_budget(frame: Frame) -> int:
-    return frame.size_bytes if frame.size_bytes > SMALL_BYTES else 0
+    return frame.size_bytes if SMALL_BYTES < frame.size_bytes <= HUGE_BYTES else 0

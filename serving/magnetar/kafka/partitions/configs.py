@@ -25,6 +25,7 @@ from typing import NamedTuple
 from magnetar.catalog.compaction import CLEANUP, CLEANUP_NAMES, DURATIONS, RATIO, compaction_after, requested_cleanup
 from magnetar.catalog.policy import KAFKA_RETENTION_US, TIME_MAX_US
 from magnetar.metadata.model.records import NEVER_OFFLOAD, Cleanup, RetentionPolicy, TieringPolicy
+from magnetar.rpc.message_sizes import LARGEST_MESSAGE_BYTES
 
 MESSAGE_BYTES = "max.message.bytes"
 TIMESTAMP_TYPE = "message.timestamp.type"
@@ -335,8 +336,10 @@ _IS_VALID: Mapping[ValueType, Callable[[str, Sequence[int | str]], bool]] = {
 def shown_topic(settings: Mapping[str, str], applied: RetentionPolicy, message_bytes_max: int) -> list[ShownSetting]:
     """Returns all settings of a topic. `applied` is the retention policy that is in effect for it."""
     policy = _decided_by_policy(retention_of(settings), applied) | _compaction_by_policy(settings, applied)
-    # The broker's limit may be below the topic's setting. Show the limit that applies.
-    if int(settings.get(MESSAGE_BYTES, 0)) > message_bytes_max + RECORDS_OVERHEAD_BYTES:
+    # The broker's limit may be below the topic's setting. Show the limit that applies, unless setting the value again
+    # would not raise it: a tool that compares the two would then never finish.
+    is_higher = int(settings.get(MESSAGE_BYTES, 0)) > message_bytes_max + RECORDS_OVERHEAD_BYTES
+    if is_higher and message_bytes_max < LARGEST_MESSAGE_BYTES:
         policy[MESSAGE_BYTES] = str(message_bytes_max)
 
     def shown(name: str, known: TopicSetting) -> ShownSetting:

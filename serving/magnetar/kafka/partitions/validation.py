@@ -18,11 +18,14 @@ from magnetar.kafka.network.fair_semaphore import FairSemaphore
 from magnetar.kafka.partitions.configs import LONG_MAX, BatchRules
 from magnetar.kafka.partitions.producer import ProducedBatch
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.wire.batch import BODY_BYTES_MAX, COUNT_MAX, MalformedBatch
+from magnetar.rpc.message_sizes import ORDINARY_BODY_BYTES
+from magnetar.wire.batch import COUNT_MAX, MalformedBatch
 from magnetar.wire.kafka_compression import CodecMissing, RecordsTooLarge, decompress_records
 from magnetar.wire.kafka_records import RECORDS_HEADER_SIZE, MalformedRecords, with_max_timestamp
 from magnetar.wire.kafka_validation import RecordsRejected, TimestampsRejected, check_records, scan_records
 
+BODY_BYTES_MAX = ORDINARY_BODY_BYTES
+"""The limit on decompressed records, which consumers of all versions must be able to decompress."""
 SMALL_BYTES_MAX = 2 << 20
 """The decompressed size up to which a batch counts as small. By default, clients send at most half of this."""
 SMALL_AT_ONCE = 16

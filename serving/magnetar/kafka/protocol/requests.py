@@ -15,7 +15,10 @@ BUFFERS_MAX = 100_000
 """A response with more buffers is joined into one. uvloop closes the connection if a write has a million or so."""
 JOINED_BYTES_MAX = 64 << 10
 """A response up to this size is joined into one buffer, which is faster than writing its many small pieces."""
-FRAME_BYTES_MAX = 32 << 20
+FRAME_BYTES_MAX = 100 << 20
+"""As in Kafka. A request can have batches for several partitions."""
+HUGE_BYTES = 32 << 20
+"""Only a Produce request may be larger than this."""
 HEADER_TAGS_MAX = 100
 HEADER_BYTES = 8
 """The minimum size of a frame: the API key, the API version and the correlation id."""

@@ -19,7 +19,6 @@ from hashlib import blake2b
 from itertools import takewhile
 
 from magnetar.broker_api.api import BrokerApi
-from magnetar.broker_api.publishing import BATCH_BYTES_MAX
 from magnetar.catalog.policy import policy_of
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.pulsar.ids import ledger_id, whole_entry
@@ -31,11 +30,12 @@ from magnetar.pulsar.protocol.frames import FRAME_PADDING_BYTES, frame
 from magnetar.pulsar.topics import Partition
 from magnetar.pulsar.translation.inward import Incoming
 from magnetar.pulsar.unloading import closers_at
+from magnetar.rpc.message_sizes import ORDINARY_BATCH_BYTES, ORDINARY_BODY_BYTES
 from magnetar.shard.limits.accounts import UNLIMITED
 from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.producers.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored
 from magnetar.shard.shard import ServedShard
-from magnetar.wire.batch import BODY_BYTES_MAX, PULSAR, BatchHeader, encode_batch, parse_header
+from magnetar.wire.batch import PULSAR, BatchHeader, encode_batch, parse_header
 from magnetar.wire.pulsar import commands_pb2 as pb
 from magnetar.wire.pulsar.extension import encode_details, mark_ids
 
@@ -201,9 +201,9 @@ class Producer:
         """The client's limit applies to the Send, which was checked. Translation may have added some bytes."""
         checked = header = parse_header(data, check=False)
         limit = self._broker.publishing.max_message_bytes
-        if limit < len(data) <= BATCH_BYTES_MAX:
+        if limit < len(data) <= ORDINARY_BATCH_BYTES:
             checked = checked._replace(length=0)
-        if limit < header.body_size <= BODY_BYTES_MAX and len(data) <= limit + FRAME_PADDING_BYTES // 2:
+        if limit < header.body_size <= ORDINARY_BODY_BYTES and len(data) <= limit + FRAME_PADDING_BYTES // 2:
             checked = checked._replace(body_size=0)  # It fits into a delivery when it is compressed again.
         if (invalid := self._broker.publishing.check_batch(self.shard, checked, data)) is not None:
             raise Refusal(invalid.message)

@@ -15,7 +15,8 @@ from magnetar.catalog.partitions import partition_shards
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.metadata.model.records import ShardRecord, TopicRecord
 from magnetar.node.rpc import unavailable
-from magnetar.shard.geo.pieces import PIECE_BYTES_MAX, CannotSend, Ends, Outgoing, outgoing
+from magnetar.rpc.message_sizes import ORDINARY_BATCH_BYTES
+from magnetar.shard.geo.pieces import CannotSend, Ends, Outgoing, outgoing
 
 ROUND_BYTES_MAX = 4 << 20
 ROUND_BATCHES_MAX = 4_000
@@ -124,6 +125,6 @@ def one_request(pieces: Sequence[bytes]) -> Sequence[bytes]:
     size_bytes = 0
     for count, piece in enumerate(pieces):
         size_bytes += len(piece) + _FIELD_BYTES
-        if count and size_bytes > PIECE_BYTES_MAX:
+        if count and size_bytes > ORDINARY_BATCH_BYTES:
             return pieces[:count]
     return pieces

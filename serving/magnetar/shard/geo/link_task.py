@@ -25,12 +25,14 @@ import structlog
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import geo_conflict, rpc_error_of
 from magnetar.catalog.geo_topics import topic_origin, why_stopped
+from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogReleased
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError, unavailable
+from magnetar.rpc.message_sizes import is_oversized
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.shielding import shield
 from magnetar.shard.geo import cancellations, identity
@@ -54,6 +56,7 @@ RECHECK_S = 30.0
 """How often a link that waits for a change checks the records, in case the watch has missed the change."""
 
 REPLICATE_S = 30.0
+REPLICATE_LARGE_S = 300.0
 RETRY_FIRST_S = 0.02
 RETRY_S_MAX = 5.0
 
@@ -257,7 +260,8 @@ class LinkTask(ShardWork):
                 async with asyncio.timeout(RECHECK_S):
                     await self._changed.wait()
             return
-        size_bytes = min(self._round_bytes, self._log.backlog_bytes(self.floor))
+        largest_bytes = policy_of(topic, self._parts.topics.policies.known).keeping.max_message_bytes or 0
+        size_bytes = min(max(self._round_bytes, largest_bytes), self._log.backlog_bytes(self.floor))
         async with self._outbound.reserving(size_bytes):
             is_full = await (self._send_round(topic, pairing) if may_send else self._pass_received(pairing))
         self._was_caught_up = not self.is_waiting
@@ -406,8 +410,12 @@ class LinkTask(ShardWork):
             periodic_positions=periodic,
         )
         with _naming(record.peer):
-            call = connection.call_owner(target.shard_id, "Replicate", request, pb.ReplicateResponse, REPLICATE_S)
-            response = await call
+            if is_large := any(map(is_oversized, some)):
+                await connection.check_large_messages()
+            timeout_s = REPLICATE_LARGE_S if is_large else REPLICATE_S
+            response = await connection.call_owner(
+                target.shard_id, "Replicate", request, pb.ReplicateResponse, timeout_s
+            )
         if response.known_end > sent_end:
             await self._stop_if_rolled_back()
         steps = map(step_from_message, response.frontiers)

@@ -8,7 +8,7 @@ from typing import Protocol, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from magnetar.catalog.errors import RETRY_AFTER_MS, geo_conflict
+from magnetar.catalog.errors import RETRY_AFTER_MS, geo_conflict, operation_refused
 from magnetar.catalog.geo_records import GeoRecords
 from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer
 from magnetar.node.rpc import RpcError, unavailable
@@ -101,6 +101,13 @@ class PeerConnection:
                     self._owners.popitem(last=False)
                 await self._receive_stamp(request, result)
                 return result
+
+    async def check_large_messages(self) -> None:
+        """Raises RpcError unless the peer confirms that it can store large messages."""
+        if not (
+            await self.call("GreetPeer", geo_pb2.GreetPeerRequest(), geo_pb2.GreetPeerResponse)
+        ).takes_large_messages:
+            raise operation_refused("the peer cannot store large messages yet: upgrade it, and raise its feature level")
 
     async def close(self) -> None:
         await self._transport.close()

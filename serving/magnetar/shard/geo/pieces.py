@@ -16,6 +16,7 @@ from itertools import compress
 from typing import NamedTuple, TypeVar
 
 from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.rpc.message_sizes import LARGEST_BATCH_BYTES
 from magnetar.shard.producers.frontier import Frontiers
 from magnetar.wire import batch as batches
 from magnetar.wire import replicated, selection
@@ -25,7 +26,7 @@ from magnetar.wire.pulsar.extension import ExtensionSlicer
 from magnetar.wire.replicated import Source
 from magnetar.wire.sparse import kafka_runs
 
-PIECE_BYTES_MAX = (8 << 20) - (64 << 10)
+PIECE_BYTES_MAX = LARGEST_BATCH_BYTES
 """The maximum size of a piece, which is that of any stored batch."""
 
 SlotRange = tuple[int, int]

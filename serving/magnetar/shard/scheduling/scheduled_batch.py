@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from pyroaring import BitMap64
 
+from magnetar.rpc.message_sizes import LARGEST_BATCH_BYTES
 from magnetar.shard.scheduling.scheduler import ScheduledMessage
 from magnetar.wire import selection
 from magnetar.wire.batch import BatchBody, parse_header, slots
@@ -19,7 +20,7 @@ from magnetar.wire.original_id import original_id_in, with_original_id
 from magnetar.wire.replicated import is_replicated, original_ids
 
 BODY_BYTES_MAX = 16 << 20
-"""Maximum size of a batch body. Clients send batches of 1 MiB, or a single message of up to 4 MiB."""
+"""Maximum body size of a batch of several messages. Clients send such batches of 1 MiB."""
 
 DUE_MAX_US = 250_000_000_000_000_000
 """The latest due time, in the year 9892. Later times would not fit into all of the date types that hold due times."""
@@ -37,11 +38,12 @@ class ScheduledBatch:
 
     def __init__(self, batch: EntryBatch, offsets: BitMap64) -> None:
         self._data = batch.batch
+        header = parse_header(batch.batch, check=False)
         body = BatchBody(
             batch.batch,
-            parse_header(batch.batch, check=False),
+            header,
             selection=batch.selection,
-            max_body_bytes=BODY_BYTES_MAX,
+            max_body_bytes=BODY_BYTES_MAX if header.count > 1 else LARGEST_BATCH_BYTES,
         )
         if len(offsets) != batch.count:
             chosen = [body.indices[offset - batch.first_offset] for offset in offsets]

@@ -34,6 +34,7 @@ CHOICES = {
     "tombstone_retention": [0, "2h"],
     "compare_keys": ["on", "off"],
     "erase_deleted": ["on", "off"],
+    "max_message_bytes": [0, "16MiB"],
     "idempotency_window": ["30s", "1d"],
     "strict_idempotency": ["on", "off"],
     "pulsar_deduplication": ["on", "off"],

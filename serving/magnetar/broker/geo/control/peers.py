@@ -14,7 +14,7 @@ from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.geo_codec import decode_peer, encode_peer, peer_to_message
 from magnetar.metadata.model.geo_records import GeoPeer
-from magnetar.metadata.model.levels import GEO
+from magnetar.metadata.model.levels import GEO, LARGE_MESSAGES
 from magnetar.metadata.store import Delete, unchanged
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -42,6 +42,7 @@ class PeerAdmin:
             instance=await self._records.instance(),
             obstacle=await feature_blocker(parts.store, parts.keyspace, GEO),
             max_message_bytes=parts.settings.max_message_bytes,
+            takes_large_messages=not await feature_blocker(parts.store, parts.keyspace, LARGE_MESSAGES),
             knows_caller=known is not None,
             without_schemas=known is not None and known.without_schemas,
             schema_residue=await schemas.residue(),

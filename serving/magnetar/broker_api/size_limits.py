@@ -1,0 +1,78 @@
+"""Finds the size limit of a topic's new messages, and decides whether it can be raised.
+
+1. The limit is the brokers' setting, or the policy `max_message_bytes` if that is higher.
+2. A schedule has the limit of its topic.
+3. Large dead letters and due messages were accepted once, so a policy that was lowered since does not apply to them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Container
+from contextlib import suppress
+
+from magnetar.catalog.policy import policy_of
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.geo_records import GeoNamespace
+from magnetar.metadata.model.levels import LARGE_MESSAGES
+from magnetar.metadata.model.records import TopicPurpose, TopicRecord
+from magnetar.metadata.store import MetadataError
+from magnetar.node.rpc import RpcError
+from magnetar.rpc.message_sizes import DEFAULT_MESSAGE_BYTES, LARGEST_COPY_BYTES
+
+
+class SizeLimits:
+    """Follows the rules in the module docstring.
+
+    Args:
+        check_peer: Raises RpcError unless the peer of a namespace is known to take large messages.
+    """
+
+    def __init__(
+        self,
+        topics: TopicCatalog,
+        features: Container[str],
+        default_bytes: int,
+        check_peer: Callable[[GeoNamespace], Awaitable[None]],
+    ) -> None:
+        self.default_bytes = default_bytes
+        self._topics, self._features, self._check_peer = topics, features, check_peer
+
+    def of(self, record: TopicRecord | None) -> int:
+        """Returns the limit for the topic's producers."""
+        if record is not None and record.purpose is TopicPurpose.SCHEDULE:
+            record = self._topics.known_layout(record.source)
+        if record is None or LARGE_MESSAGES not in self._features:
+            return self.default_bytes
+        return max(self.default_bytes, policy_of(record, self._topics.policies.known).keeping.max_message_bytes or 0)
+
+    def accepted(self, topic: str, size_bytes: int, *, is_scheduler: bool) -> int:
+        """Returns the limit that applies to a native batch of this size."""
+        record = self._topics.known_layout(topic)
+        source = record.source if record is not None and record.purpose is TopicPurpose.DEAD_LETTERS else ""
+        if (is_scheduler or source) and size_bytes > DEFAULT_MESSAGE_BYTES and LARGE_MESSAGES in self._features:
+            return LARGEST_COPY_BYTES
+        return max(self.of(record), self.of(self._topics.known_layout(source)) if source else 0)
+
+    async def load_source(self, record: TopicRecord | None) -> None:
+        """Caches the record of the topic that a schedule or a dead-letter topic serves."""
+        if record is not None and record.source and self._topics.known_layout(record.source) is None:
+            with suppress(RpcError, MetadataError):
+                await self._topics.get(record.source)
+
+    async def refresh(self, topic: str) -> None:
+        """Reads the records again, because the limit may just have been raised. Raises RpcError or MetadataError."""
+        record = (await self._topics.read(topic)).record
+        if record.purpose is TopicPurpose.SCHEDULE:
+            await self._topics.read(record.source)
+
+    async def obstacle(self, namespace: str, record: TopicRecord | None = None) -> str:
+        """Returns why a peer rules out a higher limit for a topic, a namespace or the cluster (""), or else ""."""
+        if record is not None and not policy_of(record, self._topics.policies.known).geo.geo:
+            return ""
+        for name, stored in list(self._topics.geo.namespaces.items()):
+            if namespace in ("", name) and stored.record.is_enabled:
+                try:
+                    await self._check_peer(stored.record)
+                except RpcError as refused:
+                    return f"{name} is replicated to {stored.record.peer}: {refused.message}"
+        return ""
