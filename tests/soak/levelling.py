@@ -5,6 +5,9 @@ The first third of a run fills caches and retention, and is ignored. A series st
 1. The median of the last third exceeds that of the middle third by more than 3% plus the resource's tolerance.
 2. The lower quartile of the last third exceeds the upper quartile of the middle third. Use that only swings, as disk
    use does between compactions, overlaps more than that.
+
+A bookie's RocksDB caches and memtables take about 9 MB more until it has stored some 35,000 ledgers, which can take the
+whole hour. Repeat a run that fails only for that much with `MINUTES=180` before you look for a leak.
 """
 
 from __future__ import annotations

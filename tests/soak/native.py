@@ -122,6 +122,16 @@ async def tiered(trial: Trial) -> None:
     reshard(trial, "tiered", 170)
 
 
+async def large(trial: Trial) -> None:
+    """Messages that exceed both the default limit and the default size of a frame."""
+    await trial.admin.topics.create("large")
+    await trial.admin.topics.policy("large", max_message_bytes="16MiB")
+    await trial.admin.subscriptions.create("large", "stream", start=EARLIEST)
+    account = trial.account("large", "stream", size_bytes=9 << 20)
+    consume(trial, account, "stream")
+    publish(trial, account, count=1, tick_s=60)
+
+
 async def caught_up(client: Client, namespace: str) -> None:
     """A timeout has the last status, which shows whether the link had a backlog or the peer responded too late."""
     seen: list[object] = []
@@ -281,4 +291,4 @@ async def compacted(trial: Trial) -> None:
     reshard(trial, "table", 190)
 
 
-APPLICATIONS = (steady, tiered, replicated, switched, pipelines, transactions, jobs, periodic, compacted)
+APPLICATIONS = (steady, tiered, large, replicated, switched, pipelines, transactions, jobs, periodic, compacted)

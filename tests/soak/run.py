@@ -10,6 +10,8 @@ pipelines. Topics and clients come and go, and each fault kills, pauses, restart
 least 45 minutes checks that memory, tasks, threads, file descriptors, metadata and disk use level off. The run does not
 cover etcd, network partitions, failovers to the peer, table sinks or PostgreSQL mirrors.
 
+Some clients are blocking (`blocking.py`) or relayed (`relayed.py`), and deletions are undone (`mistakes.py`).
+
 `TOPICS=500` sets the number of additional topics that native, Kafka and Pulsar clients keep active (`many_topics.py`).
 `FILL_GB=3` sets the data that is stored first (`filling.py`). Its three copies need 9 GB of disk.
 """
@@ -34,9 +36,12 @@ from statistics import median
 import structlog
 from soak import churn, faults, filling, levelling, many_topics, native, protocols, sampling
 from soak.accounting import Account
+from soak.blocking import blocking
 from soak.deployment import TIMEOUT_S, Deployment
 from soak.ledger_ages import LATE_S_MAX, LedgerAges
+from soak.mistakes import mistakes
 from soak.probe import WITHOUT_TRIMMING, probe_every_loop
+from soak.relayed import relayed
 from soak.trial import Trial
 
 from magnetar.client import connect
@@ -73,7 +78,14 @@ async def run(trial: Trial, options: argparse.Namespace) -> None:
     sample = partial(sample_once, trial, samples, ages)
     with trial.recording("filling"):
         await filling.fill(trial, options.fill_gb)
-    for application in (*native.APPLICATIONS, *protocols.APPLICATIONS, *churn.APPLICATIONS):
+    for application in (
+        *native.APPLICATIONS,
+        *protocols.APPLICATIONS,
+        *churn.APPLICATIONS,
+        blocking,
+        relayed,
+        mistakes,
+    ):
         with trial.recording(application.__name__):
             await application(trial)
     with trial.recording("many topics"):
