@@ -244,6 +244,20 @@ async def test_a_group_without_space_is_rejected_and_leaves_no_trace(node, store
     assert (await node.handlers.add(add)).status is AddStatus.OK
 
 
+async def test_a_large_entry_enters_a_busy_queue_and_leaves_room_for_small_ones_and_fences(
+    store: MemoryEntryStore, held_disk: Any, deaths: Any, writer: Any
+) -> None:
+    node = Node(store, deaths, queue_bytes=100_000)
+    held_disk.hold()
+    responses = [node.handlers.add(writer().add(e, payload=bytes(size))) for e, size in enumerate([1, 6 << 20, 1])]
+    fence = node.handlers.read_lac(writer(8).lac(fence=True))
+    await spin()
+    held_disk.release()
+    assert (await fence).fenced
+    assert [response.result().status.name for response in responses] == ["OK"] * 3
+    await node.close()
+
+
 async def test_the_queue_is_limited_in_bytes_and_answers_busy_beyond(
     store: MemoryEntryStore, held_disk: Any, deaths: Any, writer: Any
 ) -> None:

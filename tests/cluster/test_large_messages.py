@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import re
 import time
@@ -21,6 +22,8 @@ from testing.large_messages import send, sums
 
 MIB = 1 << 20
 PRODUCERS = 50
+MESSAGE_MIB = int(os.environ.get("MESSAGE_MIB", "64"))
+"""The tests write 150 times this size, so a slow machine needs a lower value."""
 TOPICS = 10
 MEMORY_MIB = {"broker": 1024, "bookie": 1024}
 """What the manual asks for, with the default settings."""
@@ -38,7 +41,7 @@ def cluster(tmp_path):
 
 
 def largest():
-    return random.Random(1).randbytes(64 * MIB)
+    return random.Random(1).randbytes(MESSAGE_MIB * MIB)
 
 
 def native(servers):

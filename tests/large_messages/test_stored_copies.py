@@ -20,6 +20,18 @@ from testing.tier_world import tiered_cluster
 pytestmark = pytest.mark.slow
 
 
+async def end_all_segments(world):
+    """Also ends the empty segment that a log prepares when its open one is nearly full."""
+    log = await world.log()
+
+    def has_ended():
+        if is_open := not all(one.messages for one in log.record.segments):
+            log._appender.end_segment()
+        return not is_open
+
+    await eventually(has_ended)
+
+
 async def test_compaction_keeps_a_large_value_and_undo_restores_it(world, payload):
     await world.policy(cleanup="compact")
     await send(world.client, b"old", payload, key="a")
@@ -38,7 +50,7 @@ async def test_a_large_message_is_read_from_the_archive(tmp_path, limit, payload
         await world.policy(max_message_bytes=limit, retention="1d", offload_after=0, local_retention=0)
         await until_limit(world.broker, limit)
         await send(world.client, payload, b"after")
-        await world.end_segments()
+        await end_all_segments(world)
         await world.evicted()
         assert await stored(world.client) == sums(b"before", payload, b"after")
 
@@ -48,6 +60,7 @@ async def test_segments_are_merged_around_a_large_message(tmp_path, limit, paylo
         await world.write_hours(range(12))
         await set_limit(world, limit)
         await send(world.client, payload)
+        await end_all_segments(world)
         await world.write_hours(range(12))
         await world.merge()
         small = [b"%d" % number for number in range(12)]

@@ -243,6 +243,17 @@ def test_a_member_that_lags_too_far_behind_the_others_has_failed(make: MakeWrite
     assert writer.core.unreplicated() == [Unreplicated(2, "c", 0, 2)]
 
 
+def test_the_last_member_to_store_a_large_entry_gets_more_time_and_does_not_lag(make: MakeWriter) -> None:
+    writer = make(lag_bytes_max=1 << 20)
+    writer.add(bytes(8 << 20))
+    writer.response("a")
+    writer.response("b")
+    writer.core.tick(writer.now + 6)
+    assert "FAILED" not in writer.core.describe()
+    writer.core.tick(writer.now + 8)
+    assert "FAILED" in writer.core.describe()
+
+
 def test_entries_in_flight_to_all_members_do_not_count_as_lag(make: MakeWriter) -> None:
     writer = make(lag_entries_max=2)
     for _ in range(6):

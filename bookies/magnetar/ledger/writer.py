@@ -76,7 +76,7 @@ from magnetar.metadata.model.records import (
     LedgerRecord,
     LedgerState,
 )
-from magnetar.rpc.message_sizes import LARGE_BATCH_BYTES, LARGEST_ENTRY_BYTES
+from magnetar.rpc.message_sizes import LARGE_BATCH_BYTES, LARGE_BYTES_PER_S, LARGEST_ENTRY_BYTES
 from magnetar.wire import envelope
 
 ENTRY_BYTES_MAX = LARGEST_ENTRY_BYTES
@@ -215,6 +215,7 @@ class WriterCore:
         self._broadcast_bytes_max = min(self.limits.group_bytes_max, self.limits.lag_bytes_max)
         self._sequence = 0
         self._large_lag_bytes = 0
+        self._timeout_s = self.limits.add_timeout_s
         self._avoid: dict[str, float] = {}
         self._review = True
         self._wake_at = inf
@@ -322,6 +323,7 @@ class WriterCore:
         self.in_flight_bytes += len(data)
         if len(data) > LARGE_BATCH_BYTES:
             self._large_lag_bytes = max(self._large_lag_bytes, LARGE_LAG_ENTRIES * len(data))
+            self._timeout_s = max(self._timeout_s, self.limits.add_timeout_s + len(data) / LARGE_BYTES_PER_S)
         self._pending.append(entry)
         self._queued.append(entry)
 
@@ -463,8 +465,8 @@ class WriterCore:
         self._sequence += len(self._members)
         broadcasts.append(chunk)
         self._out.append(Broadcast(chunk.sequence, record.fragments[-1].bookies, group))
-        if now + self.limits.add_timeout_s < self._wake_at:
-            self._wake(now + self.limits.add_timeout_s)
+        if now + self._timeout_s < self._wake_at:
+            self._wake(now + self._timeout_s)
         return True
 
     def _broadcast_stored(self, sequence: int) -> list[WriterEffect]:
@@ -542,8 +544,8 @@ class WriterCore:
         member.add_outstanding(sent)
         if not waiting:
             self._out.append(Send(sequence, member.bookie, part.group))
-        if now + self.limits.add_timeout_s < self._wake_at:
-            self._wake(now + self.limits.add_timeout_s)
+        if now + self._timeout_s < self._wake_at:
+            self._wake(now + self._timeout_s)
 
     def _resend_later(self, sent: Outstanding, result: AddResult, now: float) -> None:
         member = sent.member
@@ -656,8 +658,8 @@ class WriterCore:
     def _check_time(self, member: Member, now: float) -> None:
         if member.state in SENDING:
             oldest = member.oldest()
-            if oldest is not None and oldest.since + self.limits.add_timeout_s <= now:
-                self._fail(member, f"no response in {self.limits.add_timeout_s:g} s", now)
+            if oldest is not None and oldest.since + self._timeout_s <= now:
+                self._fail(member, f"no response in {self._timeout_s:g} s", now)
         if member.state is RESENDING and member.retry_at <= now:
             self._resend(member)
 
@@ -825,7 +827,7 @@ class WriterCore:
             self._wake(member.retry_at)
         oldest = member.oldest()
         if member.state in SENDING and oldest is not None:
-            self._wake(oldest.since + self.limits.add_timeout_s)
+            self._wake(oldest.since + self._timeout_s)
 
     def _take(self) -> list[WriterEffect]:
         out, self._out = self._out, []

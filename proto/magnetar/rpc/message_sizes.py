@@ -26,6 +26,8 @@ ORDINARY_FRAME_BYTES = 8 << 20
 ORDINARY_BATCH_BYTES = ORDINARY_FRAME_BYTES - (64 << 10)
 ORDINARY_BODY_BYTES = 64 << 20
 """The largest batch that versions before 0.5.0 can store, and the largest body that they can decompress."""
+LARGE_BYTES_PER_S = 4 << 20
+"""The timeouts of bookies are extended by the time that a large entry takes at this rate."""
 
 _BODY_SIZE = slice(64, 68)
 """The field in the header of a batch. `wire/batch.py` is too slow to import for the command line's help."""

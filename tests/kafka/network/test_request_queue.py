@@ -50,6 +50,20 @@ def new_request_queue(memory: RequestMemory, host: str = "", *, is_slow: bool = 
     return request_queue, transport
 
 
+async def test_huge_requests_take_turns_and_leave_the_budget_to_others() -> None:
+    memory, huge = RequestMemory(LARGE), frame(33 << 20)
+    (first, _), (gone, _), (last, sender) = (new_request_queue(memory) for _ in range(3))
+    for queue in (first, gone, last):
+        queue.received(huge[:100])
+    first.received(huge[100:])
+    gone.close()
+    assert (memory.prompt.used_bytes, sender.reading) == (0, False)
+    first.handled(first.next())
+    assert sender.reading
+    last.close()
+    assert not memory.turns.granted
+
+
 async def test_a_large_request_waits_until_another_one_is_handled() -> None:
     memory = RequestMemory(LARGE)
     (first, _), (second, sender) = new_request_queue(memory), new_request_queue(memory)

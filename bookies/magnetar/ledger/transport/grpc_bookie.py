@@ -52,6 +52,7 @@ from magnetar.ledger.transport.copy_rpc import GrpcCopy
 from magnetar.ledger.transport.eager_future import EagerFuture
 from magnetar.ledger.transport.probe import SLOW_WRITES_S
 from magnetar.rpc.channel import Channel, open_channel
+from magnetar.rpc.message_sizes import LARGE_BATCH_BYTES, LARGE_BYTES_PER_S, LARGEST_MESSAGE_BYTES
 from magnetar.rpc.renewed_channel import ReplaceableChannel
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.runtime.delays import Delays, RecentDelays
@@ -59,6 +60,11 @@ from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
 
 CALL_TIMEOUT_S = 5.0
+LARGE_RECENTLY_S = 60.0
+"""For this long after a stream has carried a large entry, its calls get more time.
+
+The size of a response is not known in advance, so a read of a large entry may succeed only at its second attempt.
+"""
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 2.0
 SMALL_FRAMES_MAX = 2
@@ -283,6 +289,7 @@ class _Pipe(Generic[ItemT, ResultT]):
         self._check_handshake = check_handshake
         self._channel = channel
         self._timeout_s = timeout_s
+        self._large_at = -inf
         self._held_bytes_max = held_bytes_max
         self._queue: deque[_Call[ItemT, ResultT]] = deque()
         self._sent: dict[int, _Call[ItemT, ResultT]] = {}
@@ -340,6 +347,8 @@ class _Pipe(Generic[ItemT, ResultT]):
     def _end_late(self) -> None:
         """Completes the calls that have exceeded the timeout, without a response."""
         late = self._loop.time() - self._timeout_s
+        if self._loop.time() < self._large_at + LARGE_RECENTLY_S:
+            late -= LARGEST_MESSAGE_BYTES / LARGE_BYTES_PER_S
         while self._sent and next(iter(self._sent.values())).since <= late:
             self._lose([self._sent.pop(next(iter(self._sent)))], LATE)
         while self._queue and self._queue[0].since <= late:
@@ -418,6 +427,8 @@ class _Pipe(Generic[ItemT, ResultT]):
             elif (frame := self._next_frame()) is not None:
                 if self._count_bytes is not None:
                     self._count_bytes(len(frame))
+                if len(frame) > LARGE_BATCH_BYTES:
+                    self._large_at = self._loop.time()
                 writing = stream.write(frame)
                 del frame  # An idle stream holds no frame.
                 await writing
@@ -478,6 +489,8 @@ class _Pipe(Generic[ItemT, ResultT]):
             raise StreamLost("the bookie ended the stream")
         if self._count_bytes is not None:
             self._count_bytes(len(data))
+        if len(data) > LARGE_BATCH_BYTES:
+            self._large_at = self._loop.time()
         frame = self._kind.response()
         try:
             frame.ParseFromString(data)
