@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from magnetar.broker_api.turns import TURN_BYTES_MAX, Turn
 from magnetar.client import EARLIEST, DeadLetter, InvalidArgument, MessageTooLarge, connect
-from magnetar.shard.producers.turns import TURN_BYTES_MAX, Turn
 from testing.broker_world import PATIENCE_S, TOPIC, eventually
 from testing.hidden_brokers import network
 from testing.large_messages import send, set_limit, stored, sums, until_limit

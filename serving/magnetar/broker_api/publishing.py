@@ -16,6 +16,7 @@ from magnetar.auth.authorizer import AccessView
 from magnetar.broker_api.idempotency import IdempotencyKeys
 from magnetar.broker_api.lookup import Client, Lookup
 from magnetar.broker_api.size_limits import SizeLimits
+from magnetar.broker_api.turns import Turn, Turns
 from magnetar.catalog.errors import checked_name, topic_name
 from magnetar.catalog.producer_names import named_producer_id
 from magnetar.catalog.topics import TopicCatalog
@@ -25,7 +26,6 @@ from magnetar.rpc.message_sizes import ORDINARY_BATCH_BYTES, ORDINARY_BODY_BYTES
 from magnetar.shard.limits.fair_share import FairShares
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import PRODUCER_ID_BYTES
-from magnetar.shard.producers.turns import Turn, Turns
 from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, SchedulerTask
 from magnetar.shard.shard import ServedShard, check_tag, fenced
 from magnetar.v1 import broker_pb2, common_pb2

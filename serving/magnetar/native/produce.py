@@ -18,7 +18,7 @@ Rules:
    limit delays responses instead (`shard/limits/held_responses.py`).
 5. A batch that may repeat an idempotency key is rejected too. Its error waits until the repeats are known, and lists
    them (`broker_api/idempotency.py`).
-6. A client asks for a turn before it sends a large batch (`shard/producers/turns.py`). Its other handles continue.
+6. A client asks for a turn before it sends a large batch (`broker_api/turns.py`). Its other handles continue.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ import structlog
 
 from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.publishing import COLUMN_BYTES_MAX
+from magnetar.broker_api.turns import Turn
 from magnetar.catalog.errors import operation_refused, rpc_error_of, topic_name
 from magnetar.catalog.geo_roles import for_client
 from magnetar.metadata.model.levels import ELASTIC, GEO, LIMITS, SCHEDULE_SENDERS
@@ -53,7 +54,6 @@ from magnetar.shard.limits.held_responses import (
 )
 from magnetar.shard.limits.rates import Charge
 from magnetar.shard.producers.dedup import NO_SEQUENCE, LastStored, Verdict
-from magnetar.shard.producers.turns import Turn
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.scheduling.senders import with_sender
 from magnetar.shard.shard import ServedShard, fenced, superseded

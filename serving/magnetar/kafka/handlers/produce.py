@@ -13,7 +13,7 @@
    batch. `partitions/sequences.py` ensures this for idempotent producers, and `partitions/retries.py` for all others.
 6. A rate limit never fails a batch. It delays the connection's next request (`network/quotas.py`).
 7. A transactional batch waits until its shard knows the transaction (`partitions/transactional.py`).
-8. A large batch waits for its turn (`shard/producers/turns.py`) as it does for capacity.
+8. A large batch waits for its turn (`broker_api/turns.py`) as it does for capacity.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from contextlib import suppress
 import structlog
 
 from magnetar.broker_api.api import BrokerApi
+from magnetar.broker_api.turns import Turn
 from magnetar.catalog.errors import rpc_error_of, topic_name, topic_not_found
 from magnetar.catalog.geo_roles import NotPrimary
 from magnetar.catalog.partitions import partition_shards
@@ -43,7 +44,6 @@ from magnetar.rpc.message_sizes import LARGE_BATCH_BYTES
 from magnetar.shard.exclusive_access import ProducerExcluded
 from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.producers.dedup import Verdict
-from magnetar.shard.producers.turns import Turn
 from magnetar.v1 import common_pb2
 from magnetar.wire.kafka_records import (
     NO_PRODUCER,

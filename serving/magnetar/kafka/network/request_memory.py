@@ -29,9 +29,9 @@ from collections import Counter
 
 from magnetar.broker_api.network.iteration_budget import IterationBudget
 from magnetar.broker_api.network.slow_requests import SlowRequests
+from magnetar.broker_api.turns import Turns
 from magnetar.kafka.network.fair_semaphore import FairSemaphore
 from magnetar.kafka.network.response_memory import UnreadResponses
-from magnetar.shard.producers.turns import Turns
 
 PROMPT_BYTES_MAX = 64 << 20
 """The size of the `prompt` budget. Hosts below their equal share may fill it up to twice this size."""

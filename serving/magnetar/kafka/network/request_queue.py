@@ -17,9 +17,9 @@ from collections.abc import Callable
 from functools import partial
 
 from magnetar.broker_api.network.slow_requests import Disconnect
+from magnetar.broker_api.turns import Turn
 from magnetar.kafka.network.request_memory import PROMPT_S, RequestMemory
 from magnetar.kafka.protocol.requests import HUGE_BYTES, Frame, Frames
-from magnetar.shard.producers.turns import Turn
 
 WAITING_MAX = 16
 UNFINISHED_S = 30.0

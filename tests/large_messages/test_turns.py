@@ -3,8 +3,8 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from magnetar.shard.producers import turns as module
-from magnetar.shard.producers.turns import SLOW_MAX, TURN_BYTES_MAX, TURNS_MAX, Turn, Turns
+from magnetar.broker_api import turns as module
+from magnetar.broker_api.turns import SLOW_MAX, TURN_BYTES_MAX, TURNS_MAX, Turn, Turns
 
 
 def requested(turns, sizes, events):
