@@ -130,14 +130,17 @@ def test_the_memory_of_a_worker_does_not_grow_with_delayed_tasks(tmp_path, url):
 
 FLEET = """
 import gc, os, sys, time
-import celery.apps.worker, celery.bin.celery, celery.worker.consumer, magnetar.integrations.celery._transport
+import celery.apps.worker, celery.backends.base, celery.concurrency.solo, celery.events.dispatcher
+import celery.worker.autoscale, celery.worker.components, celery.worker.consumer, celery.worker.strategy
+import magnetar.integrations.celery._transport
 from celery_transport.app import app
 
+app.finalize(), app.amqp, app.backend, app.control
 gc.freeze()  # The forked workers then share the memory of these modules.
 for number in range(int(sys.argv[1])):
     if os.fork() == 0:
         os.environ["CELERY_TEST_WORKER"] = name = f"w{number}"
-        app.worker_main(["worker", "-n", name, "-P", "solo", "-c", "1", "-Q", sys.argv[2]])
+        app.Worker(hostname=f"{name}@test", pool="solo", concurrency=1, queues=sys.argv[2], quiet=True).start()
         sys.exit()
     while open("records").read().count("ready") < number - 20:
         time.sleep(0.05)
@@ -152,16 +155,19 @@ def test_one_gateway_serves_a_fleet_of_idle_workers_on_30_queues(tmp_path, serve
             "gateway", sys.executable, "-m", "magnetar", "gateway", "--server", served["server"], "--port", port
         )
         until(lambda: "gRPC at" in world.log("gateway"))
+        began_s = time.monotonic()
         world.spawn("fleet", sys.executable, "-c", FLEET, WORKERS, ",".join(queues))
         until(lambda: len(world.records("ready")) == WORKERS, 900)
         gateway, fleet = (psutil.Process(world.workers[name].pid) for name in ("gateway", "fleet"))
         groups = {"gateway": [gateway], "each worker": fleet.children()}
-        time.sleep(10)
+        print(f"{WORKERS} workers were ready after {time.monotonic() - began_s:.0f} s")
+        time.sleep(15)  # The first pulls wait for less time than later ones.
         before_s = {one: sum(one.cpu_times()[:2]) for group in groups.values() for one in group}
         time.sleep(idle_s)
         for name, group in groups.items():
             cores = sum(sum(one.cpu_times()[:2]) - before_s[one] for one in group) / idle_s / len(group)
-            print(f"{name}: {cores:.2%} of a core, {max(one.memory_info().rss for one in group) >> 20} MiB")
+            start_s, mib = max(map(before_s.get, group)), max(one.memory_info().rss for one in group) >> 20
+            print(f"{name}: {cores:.2%} of a core and {mib} MiB, after {start_s:.1f} s of CPU time for the start")
         assert len(world.app.control.ping(timeout=120, limit=WORKERS)) == WORKERS
         with batch():
             for queue in queues:
