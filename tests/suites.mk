@@ -32,7 +32,7 @@ suite-gateway-clients: $(VENV)/.dev ## Download gRPC for Go and Node.js and sche
 suite-celery: $(VENV)/.dev ## Run Celery tasks while workers, gateways and brokers are killed, and measure delayed tasks and idle workers; TASKS=5000, DELAYED=100000, WORKERS=200, ONLY=memory
 	TASKS=$(TASKS) DELAYED=$(DELAYED) WORKERS=$(WORKERS) $(BIN)/python -m pytest -s tests/celery_transport/faults_suite.py -k '$(ONLY)'
 
-suite-celery-programs: $(VENV)/.dev ## Download Airflow, Flower and django-celery-beat, and run them on the transport for Celery; ONLY=airflow
+suite-celery-programs: $(VENV)/.dev ## Download Airflow, Flower and django-celery-beat, run them on the transport for Celery, and switch from Redis and back; ONLY=airflow
 	$(BIN)/python -m pytest tests/celery_transport/programs_suite.py -k '$(ONLY)'
 
 suite-pulsar-admin: $(VENV)/.dev ## Download pulsar-admin and Pulsar's Java admin client, and run them against the HTTP routes

@@ -24,7 +24,7 @@ jobs:
           - {suite: pulsar-differential, packages: default-jdk-headless maven}
           - {suite: gateway-clients, packages: golang nodejs npm haproxy}
           - {suite: celery, options: WORKERS=100}
-          - {suite: celery-programs}
+          - {suite: celery-programs, packages: redis-server}
           - {suite: pulsar-admin, packages: default-jdk-headless maven}
           - {suite: kubernetes, packages: bubblewrap}
           - {suite: packaging, packages: debootstrap systemd-container docker.io docker-registry}

@@ -1,10 +1,11 @@
-"""The manual's recipes for programs that cannot import the transport themselves: `make suite NAME=celery-programs`.
+"""The manual's recipes for switching brokers, and for other people's programs: `make suite NAME=celery-programs`.
 
 The programs are installed into environments of their own, together with Magnetar but without its dependencies.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -158,6 +159,57 @@ def test_programs_that_live_long_continue_after_each_server_has_restarted(tmp_pa
             serve(name)
             check_all()
             assert world.counts("done")[due] == 1
+
+
+@pytest.fixture
+def redis_port(tmp_path, monkeypatch):
+    """Starts Debian's Redis, and lets this process and its workers import the client."""
+    folder, port = Path(sys.prefix, "celery-programs", "redis"), free_port()
+    subprocess.run([UV, "pip", "install", "-q", "--python", sys.executable, "--target", folder, "redis<7"], check=True)
+    monkeypatch.syspath_prepend(folder)
+    monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
+        assert any("Ready to accept" in line for line in process.stdout)
+        yield port
+        process.terminate()
+
+
+@pytest.mark.parametrize("source", ["redis", "magnetar"])
+def test_the_steps_for_switching_brokers_run_each_task_once(tmp_path, url, served, namespace, redis_port, source):
+    def is_empty():
+        if source == "redis":
+            keys = subprocess.check_output(["redis-cli", "-p", str(redis_port), "--scan"]).split()
+            return not any(key == b"unacked" or key.startswith(b"celery") for key in keys)
+        counts = json.loads(get(f"{served['gateway']}/v1/topics/{namespace}/celery/subscriptions/celery/backlog"))
+        return counts["backlog"] == counts["scheduled"] == 0
+
+    urls, pool = {"redis": f"redis://127.0.0.1:{redis_port}", "magnetar": url}, ("prefork", "-c", "2")
+    with World(tmp_path, urls.pop(source), task_acks_late=False) as old, World(tmp_path, *urls.values()) as new:
+        old.start("old", *pool)
+        new.start("new", *pool)
+        old.send("gate", "running", link=old.app.signature("work", ["late child"], immutable=True, priority=6))
+        old.send("parent", "child", countdown=1)
+        old.send("flaky", "retried")
+        old.send("work", "delayed", countdown=15)
+        revoked = old.send("work", "revoked", countdown=15)
+        new.send("parent", "switched")
+        for world in old, new:
+            world.app.control.revoke(revoked.id)
+        until(is_empty)
+        old.workers["old"].terminate()
+        until(lambda: "Warm shutdown" in old.log("old"))
+        time.sleep(2)  # The worker's last request to Redis waits for a second.
+        (tmp_path / "open").touch()
+        assert old.workers["old"].wait(PATIENCE_S) == 0
+        assert not is_empty()  # This is why the manual says to check again.
+        old.start("again", *pool)
+        until(is_empty)
+        old.stop("again")
+        assert is_empty()
+        new.until_done("switched")
+        expected = {"child": "old", "retried": "old", "delayed": "old", "late child": "again", "switched": "new"}
+        assert sorted((one.name, one.worker) for one in new.records("done")) == sorted(expected.items())
 
 
 def test_airflow_runs_a_dag(tmp_path, url):
