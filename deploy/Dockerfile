@@ -26,6 +26,8 @@ LABEL org.opencontainers.image.title="magnetar" \
 RUN groupadd --system --gid 65530 magnetar \
     && useradd --system --uid 65530 --gid magnetar --home-dir /var/lib/magnetar --shell /usr/sbin/nologin magnetar \
     && install --directory --owner magnetar --group magnetar --mode 0755 /var/lib/magnetar /var/lib/magnetar-failure
+# The base image has no bytecode for the standard library, so every command and probe would compile its imports again.
+RUN python -m compileall -q -x '/(site-packages|tests?)/' "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 COPY --from=build /opt/magnetar /opt/magnetar
 ENV PATH=/opt/magnetar/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \
