@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from magnetar.client import EARLIEST, ClusterUnavailable, connect
+from magnetar.client._transport import lookup
 from magnetar.node.rpc import RpcError
 from magnetar.placement.peers import ADMIN_SERVICE
 from magnetar.v1 import admin_pb2
@@ -139,3 +140,27 @@ async def test_offsets_of_a_replaced_server_mean_nothing_to_its_successor(cluste
         if kind != "reader":
             await consumer.ack(held[1])
             assert (await client.admin.subscriptions.describe("t", "s")).backlog_messages == 3
+
+
+@pytest.mark.parametrize("kind", ["reader", "table"])
+async def test_all_shards_are_read_if_the_successors_topic_is_older(cluster, other_cluster, name, kind, monkeypatch):
+    async def fill(broker, keys, shards):
+        configured.target_port = broker.port
+        async with connect(broker.address) as client:
+            await client.admin.topics.create("t", shards=shards)
+            async with client.producer("t") as producer:
+                await producer.send_many([b"value"] * len(keys), keys=keys)
+
+    monkeypatch.setattr(lookup, "CLOCKS_DIFFER_US", 0)
+    configured, keys = await name(), list("abcdefgh")
+    first, second = [await one.start_broker(advertised_address=configured.address) for one in (cluster, other_cluster)]
+    await fill(second, keys, 2)
+    await fill(first, ["old"], 1)
+    async with connect(configured.address) as client, getattr(client, kind)("t") as opened:
+        assert "old" in (opened if kind == "table" else [(await opened.receive(PATIENCE_S)).key])
+        configured.target_port = second.port
+        await cluster.kill(first)
+        if kind == "table":
+            await eventually(lambda: sorted(opened) == keys)
+        else:
+            assert sorted([(await opened.receive(PATIENCE_S)).key for _ in keys]) == keys

@@ -288,9 +288,9 @@ class TopicConsumer:
 
     # --- shards ---
 
-    def _adopt(self, layout: Layout) -> None:
+    def _adopt(self, layout: Layout, *, is_other_cluster: bool = False) -> None:
         same = layout.same_shards(self._layout)
-        if layout.is_older(self._layout):
+        if layout.is_older(self._layout) and not is_other_cluster:
             return
         may_come_back = 0 < layout.created_us < self._layout.created_us
         self._layout = layout
@@ -380,8 +380,12 @@ class TopicConsumer:
         fetcher.topic_created_us = self._layout.created_us
         return fetcher
 
-    def replace_fetcher(self, fetcher: ShardFetcher, location: ShardLocation) -> None:
+    def replace_fetcher(self, fetcher: ShardFetcher, layout: Layout) -> None:
+        if layout.created_us != self._layout.created_us:
+            self._adopt(layout, is_other_cluster=True)
         shard_id = fetcher.shard_id
+        if (location := self._layout.shard(shard_id)) is None:
+            return  # Adopting the layout has retired the fetcher.
         self.starts = {**self.starts, shard_id: start_position(EARLIEST)}
         fetcher.retire()
         if self.core.assignment is not None:

@@ -23,7 +23,7 @@ from magnetar.client._fetcher.progress import QueueHoldings, ReaderPosition, Str
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.broker_error import INVALID_ARGUMENT, BrokerError, unavailable
 from magnetar.client._transport.connection import ConsumeStream
-from magnetar.client._transport.lookup import ShardLocation
+from magnetar.client._transport.lookup import Layout, ShardLocation
 from magnetar.client._transport.reconnect import LinkContext, ShardLink
 from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError
 from magnetar.client.message import Message, MessageBatch, SentPart
@@ -109,8 +109,8 @@ class FetcherOwner(Protocol):
     def fetcher_lost(self, fetcher: ShardFetcher) -> None:
         """Reports that the fetcher is no longer open and will be reopened."""
 
-    def replace_fetcher(self, fetcher: ShardFetcher, location: ShardLocation) -> None:
-        """Reports that the fetcher's shard is gone, and that its id now belongs to the shard of another topic."""
+    def replace_fetcher(self, fetcher: ShardFetcher, layout: Layout) -> None:
+        """Reports that the fetcher's topic was replaced by that of another cluster, which may reuse its shard id."""
 
     def activity_changed(self, fetcher: ShardFetcher) -> None:
         """Reports that this consumer became, or stopped being, the shard's active consumer."""
@@ -458,8 +458,8 @@ class ShardFetcher(ShardLink[ConsumeStream]):
     async def _before_other_cluster(self) -> None:
         """A recreated server uses the same shard ids and offsets for other messages."""
         layout = await self._cluster.layouts.refresh(self.topic)
-        if (location := layout.shard(self.shard_id)) is not None and layout.created_us != self.topic_created_us:
-            self._consumer.replace_fetcher(self, location)
+        if layout.created_us != self.topic_created_us:
+            self._consumer.replace_fetcher(self, layout)
             raise unavailable("the server was replaced")
 
     def _open(self, stream: ConsumeStream) -> int:
