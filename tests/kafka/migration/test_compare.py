@@ -149,6 +149,20 @@ async def test_what_cannot_be_carried_over_is_listed_before_copying(old, new, co
     assert survey.PARTITIONS_MAX == PARTITIONS_MAX
 
 
+async def test_large_messages_are_carried_over_once_a_policy_allows_them(old, new, new_broker, compare):
+    await asyncio.to_thread(old.create, "large", {"max.message.bytes": 40 << 20})
+    await asyncio.to_thread(old.send, "large", messages := [("k", bytes(6 << 20))], timestamp=1)
+    assert str((await compare("--before"))[1]).count("--max-message-bytes") == 2
+    async with connect(new_broker.address) as client:
+        await client.admin.namespaces.policy("public/default", max_message_bytes="64MiB")
+    await eventually(lambda: new_broker.topics.policies.known)
+    assert not listed((await compare("--before"))[1])
+    assert f"new.producer.buffer.memory = {128 << 20}" in (await compare("--print", "mirror-maker"))[1]["lines"]
+    await asyncio.to_thread(new.create, "large")
+    await asyncio.to_thread(new.send, "large", messages, timestamp=1)
+    assert f"max.message.bytes=[{40 << 20}]" in str((await compare("--print", "switch"))[1]["lines"])
+
+
 async def test_a_partition_that_cannot_be_read_does_not_count_as_equal(old, new, compare, monkeypatch):
     for side in (old, new):
         await asyncio.to_thread(side.create, "orders")

@@ -16,7 +16,7 @@ from magnetar.cli.framework.differences import Severity
 from magnetar.cli.kafka.cluster import without_timestamp
 from magnetar.cli.kafka.compacted import align_compacted
 from magnetar.cli.kafka.contents import NO_TIMESTAMP, Alignment, Bounds, Record, align
-from magnetar.cli.kafka.readiness import DELETE_REJECTED, UNTIMED, check_retention, check_size_limit
+from magnetar.cli.kafka.readiness import UNTIMED, check_retention, check_size_limit, remedy_for
 from magnetar.cli.kafka.settings import AFTER_COPYING, Topic, differing
 from magnetar.cli.kafka.survey import Survey
 from magnetar.text.format import human_bytes, number_of
@@ -170,7 +170,7 @@ class Comparison:
                 continue
             detail += f"; offset {record.offset} has a message {problem or f'of {human_bytes(record.size_bytes)}'}"
             if problem:
-                severity, remedy = Severity.DIVERGENCE, DELETE_REJECTED
+                severity, remedy = Severity.DIVERGENCE, remedy_for(problem)
             else:
                 remedy = (
                     "MirrorMaker stops at such a message unless it has the max.request.size from --print mirror-maker"

@@ -9,10 +9,11 @@ from magnetar.cli.framework.differences import Severity
 from magnetar.cli.kafka.cluster import Unreadable
 from magnetar.cli.kafka.contents import NO_TIMESTAMP, Tally
 from magnetar.cli.kafka.settings import MESSAGE_BYTES, Topic, carried_over
-from magnetar.cli.kafka.survey import Survey
+from magnetar.cli.kafka.survey import TOO_LARGE, Survey
 from magnetar.text.format import human_bytes, number_of
 
 DELETE_REJECTED = "Delete these messages in the old cluster, or leave the topic out with --exclude-topics"
+_RAISE_LIMIT = "Allow up to 64MiB with `magnetar cluster policy --max-message-bytes`"
 UNTIMED = "some messages have no timestamp, and their copies get the time of copying"
 _Jobs = defaultdict[tuple[str, int], dict[str, int]]
 """The offset of each Quix Streams job with state, by partition."""
@@ -41,10 +42,18 @@ def check_readiness(survey: Survey) -> None:
             survey.add(Severity.NOTICE, "access", "cluster", str(error), remedy)
 
 
+def remedy_for(problem: str) -> str:
+    """Returns the remedy for messages that the new cluster would reject."""
+    if problem.startswith(TOO_LARGE):
+        return f"{_RAISE_LIMIT}, and print MirrorMaker's settings afterwards. Otherwise, {DELETE_REJECTED.lower()}"
+    return DELETE_REJECTED
+
+
 def check_size_limit(survey: Survey, topic: Topic) -> None:
     if (allowed := int(topic.settings.get(MESSAGE_BYTES, 0))) > (limit := survey.new.message_bytes_max):
         detail = f"{MESSAGE_BYTES} is {allowed}, but the new cluster accepts at most {limit}"
-        survey.add(Severity.NOTICE, "setting", topic.name, detail, "Check that no producer sends larger batches")
+        remedy = f"{_RAISE_LIMIT}, or check that no producer sends larger batches"
+        survey.add(Severity.NOTICE, "setting", topic.name, detail, remedy)
 
 
 def check_retention(survey: Survey, topic: Topic, subject: str, size_bytes: int) -> None:
@@ -91,7 +100,7 @@ def _check_messages(survey: Survey, jobs: _Jobs, topic: Topic, number: int, subj
     for problem, tally in tallies.items():
         if problem:
             detail = f"{number_of(tally.count, 'message')} {problem}, first at offset {tally.first}"
-            survey.add(Severity.DIVERGENCE, "messages", subject, detail, DELETE_REJECTED)
+            survey.add(Severity.DIVERGENCE, "messages", subject, detail, remedy_for(problem))
     if (count := sum(tally.count for tally in tallies.values())) != bounds.stable:
         remedy = "Reset the programs that store offsets themselves, such as Flink, Spark and Quix Streams"
         survey.add(Severity.NOTICE, "offsets", subject, f"offset {bounds.stable} will become {count}", remedy)

@@ -20,6 +20,8 @@ from magnetar.cli.kafka.settings import AFTER_COPYING, carried_over, differing
 from magnetar.cli.kafka.survey import INTERNAL_TOPICS, TEMPORARY_GROUPS, Survey, why_not_copied
 
 BATCH_OVERHEAD_BYTES = 1 << 10
+BUFFER_BYTES = 32 << 20
+"""The default `buffer.memory` of Java's producer, which rejects a larger message."""
 
 
 def mirror_maker(survey: Survey) -> Iterator[str]:
@@ -38,6 +40,7 @@ def mirror_maker(survey: Survey) -> Iterator[str]:
         "replication.policy.class": "org.apache.kafka.connect.mirror.IdentityReplicationPolicy",
         "old.consumer.isolation.level": "read_committed",
         "new.producer.max.request.size": str(survey.new.message_bytes_max + BATCH_OVERHEAD_BYTES),
+        "new.producer.buffer.memory": str(max(BUFFER_BYTES, 2 * survey.new.message_bytes_max)),
         "new.producer.enable.idempotence": "true",
         "new.producer.compression.type": "zstd",  # MirrorMaker decompresses what it reads.
         "config.properties.exclude": ", ".join((*AFTER_COPYING, ".*throttled.replicas", "confluent.*")),

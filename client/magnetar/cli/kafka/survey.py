@@ -17,6 +17,7 @@ from magnetar.wire.names import is_name
 
 PARTITIONS_MAX = 1_024
 PROGRESS_BYTES = 256 << 10
+TOO_LARGE = "larger than the new cluster's limit"
 INTERNAL_TOPICS = re.compile(
     r"__consumer_offsets|__transaction_state|__share_group_state|mm2.*\.internal|.*\.checkpoints\.internal"
 )
@@ -129,7 +130,7 @@ class Survey:
 
         def why(record: Record) -> str:
             if record.size_bytes > limit:
-                return f"larger than the new cluster's limit of {limit:,} bytes"
+                return f"{TOO_LARGE} of {limit:,} bytes"
             if record.timestamp < NO_TIMESTAMP:
                 return "with a negative timestamp"
             return "without a key in a compacted topic" if needs_keys and record.key is None else ""

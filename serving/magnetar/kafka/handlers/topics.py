@@ -220,7 +220,7 @@ class TopicRequests:
             self._node,
             settings.kafka_partitions,
             settings.kafka_auto_create,
-            broker.publishing.max_message_bytes,
+            broker.publishing.sizes.of(TopicRecord(f"{settings.kafka_namespace}/new", 0, ())),  # What a topic inherits.
             request.connection.local,
         )
 
