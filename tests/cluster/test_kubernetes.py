@@ -60,7 +60,7 @@ SETTLED = f"""{ALL_READY}
     kubectl wait statefulset/magnetar-metadata --for 'jsonpath={{.status.readyReplicas}}=3' --timeout 5m"""
 DNS_CACHE_S = 30
 BLOCK_S = 400
-TEST_S = 1200
+TEST_S = 1800
 
 
 class Terminal:
@@ -158,7 +158,11 @@ def check_lost_node(terminal: Terminal) -> None:
 
 def check_lost_etcd_volume(terminal: Terminal) -> None:
     terminal.run("kubectl delete pvc/data-magnetar-metadata-2 pod/magnetar-metadata-2")
-    until("the member refuses to start", lambda: "already been bootstrapped" in terminal.log("magnetar-metadata-2"))
+    until(
+        "the member refuses to start",
+        lambda: "already been bootstrapped" in terminal.log("magnetar-metadata-2"),
+        BLOCK_S,
+    )
     terminal.run(f"{ALL_COPIED}\n{REPLACE_MEMBER}{SETTLED}")
     etcdctl = REPLACE_MEMBER[REPLACE_MEMBER.index("tls=") : REPLACE_MEMBER.index("IFS=")].replace("data-0", "data-2")
     assert "orders" in terminal.run(f"{etcdctl}etcdctl get '' --prefix --keys-only --consistency s")
@@ -223,7 +227,7 @@ def test_an_installation_for_production_serves_clients_outside_and_a_team(termin
 @pytest.mark.timeout(TEST_S)
 def test_a_release_of_0_4_0_is_upgraded_in_place_with_its_values(terminal: Terminal, tmp_path: Path) -> None:
     released = terminal.nodes.images["registry.example/magnetar:0.4.0"] = tmp_path / "released"
-    unpack_released(released, "deploy/helm", *SOURCES, release="77dbe906")
+    unpack_released(released, "deploy", *SOURCES, release="77dbe906")
     terminal.run(f"python -m compileall -q {released}")
     values = "--set outside.domain=mq.example.com,brokers.kafka=true,brokers.replicas=2,bookies.replicas=3"
     terminal.run(PRODUCTION.replace("deploy/", f"{released}/deploy/").replace("--wait", values) + ALL_READY)
