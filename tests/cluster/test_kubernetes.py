@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -158,11 +159,8 @@ def check_lost_node(terminal: Terminal) -> None:
 
 def check_lost_etcd_volume(terminal: Terminal) -> None:
     terminal.run("kubectl delete pvc/data-magnetar-metadata-2 pod/magnetar-metadata-2")
-    until(
-        "the member refuses to start",
-        lambda: "already been bootstrapped" in terminal.log("magnetar-metadata-2"),
-        BLOCK_S,
-    )
+    errors = re.compile("already been bootstrapped|Was the raft log")
+    until("the member fails", lambda: errors.search(terminal.log("magnetar-metadata-2")), BLOCK_S)
     terminal.run(f"{ALL_COPIED}\n{REPLACE_MEMBER}{SETTLED}")
     etcdctl = REPLACE_MEMBER[REPLACE_MEMBER.index("tls=") : REPLACE_MEMBER.index("IFS=")].replace("data-0", "data-2")
     assert "orders" in terminal.run(f"{etcdctl}etcdctl get '' --prefix --keys-only --consistency s")
