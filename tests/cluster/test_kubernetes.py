@@ -161,7 +161,7 @@ def check_lost_etcd_volume(terminal: Terminal) -> None:
     terminal.run("kubectl delete pvc/data-magnetar-metadata-2 pod/magnetar-metadata-2")
     errors = re.compile("already been bootstrapped|Was the raft log")
     until("the member fails", lambda: errors.search(terminal.log("magnetar-metadata-2")), BLOCK_S)
-    terminal.run(f"{ALL_COPIED}\n{REPLACE_MEMBER}{SETTLED}")
+    terminal.run(REPLACE_MEMBER + SETTLED)
     etcdctl = REPLACE_MEMBER[REPLACE_MEMBER.index("tls=") : REPLACE_MEMBER.index("IFS=")].replace("data-0", "data-2")
     assert "orders" in terminal.run(f"{etcdctl}etcdctl get '' --prefix --keys-only --consistency s")
 
