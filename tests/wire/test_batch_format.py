@@ -253,7 +253,7 @@ def test_compressed_bytes_of_once_can_always_be_read(codec: Codec, body: str) ->
         (Columns([b"a"]), {"previous": -2}, "sequence"),
         (Columns([b"a", b"b"]), {"last": 0}, "sequence"),
         (Columns([b"a"]), {"codec": 3}, "Codec"),
-        (Columns([bytes(1 << 20)] * 64), {"last": 63}, "too large"),
+        (Columns([bytes(1 << 20)] * 65), {"last": 64}, "too large"),
     ],
 )
 def test_what_the_format_cannot_hold_is_not_encoded(content: Columns, change: dict[str, object], reason: str) -> None:
