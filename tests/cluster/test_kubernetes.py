@@ -163,7 +163,7 @@ def check_lost_etcd_volume(terminal: Terminal) -> None:
     until("the member fails", lambda: errors.search(terminal.log("magnetar-metadata-2")), BLOCK_S)
     terminal.run(REPLACE_MEMBER + SETTLED)
     etcdctl = REPLACE_MEMBER[REPLACE_MEMBER.index("tls=") : REPLACE_MEMBER.index("IFS=")].replace("data-0", "data-2")
-    assert "orders" in terminal.run(f"{etcdctl}etcdctl get '' --prefix --keys-only --consistency s")
+    assert "orders" in terminal.run(f"{etcdctl}etcdctl get / --prefix --keys-only --consistency s")
 
 
 def check_fewer_and_more_bookies(terminal: Terminal) -> None:
