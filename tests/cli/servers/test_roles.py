@@ -322,8 +322,9 @@ def test_a_broker_counts_bytes_between_racks_and_takes_clients_in_a_metadata_out
     assert fetch(served["http"], "readyz?for=clients")[0] == 200
 
 
-def test_a_broker_delays_joining_only_while_another_one_runs(roles: Roles, metadata: dict[str, Any]):
-    cluster = metadata["url"], "cluster=delays"
+def test_a_broker_delays_joining_only_while_another_one_runs(roles: Roles, tmp_path: Path):
+    _, line = roles.start("metadata", f"data_dir={tmp_path}")
+    cluster = f"metadata=etcd://{line['address']}", "lease_s=30"
     first, _ = roles.start("broker", "id=first", "join_delay_s=3600", *cluster)
     waiting = roles.start_silently("broker", "id=waiting", "join_delay_s=3600", *cluster)
     second, served = roles.start("broker", "id=second", "join_delay_s=1", *cluster)
