@@ -8,6 +8,7 @@ import pytest
 from broker.undo.test_restore_at import NS, Model, begun, with_backlog
 
 from magnetar.broker.undo.backlog_task import SubscriptionRestore
+from magnetar.broker.undo.cursors import LaterChanges
 from magnetar.client import EARLIEST, LATEST, AlreadyExists, InvalidArgument, OrderRefused, SubscriptionNotFound
 from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.store import Put
@@ -295,3 +296,17 @@ async def test_cancelled_messages_become_due_in_a_copy_and_all_others_in_the_top
     assert (restored.messages, restored.scheduled_messages) == (0, 1)
     assert await cluster.backlog("t-schedule-restored", "s", 1) == [100]
     assert await cluster.numbers("t-schedule-restored") == [100]
+
+
+async def test_an_unreadable_history_does_not_mean_that_nothing_was_cancelled(cluster, monkeypatch):
+    async def unreadable(_shard):
+        changes = LaterChanges()
+        changes.is_complete = False
+        return changes
+
+    await cluster.send("t", [1], deliver_after=1000)
+    at = await cluster.moment()
+    await cluster.admin.subscriptions.skip("t.later", "schedule", count=1)
+    monkeypatch.setattr("magnetar.broker.undo.old_shard.OldShard.later_changes", unreadable)
+    restored = await cluster.admin.topics.restore("t.later", at, subscription="schedule")
+    assert (restored.scheduled_messages, "in both topics" in str(restored.notices)) == (1, True)

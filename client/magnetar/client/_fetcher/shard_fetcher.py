@@ -110,7 +110,7 @@ class FetcherOwner(Protocol):
         """Reports that the fetcher is no longer open and will be reopened."""
 
     def replace_fetcher(self, fetcher: ShardFetcher, layout: Layout) -> None:
-        """Reports that the fetcher's topic was replaced by that of another cluster, which may reuse its shard id."""
+        """Reports that another cluster now serves the topic's name, and may reuse the fetcher's shard id."""
 
     def activity_changed(self, fetcher: ShardFetcher) -> None:
         """Reports that this consumer became, or stopped being, the shard's active consumer."""

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from pyroaring import BitMap64
 
+from magnetar.broker.tier.jobs import add_notice
 from magnetar.broker.undo import backlog
 from magnetar.broker.undo.parts import UndoParts
 from magnetar.broker.undo.restore_task import TopicRestoreAt
@@ -51,7 +52,7 @@ async def restore_cancelled(
     restore = TopicRestoreAt(parts, request, caller, report)
     await restore.check_target()
     topic, *schedules = await Survey(parts, request.at_us).topic(source, request.topic, is_empty=True)
-    plans = [await _cancelled(plan, scope) for schedule in schedules for plan in schedule.shards]
+    plans = [await _cancelled(plan, scope, report) for schedule in schedules for plan in schedule.shards]
     report.scheduled_messages = sum(
         cursor.backlog(plan.source.end_offset + plan.shift)
         for plan in plans
@@ -64,15 +65,17 @@ async def restore_cancelled(
     await restore.copy([topic, replace(schedules[0], shards=plans)])
 
 
-async def _cancelled(plan: ShardPlan, scope: Scope) -> ShardPlan:
+async def _cancelled(plan: ShardPlan, scope: Scope, report: ArchiveReport) -> ShardPlan:
     """The plan's cursor waits for every message that was not published. Removes those that the source still has."""
     shard, then = plan.source, plan.cursors.cursors.get(SCHEDULE_SUBSCRIPTION)
     if then is None:
         return plan
-    ended = BitMap64()
-    if (now := (await shard.later_changes()).table.cursors.get(SCHEDULE_SUBSCRIPTION)) is not None:
-        covered = scope.offsets(shard.shard_id, shard.start_offset, shard.end_offset)
-        ended = covered - backlog.waiting(now, shard.end_offset)
+    later, ended = await shard.later_changes(), scope.offsets(shard.shard_id, shard.start_offset, shard.end_offset)
+    if later.is_complete:
+        now = later.table.cursors.get(SCHEDULE_SUBSCRIPTION)
+        ended = BitMap64() if now is None else ended - backlog.waiting(now, shard.end_offset)
+    elif ended:
+        add_notice(report, "a part of the schedule's history cannot be read, so messages may become due in both topics")
     if plan.shift:
         ended = BitMap64(offset + plan.shift for offset in ended)
     end = shard.end_offset + plan.shift
