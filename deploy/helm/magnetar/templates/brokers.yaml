@@ -3,7 +3,8 @@
 {{- $secure := ne .Values.security.issuer "" }}
 {{- $domain := include "magnetar.domain" . }}
 {{- $outside := include "magnetar.outsideHost" . }}
-{{- $relays := or $outside (ne (toString .Values.brokers.settings.relay) "false") }}
+{{- $isCurrent := not (include "magnetar.isOlderImage" .) }}
+{{- $relays := and $isCurrent (or $outside (ne (toString .Values.brokers.settings.relay) "false")) }}
 {{- $dnsDelay := include "magnetar.dnsDelay" . | int }}
 {{- range $headless := list false true }}
 apiVersion: v1
@@ -95,9 +96,11 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             {{- end }}
             {{- $settings := dict "id" "$(POD_NAME)" "cluster" .Values.cluster "metadata" (include "magnetar.metadata" .) }}
-            {{- $_ := set $settings "http_listen" "[::]:7651" }}
+            {{- $_ := set $settings "http_listen" (include "magnetar.listen" (list $ 7651)) }}
             {{- $_ := set $settings "stop_s" "110" }}
+            {{- if $isCurrent }}
             {{- $_ := set $settings "join_delay_s" $dnsDelay }}
+            {{- end }}
             {{- if eq .Values.metadata.kind "etcd" }}
             {{- $_ := set $settings "metadata_quota_bytes" "8589934592" }}
             {{- end }}
@@ -117,7 +120,7 @@ spec:
             {{- $_ := set $settings "advertised_address" (printf "%s:7650" $host) }}
             {{- end }}
             {{- if .Values.brokers.kafka }}
-            {{- $_ := set $settings "kafka_listen" "[::]:9092" }}
+            {{- $_ := set $settings "kafka_listen" (include "magnetar.listen" (list $ 9092)) }}
             {{- $_ := set $settings "kafka_advertised_address" (printf "%s:9092" $clients) }}
             {{- if $outside }}
             {{- $_ := set $settings "kafka_listeners" "outside://[::]:9094" }}
@@ -126,7 +129,7 @@ spec:
             {{- end }}
             {{- end }}
             {{- if .Values.brokers.pulsar }}
-            {{- $_ := set $settings "pulsar_listen" "[::]:6650" }}
+            {{- $_ := set $settings "pulsar_listen" (include "magnetar.listen" (list $ 6650)) }}
             {{- if $relays }}
             {{- $_ := set $settings "pulsar_relay_listen" "[::]:6651" }}
             {{- end }}
@@ -159,7 +162,7 @@ spec:
             {{- end }}
             - {name: http, containerPort: 7651}
           {{- /* The other brokers get time to connect after this one has joined, before the next one stops. */}}
-          {{- include "magnetar.probes" (dict "ready" "/readyz?for=clients" "delay" (and $dnsDelay (add $dnsDelay 10))) | nindent 10 }}
+          {{- include "magnetar.probes" (dict "ready" (ternary "/readyz?for=clients" "/readyz" $isCurrent) "delay" (and $dnsDelay (add $dnsDelay 10))) | nindent 10 }}
           {{- include "magnetar.confined" . | nindent 10 }}
           {{- include "magnetar.resources" .Values.brokers | nindent 10 }}
           volumeMounts:
