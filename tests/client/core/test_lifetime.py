@@ -546,6 +546,38 @@ async def test_the_client_harms_neither_forked_workers_nor_the_environment(
     assert await process.wait() == 0
 
 
+CONNECTIONS_OF_A_CHILD = """
+import os, socket, sys
+import psutil
+from magnetar.client.sync import connect
+
+host, port = sys.argv[1].split(":")
+
+def connections():
+    return {one.fd for one in psutil.Process().net_connections() if one.raddr and one.raddr.port == int(port)}
+
+with connect(sys.argv[1]) as client, client.producer("clicks") as producer:
+    producer.send(b"x")
+    own = socket.create_connection((host, int(port)))
+    socket.setdefaulttimeout(5)
+    assert connections() > {own.fileno()}
+    if os.fork() == 0:
+        os._exit(connections() != {own.fileno()})
+    assert os.wait()[1] == 0
+    assert os.get_blocking(own.fileno())
+    producer.send(b"y")
+"""
+
+
+@pytest.mark.process
+async def test_a_child_keeps_the_applications_connections_but_not_the_clients(broker: ScriptedBroker) -> None:
+    """Otherwise gRPC's timers in the child write to the parent's connection, and the broker closes it."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", CONNECTIONS_OF_A_CHILD, broker.address, env=without_grpc_settings()
+    )
+    assert await process.wait() == 0
+
+
 FORKS_BESIDE_A_CLIENT = """
 import subprocess, sys
 from magnetar.client.sync import connect

@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from magnetar.client._core import inherited_sockets
 from magnetar.client._core.real_time import monotonic_clock
 from magnetar.client.errors import ClientClosed
 
@@ -174,6 +175,7 @@ def _wait_for_restarted_threads() -> None:
 
 def _after_fork_in_child() -> None:
     if _at_fork:
+        inherited_sockets.disconnect()
         _wait_for_restarted_threads()
     _inherited.extend(_at_fork)
     _at_fork.clear()

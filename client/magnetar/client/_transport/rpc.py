@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import grpc
 import grpc.aio
 
-from magnetar.client._core import forks
+from magnetar.client._core import forks, inherited_sockets
 from magnetar.client._core.real_time import is_wall_clock_replaced
 from magnetar.client._transport.broker_error import (
     UNAUTHENTICATED,
@@ -42,8 +42,12 @@ CLOSE_S_MAX = 1.0
 PROBE_S = 2.0
 """The timeout for probing whether a server is a broker."""
 
-CLIENT_OPTIONS = tuple((dict(CHANNEL_OPTIONS) | {"grpc.max_reconnect_backoff_ms": 250}).items())
-"""After a broker's restart, gRPC's delay uses up part of the second in which consumers must reconnect."""
+_OWN_OPTIONS = {
+    # After a broker's restart, gRPC's delay uses up part of the second in which consumers must reconnect.
+    "grpc.max_reconnect_backoff_ms": 250,
+    "grpc.keepalive_timeout_ms": inherited_sockets.KEEPALIVE_TIMEOUT_MS,
+}
+CLIENT_OPTIONS = tuple((dict(CHANNEL_OPTIONS) | _OWN_OPTIONS).items())
 
 CHANNELS_MAX = 256
 """Beyond this many addresses, the oldest channel is replaced. Each deployment may give the brokers new addresses."""
