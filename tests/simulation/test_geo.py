@@ -20,8 +20,8 @@ PLANTS = {
 }
 """The drill that finds each bug in most seeds, and the rule that the bug violates."""
 
-PROGRAM = f"""
-import json
+PROGRAM = """
+import json, sys
 from argparse import Namespace
 from simulation import run, geo_scenarios
 
@@ -32,8 +32,9 @@ def violations(plant, seeds, calls):
     return (outcome.violation for outcome in run.outcomes(seeds, chosen))
 
 drills = [drill.__name__ for drill in geo_scenarios.DRILLS]
-found = {{"": [*violations("", range(1, len(drills) + 1), 50)]}}
-for plant, (drill, _) in {PLANTS!r}.items():
+plants = json.loads(sys.argv[1])
+found = {} if plants else dict(enumerate(violations("", range(1, len(drills) + 1), 50), 1))
+for plant, (drill, _) in plants.items():
     seeds = [number * len(drills) + drills.index(drill) for number in range(1, 13)]
     found[plant] = next(filter(None, violations(plant, seeds, 1)), "")
 print(json.dumps(found))
@@ -41,12 +42,23 @@ print(json.dumps(found))
 """All seeds are forked from one process, because importing the servers takes longer than a seed."""
 
 
-@pytest.mark.timeout(600)
-def test_two_simulated_clusters_keep_their_guarantees_and_planted_bugs_are_found() -> None:
+def violations(plants):
+    """Returns the violation for each planted bug or, without any, for one seed of each drill."""
+    command = [sys.executable, "-c", PROGRAM, json.dumps(plants)]
     environment = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(Path(__file__).resolve().parent.parent)}
-    result = subprocess.run([sys.executable, "-c", PROGRAM], env=environment, capture_output=True, text=True)
+    result = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
-    found = json.loads(result.stdout)
-    assert set(found.pop("")) == {""}
+    return json.loads(result.stdout)
+
+
+@pytest.mark.timeout(600)
+def test_two_simulated_clusters_keep_their_guarantees() -> None:
+    assert set(violations({}).values()) == {""}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_each_planted_bug_is_found() -> None:
+    found = violations(PLANTS)
     rules = {plant: violation.partition(":")[0] for plant, violation in found.items()}
     assert rules == {plant: rule for plant, (_, rule) in PLANTS.items()}
