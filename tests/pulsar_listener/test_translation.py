@@ -112,9 +112,10 @@ def test_the_stored_format_is_fixed():
     ]
 
 
-def test_an_empty_message_is_a_batch_of_one_so_that_go_does_not_discard_it():
+@pytest.mark.parametrize("software", ["Pulsar Go v0.12.0", "Pulsar-Go-v0.20.0"])
+def test_an_empty_message_is_a_batch_of_one_so_that_go_does_not_discard_it(software):
     for batch in stored(send_content(b"")), encode_batch(Columns([b""]), **SENDER):
-        assert parse_content(memoryview(Outgoing(batch, 0, BYTES_MAX, "Pulsar Go").lone(0)))[0].batch_size == 1
+        assert parse_content(memoryview(Outgoing(batch, 0, BYTES_MAX, software).lone(0)))[0].batch_size == 1
         assert not parse_content(memoryview(outgoing(batch).lone(0)))[0].HasField("batch_size")
     assert outgoing(stored(send_content(b"x"))).batch_size == 0
 

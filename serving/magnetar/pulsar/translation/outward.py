@@ -41,7 +41,7 @@ class Outgoing:
     def __init__(
         self, batch: bytes | memoryview, publish_time_us: int, frame_bytes_max: int, software: str = ""
     ) -> None:
-        self._batch, self._is_for_go = batch, software.startswith("Pulsar Go")
+        self._batch, self._is_for_go = batch, software.startswith(("Pulsar Go", "Pulsar-Go"))
         self._content_bytes_max = frame_bytes_max - _DELIVERY_BYTES_MAX
         header = self._header = parse_header(batch, check=False)
         stored = dict(extensions(batch, header)).get(PULSAR)
