@@ -107,6 +107,7 @@ class Iceberg:
                 raise conflict(self.name)
             table.metadata.properties.update(NO_RETRIES)
             _keep_null_collections()
+            _keep_page_format()
             if wider := wider_types(_columns(table), rows, partial(_extremes, table)):
                 _widen(table, wider)
                 self.write(writer, after, last, rows, deleted)
@@ -281,6 +282,19 @@ def _keep_null_collections() -> None:
 
     for name in ("list", "map"):
         setattr(ArrowProjectionVisitor, name, corrected(getattr(ArrowProjectionVisitor, name)))
+
+
+@cache
+def _keep_page_format() -> None:
+    """Makes pyiceberg write Parquet's data pages of version 1, for which it has no option.
+
+    The default of pyarrow 27 is version 2, in which Iceberg's reader for Spark cannot read booleans.
+    """
+    from pyiceberg.io import pyarrow as files
+
+    name = "_get_parquet_writer_kwargs"
+    if options := getattr(files, name, None):
+        setattr(files, name, lambda *given, **named: {"data_page_version": "1.0", **options(*given, **named)})
 
 
 @contextmanager

@@ -133,7 +133,7 @@ class Parquet:
             self._folder.mkdir(parents=True, exist_ok=True)
             self._tidy(writer)
             with aside.open("wb") as file:
-                pq.write_table(rows.replace_schema_metadata({LAST: str(last)}), file)
+                pq.write_table(rows.replace_schema_metadata({LAST: str(last)}), file, data_page_version="1.0")
                 file.flush()
                 os.fsync(file.fileno())
             os.link(aside, self._folder / f"{writer}-{after + 1:012d}.parquet")
