@@ -131,6 +131,42 @@ uvicorn.run(site, port=0, lifespan="on")
     assert (process.returncode, stored(server, "uvicorn")) == (-signal.SIGTERM, [b"startup", b"shutdown"])
 
 
+def test_messages_are_flushed_if_the_client_is_first_used_while_uvicorn_stops(server):
+    text = """
+import asyncio, signal, uvicorn
+from magnetar.client import Batching
+async def site(scope, receive, send):
+    await receive()
+    await send({"type": "lifespan.startup.complete"})
+    asyncio.get_running_loop().call_later(0.1, signal.raise_signal, signal.SIGTERM)
+    await receive()
+    app.producer("stopping", batching=Batching(linger=1)).send_nowait(b"first")
+    await send({"type": "lifespan.shutdown.complete"})
+uvicorn.run(site, port=0, lifespan="on")
+"""
+    with program(server, text) as process:
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    assert (process.returncode, stored(server, "stopping")) == (-signal.SIGTERM, [b"first"])
+
+
+@pytest.mark.parametrize("name", ["worker_process_shutdown", "worker_shutdown"])
+def test_messages_are_flushed_after_the_receivers_of_a_shutdown_signal_of_celery(server, name):
+    text = f"""
+from celery.signals import {name} as shutdown
+from magnetar.client import Batching
+events = app.producer({name!r}, batching=Batching(linger=1))
+@shutdown.connect
+def report(**_):
+    events.send_nowait(b"first")
+    return "sent"
+assert shutdown.send(sender=None) == [(report, "sent")]
+os._exit(0)
+"""
+    with program(server, text) as process:
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    assert stored(server, name) == [b"first"]
+
+
 def test_messages_are_flushed_when_celery_ends_a_process_of_its_pool(server):
     text = """
 import threading, celery

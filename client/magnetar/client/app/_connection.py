@@ -79,8 +79,7 @@ class Connection:
             if self._open is None:
                 self._open = OpenClient(self._connect().__enter__(), {})
                 _close_at_exit_of_child(self)
-                after_shutdown(_flush_all)
-                before_worker_exit(_flush_all)
+                install_exit_hooks()
             self._calls += 1
             self._holders += holds
             return self._open
@@ -155,6 +154,16 @@ _forking = threading.Lock()
 
 _of_parent: list[OpenClient] = []
 """Clients that were open during a fork. Freeing them would run the finalizers of the parent's tasks in the child."""
+
+
+def install_exit_hooks() -> None:
+    """Has the producers flushed before an imported framework ends the process without its `atexit` functions.
+
+    This runs when a producer is declared, because its first use may be during the shutdown. It runs again when the
+    client opens, because the framework may have been imported since.
+    """
+    after_shutdown(_flush_all)
+    before_worker_exit(_flush_all)
 
 
 def _close_at_exit_of_child(connection: Connection) -> None:

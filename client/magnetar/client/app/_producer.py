@@ -17,7 +17,7 @@ from magnetar.client import sync
 from magnetar.client._core.names import full_topic
 from magnetar.client._core.text_forms import Duration
 from magnetar.client._producer.validation import IdempotencyKey, Key
-from magnetar.client.app._connection import Connection
+from magnetar.client.app._connection import Connection, install_exit_hooks
 from magnetar.client.errors import MagnetarError, TopicNotFound
 from magnetar.client.message_id import MessageId
 from magnetar.client.producer import Producer
@@ -59,6 +59,7 @@ class SharedProducer(Sender[ValueT_contra]):
         """The attempt whose producer has found that the topic is deleted."""
         self._latest: weakref.ref[sync.Producer[Any]] | None = None
         """The producer that was opened last, unless it is stale. It spares `send_nowait` the checks of `_opened`."""
+        install_exit_hooks()
 
     def send(self, payload: ValueT_contra | Mapping[str, Any], **options: Unpack[_SendOptions]) -> MessageId:
         """Sends one message and waits until it is durable. See `magnetar.client.Producer.send`."""

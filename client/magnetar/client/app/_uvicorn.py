@@ -8,8 +8,9 @@ change how the application stops, so `Server.shutdown` is wrapped instead.
 from __future__ import annotations
 
 import asyncio
+import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import wraps
 from typing import Any
@@ -36,3 +37,20 @@ def after_shutdown(function: Callable[[], None]) -> None:
 
     vars(shutdown_and_call)["magnetar_calls"] = function
     server.shutdown = shutdown_and_call
+    _before_signal_is_raised(function)
+
+
+def _before_signal_is_raised(function: Callable[[], None]) -> None:
+    """Covers a server that is stopping already, and may have called `shutdown` before it was wrapped.
+
+    The only later step that can be intercepted is the server's loop over the signals that it has captured.
+    """
+
+    class Signals(list[int]):
+        def __reversed__(self) -> Iterator[int]:
+            function()
+            return super().__reversed__()
+
+    server: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    if captured := getattr(server, "_captured_signals", None):
+        server._captured_signals = Signals(captured)
