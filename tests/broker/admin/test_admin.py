@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -765,6 +766,26 @@ async def test_a_topic_that_is_cut_during_each_look_is_not_described_without_its
         described = await client.admin.topics.describe("busy")
     slots = [shard.slots for shard in described.shards if shard.state == "OPEN"]
     assert sum(last - first + 1 for first, last in slots) == 1 << 16
+
+
+async def test_splits_while_the_sealed_shards_are_described_do_not_restart_the_description(
+    broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With hundreds of sealed shards, every attempt can take longer than the time between two splits."""
+    describe_shard = topics.TopicAdmin._shard
+    async with connect_client(broker.address, timeout=PATIENCE_S) as client, client.producer(TOPIC) as producer:
+        await producer.send(b"")
+        cut = await client.admin.topics.split(TOPIC)
+
+        async def split_first(admin, topic, shard_id, open_only):
+            if shard_id == cut.parents[0].shard:
+                await client.admin.topics.split(TOPIC)
+            return await describe_shard(admin, topic, shard_id, open_only)
+
+        monkeypatch.setattr(topics, "bounded_map", partial(topics.bounded_map, at_once=1))
+        monkeypatch.setattr(topics.TopicAdmin, "_shard", split_first)
+        described = await calls.describe_topic()
+    assert [shard.shard_id for shard in described.shards] == [part.shard for part in (*cut.parents, *cut.children)]
 
 
 async def test_a_topic_is_not_described_without_its_new_shards_while_reads_are_stale(

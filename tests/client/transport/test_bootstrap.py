@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -12,7 +12,7 @@ from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._transport import bootstrap
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.broker_error import REFUSED, BrokerError, unavailable
-from magnetar.client.admin import BookieServers, BrokerServers
+from magnetar.client.admin import BookieServers, BrokerServers, Topics
 from magnetar.client.errors import OrderRefused
 from magnetar.v1 import admin_pb2, repair_pb2
 
@@ -79,6 +79,16 @@ async def test_a_long_listing_is_sent_to_another_broker_only_if_the_first_stops_
     brokers = Brokers(rpc, ("first", "second"), 60)
     assert await BookieServers(lambda: brokers, lifetime).list() == []
     assert rpc.listing == listing
+
+
+async def test_a_topic_with_many_shards_is_described_by_one_broker(
+    lifetime: Lifetime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bootstrap, "SILENCE_S_MAX", 0)
+    rpc: Any = ScanningBrokers(is_frozen=False)
+    brokers, no_client = Brokers(rpc, ("first", "second"), 60), cast(Any, None)
+    await Topics(lambda: brokers, lifetime, no_client).describe("t")
+    assert rpc.listing == ["first"]
 
 
 class EndingBroker:

@@ -16,7 +16,7 @@ ResponseT = TypeVar("ResponseT", bound=ProtobufMessage)
 SCANS = frozenset(
     {
         "ClusterHealth", "DescribeBroker", "DescribeUsage", "ListBookies", "ListBrokers", "ListLedgers",
-        "CheckPorts", "PlanRebalance", "SearchSubscriptions",
+        "CheckPorts", "DescribeTopic", "PlanRebalance", "SearchSubscriptions",
     }
 )  # fmt: skip
 """The methods that read the records of all topics, or that wait for other servers. They can take seconds, and sending

@@ -208,7 +208,12 @@ class TopicAdmin:
         return sum(cursor.backlog_messages for one in found if one for cursor in one.subscriptions[0].shards)
 
     async def _description(self, record: TopicRecord, *, open_only: bool = False) -> pb.TopicDescription:
-        shards = await bounded_map(lambda shard: self._shard(record.topic, shard.shard_id, open_only), record.shards)
+        # The open shards come first, because the description starts again if one of them turns out to be sealed, and
+        # describing hundreds of sealed shards can take longer than the time between two splits.
+        ids = [shard.shard_id for shard in sorted(record.shards, key=lambda shard: shard.state is ShardState.SEALED)]
+        found = await bounded_map(lambda shard_id: self._shard(record.topic, shard_id, open_only), ids)
+        by_id = dict(zip(ids, found, strict=True))
+        shards = [by_id[shard.shard_id] for shard in record.shards]
         subscriptions = await self._topics.subscriptions.all(record.topic)
         return pb.TopicDescription(
             topic=record.topic,
