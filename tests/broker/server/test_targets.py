@@ -164,3 +164,28 @@ async def test_all_shards_are_read_if_the_successors_topic_is_older(cluster, oth
             await eventually(lambda: sorted(opened) == keys)
         else:
             assert sorted([(await opened.receive(PATIENCE_S)).key for _ in keys]) == keys
+
+
+@pytest.mark.parametrize("has_same_ids", [True, False])
+async def test_clients_continue_in_the_older_topic_of_a_successor(
+    cluster, other_cluster, name, has_same_ids, monkeypatch
+):
+    monkeypatch.setattr(lookup, "CLOCKS_DIFFER_US", 0)
+    first, second = await cluster.start_broker(), await other_cluster.start_broker()
+    configured, keys = await name(first.port), list("abcdefgh")
+    async with connect(second.address) as client:
+        if not has_same_ids:
+            await client.admin.topics.create("other")
+        await client.admin.topics.create("t", shards=2)
+    async with (
+        connect(configured.address, timeout=PATIENCE_S) as client,
+        client.producer("t") as producer,
+        client.reader("t", start=EARLIEST) as reader,
+    ):
+        await producer.send(b"", key="old")
+        assert (await reader.receive(PATIENCE_S)).key == "old"
+        configured.target_port = second.port
+        await cluster.kill(first)
+        sent = await asyncio.gather(*(producer.send(b"", key=key) for key in keys))
+        assert len({one.shard for one in sent}) == 2
+        assert sorted([(await reader.receive(PATIENCE_S)).key for _ in keys]) == keys

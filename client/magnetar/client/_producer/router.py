@@ -427,13 +427,16 @@ class Router:
         if (layout := self._next) is None:
             return
         self._forget_next()
-        self._layout = layout
+        former, self._layout = self._layout, layout
         self.batching = fitted(self.batching, layout)
         shards = [shard for shard in layout.shards if shard.open]
         old = self._router
         self._router = {}
         for location in shards:
-            known = old.pop(location.shard_id, None)
+            # Another cluster may use the same shard id for other slots.
+            was = former.shard(location.shard_id) or location
+            has_same_slots = (was.first_slot, was.last_slot) == (location.first_slot, location.last_slot)
+            known = old.pop(location.shard_id, None) if has_same_slots else None
             self._router[location.shard_id] = known or ShardProducer(self._cluster, self._topic, location, self)
         self._row = [self._router[location.shard_id] for location in shards]
         self._row_of_slot = _rows_of_slots(tuple(location.last_slot for location in shards))

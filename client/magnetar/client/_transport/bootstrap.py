@@ -63,6 +63,11 @@ class Brokers:
         """The TLS credentials of the connections to brokers, or None if they are not encrypted."""
         return self._rpc.tls if isinstance(self._rpc, GrpcRpc) else None
 
+    @property
+    def has_changed_cluster(self) -> bool:
+        """Whether more than one cluster has answered at the configured addresses."""
+        return isinstance(self._rpc, GrpcRpc) and self._rpc.identities.has_changed_cluster
+
     def learn(self, addresses: Iterable[str]) -> None:
         """Adds these addresses to the known brokers."""
         for address in addresses:

@@ -21,10 +21,15 @@ class Identities:
     def __init__(self, configured: Iterable[str] = ()) -> None:
         self.configured: dict[str, BrokerIdentity | None] = dict.fromkeys(configured)
         """The identity is None before the first response, and empty if the broker is too old to name itself."""
+        self.has_changed_cluster = False
+        """Whether more than one cluster has answered at the configured addresses."""
+        self._first_cluster_id = ""
 
     def answered(self, address: str, identity: BrokerIdentity) -> None:
         if address in self.configured:
             self.configured[address] = identity
+            self._first_cluster_id = self._first_cluster_id or identity.cluster_id
+            self.has_changed_cluster |= identity.cluster_id not in ("", self._first_cluster_id)
 
     def names_itself(self, address: str) -> bool:
         return self.configured[address] not in (None, BrokerIdentity())

@@ -75,7 +75,7 @@ class Layout:
     """The shards of a topic at one epoch. `created_us` is the topic's creation time, or 0 if unknown.
 
     The fields after that are described in `broker.proto`. `is_stale` is set by `Layouts.get` if
-    no broker could reach the metadata store.
+    no broker could reach the metadata store, and `follows_other_cluster` once the client has met a second cluster.
     """
 
     topic: str
@@ -89,6 +89,7 @@ class Layout:
     has_pulsar_keys: bool = False
     partition_shards: tuple[int, ...] = ()
     is_stale: bool = False
+    follows_other_cluster: bool = False
 
     @classmethod
     def of(cls, layout: broker_pb2.Layout) -> Layout:
@@ -122,10 +123,10 @@ class Layout:
         A topic that was deleted and recreated restarts its epochs at 1. Layouts with different creation times are
         therefore compared by those times. Because broker clocks differ, the new topic may appear to have been created
         before the deleted topic, so a layout counts as older only if its creation time is earlier by more than
-        CLOCKS_DIFFER_US.
+        CLOCKS_DIFFER_US. The topic of another cluster can have any age.
         """
         if self.created_us and other.created_us and self.created_us != other.created_us:
-            return self.created_us < other.created_us - CLOCKS_DIFFER_US
+            return not self.follows_other_cluster and self.created_us < other.created_us - CLOCKS_DIFFER_US
         return self.epoch < other.epoch
 
     def same_shards(self, other: Layout) -> bool:
@@ -289,7 +290,7 @@ class Layouts:
     def _learn(self, reported: broker_pb2.Layout) -> Layout:
         layout = Layout.of(reported)
         self._brokers.learn(dict.fromkeys(shard.owner for shard in layout.shards))
-        return layout
+        return replace(layout, follows_other_cluster=True) if self._brokers.has_changed_cluster else layout
 
     # --- pushed layouts ---
 
