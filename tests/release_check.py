@@ -20,7 +20,7 @@ FOLDER = Path("build/release-check")
 RESULTS = FOLDER / "results.json"
 OPTIONS = {"sim": ["SEEDS=500"], "suite-soak": ["TOPICS=500"]}
 """The simulator starts at a random seed, which its log names."""
-INCLUDED = {"suite-released-quick"}
+INCLUDED = {"suite-released-quick", "suite-kafka-differential", "suite-spark-flink"}
 """The suites that are a part of another."""
 
 
