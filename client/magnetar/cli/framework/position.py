@@ -29,7 +29,8 @@ def parse_time(text: str, *, is_past: bool = False) -> datetime:
 
     time = position.parse_past_time(text, datetime.now(UTC), note) if is_past else position.parse_time(text, note=note)
     if time is None:
-        raise CommandFailed(f"not a time: {text!r}; use one such as 2013-01-31T12:00:00Z", EXIT_USAGE)
+        relative = " or '10m ago'" if is_past else ""
+        raise CommandFailed(f"not a time: {text!r}; use one such as 2013-01-31T12:00:00Z{relative}", EXIT_USAGE)
     return time
 
 

@@ -38,7 +38,7 @@ def time_us_in(text: str) -> int:
 
     at = parse_past_time(text, datetime.now(UTC), lambda words: note(f"magnetar: {words}"))
     if at is None or not 0 < at.timestamp() <= time.time():
-        fail(f"--at needs a time in the past, such as 2026-03-01T12:30:00Z: {text!r}", EXIT_USAGE)
+        fail(f"--at needs a time in the past, such as 2026-03-01T12:30:00Z or '10m ago': {text!r}", EXIT_USAGE)
     return int(at.timestamp() * 1_000_000)
 
 
