@@ -73,6 +73,8 @@ class Boundaries:
         """Called with each shard record that is written."""
         self.on_rewound: Callable[[ShardRecord], None] = lambda record: self.on_shard(record)
         """Called with each shard record after a rebuild, which may have undone the last changes."""
+        self.on_copied: Callable[[dict[int, ShardRecord]], None] = lambda records: None
+        """Called before `on_rewound`, with the records as they were at the revision of the rebuild's source."""
         self.copies = Copies(fail, keyspace)
         self.lineages = Lineages(fail)
         self.strict: StrictRacks | None = None

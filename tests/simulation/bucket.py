@@ -60,9 +60,12 @@ class Bucket:
         self.uploads = self.reads = self.deletions = 0
         self.records: dict[int, ShardRecord] = {}
         self.retained_topics: set[str] = set()
+        self._copied: dict[int, ShardRecord] = {}
+        """The records that a rebuild goes back to. It may undo a trim that no bookie has copied, but no other."""
         self._fail = fail
         world.tier_settings = self.settings
         world.boundaries.on_shard = self._shard_changed
+        world.boundaries.on_copied = self._copied.update
         world.moments.changes += OF_TIERS * 3
 
     @property
@@ -85,11 +88,12 @@ class Bucket:
     def _shard_changed(self, record: ShardRecord) -> None:
         before, self.records[record.shard_id] = self.records.get(record.shard_id, record), record
         is_unchanged = (before.archive, before.start_offset) == (record.archive, record.start_offset)
+        before = self._copied.pop(record.shard_id, before)
         if record.state.name == "DELETING" or is_unchanged:
             return
         self.check_archive(record)
         if record.log_start < before.log_start or record.archive.first < before.archive.first:
-            self._fail(f"archive: trimmed messages came back: {before.archive} {record.archive}")
+            self._fail(f"archive: trimmed messages came back: {before} {record}")
         if record.topic in self.retained_topics and record.log_start:
             self._fail(f"retention: retained messages are in no tier: {record}")
 

@@ -132,6 +132,7 @@ class Rebuild(Feature):
         for name in ("_starts", "_ends", "_parents", "_layouts", "restoring"):
             setattr(observers.lineages, name, getattr(past.lineages, name))
         observers._store, observers._ledgers, observers._shards = store, past._ledgers, {}
+        observers.on_copied(past._shards)
         for item in (await store.range(world.keyspace.shards_prefix())).items:
             if item.key.endswith("/record"):
                 record = decode_shard(item.value)
