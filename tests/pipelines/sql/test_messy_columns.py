@@ -146,6 +146,25 @@ def test_a_random_query_equals_duckdb_on_the_original_values_or_is_refused_until
         assert found == expected(database, query, [row for row in rows if row["id"] not in dead], kind.type), query
 
 
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT id, a + 0 = b FROM t",
+        "SELECT id FROM t WHERE a * 1 < b",
+        "SELECT id, a IS DISTINCT FROM b FROM (SELECT id, unnest([a]) AS a, b FROM t)",
+    ],
+)
+@pytest.mark.parametrize("stray", ["7.5", "7"])
+def test_a_whole_number_in_a_column_of_fractions_does_not_round_the_json_that_it_is_compared_with(query, stray):
+    rows = [{"id": id, "a": a, "b": b} for id, (a, b) in enumerate([(9.5, stray), (100, 100.4), (9, 9), (3, None)])]
+    assert outcome(query, rows) == (expected(duckdb.connect(), query, rows, "DOUBLE"), {})
+
+
+def test_the_other_rows_of_such_a_query_keep_their_own_types():
+    rows = [{"id": id, "a": a, "b": b} for id, (a, b) in enumerate([(9.5, "7.5"), (100, 100.4), (9, 9)])]
+    assert outcome("SELECT id, a::VARCHAR FROM t WHERE a = b", rows) == ({(2, "9"): 1}, {})
+
+
 MIXED = [{"id": id, "a": a, "b": {"n": a, "name": "x"}} for id, a in enumerate([9, 100, 25, "7"])]
 
 

@@ -4,7 +4,8 @@ An inferred column is BIGINT until some row has a fraction, and DOUBLE afterward
 `price // 3` and `price * 1.1` give different results for the two types. The same applies when a column widens to hold
 longer integers or more decimal places.
 
-1. A query without windows reads each row of its stream with the types that the row has by itself.
+1. A query without windows reads each row of its stream with the types that the row has by itself, unless DuckDB would
+   round a JSON value to compare it with such a type.
 2. The rows of a window or table share their types. If a query's results depend on such a shared type, the run stops
    when the type would have to change, or when a row's number would have to be read as another type. The error gives the
    declaration to add. The row is not made a dead letter instead, because the order of the rows would then decide which
@@ -25,6 +26,7 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, TopicColumns, is_bulk
 from magnetar.pipelines._model.converters import fits
 from magnetar.pipelines._model.field_paths import FieldPath, path_text, values_at, with_types
+from magnetar.pipelines._model.guards import Guard, is_rounded
 from magnetar.pipelines._model.json_values import object_of
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep
@@ -61,6 +63,7 @@ class RowNumbers:
         self._columns, self._plans = columns[topic], QueryPlans(connection, step, columns, topic)
         self._numbers = _number_fields(self._columns)
         self._used: _Types | None = None
+        self._rounding: list[tuple[FieldPath | None, Guard]] = []
 
     def parts(self, table: pa.Table, rows: RowGroup) -> Iterator[pa.Table]:
         """Divides rows by their own types of the fields that the query computes with, and casts them to these types."""
@@ -70,13 +73,28 @@ class RowNumbers:
         if self._used is None:
             found = self._plans.fields(_both_types(self._numbers), lambda difference: difference.computes)
             self._used = {path: self._numbers[path] for path in found}
+            self._rounding = self._plans.rounding({path: _narrow(type) for path, type in self._used.items()})
+            if any(path is None for path, _ in self._rounding):  # A row does not say which values a join will find.
+                self._used = {path: type for path, type in self._used.items() if found[path].revealing}
         if _have_own_types(self._used, table):
             yield table
             return
+        if self._rounding and any(wide := [self._is_rounded(rows[at].payload) for at in table[INDEX].to_pylist()]):
+            yield table.filter(wide)
+            table = table.filter(pc.invert(wide))
         for kinds, places in _by_kinds(self._columns, self._used, table, rows).items():
             own = zip(self._used.items(), kinds, strict=True)
             types = {path: _narrow(type) if kind == _NO_VALUE else _KINDS[kind] for (path, type), kind in own}
             yield _cast(table.take(pa.array(places, pa.int64())), self._columns, types)
+
+    def _is_rounded(self, payload: bytes) -> bool:
+        """Returns whether narrower types would make the query round a JSON value of this row."""
+        row = self._columns.fields(object_of(payload))
+        return any(
+            is_rounded(list(values_at(row, path)), guard.keys, guard.places or 0)
+            for path, guard in self._rounding
+            if path is not None
+        )
 
 
 class SharedNumbers:

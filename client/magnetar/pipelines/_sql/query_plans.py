@@ -15,11 +15,13 @@ from typing import Any, NamedTuple
 
 import duckdb
 
+from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import TopicColumns
-from magnetar.pipelines._model.field_paths import FieldPath, with_types
+from magnetar.pipelines._model.field_paths import FieldPath, path_text, with_types
+from magnetar.pipelines._model.guards import Guard
 from magnetar.pipelines._model.steps import SqlStep, TableInput
 from magnetar.pipelines._model.value_types import ValueType, quoted
-from magnetar.pipelines._sql.opaque_fields import QueryInput
+from magnetar.pipelines._sql.opaque_fields import QueryInput, checked_guards
 
 _UNKNOWN = "unknown"
 """Stands for the calls of a query whose plan is not available."""
@@ -114,9 +116,32 @@ class QueryPlans:
         items, middle = list(types.items()), len(types) // 2
         return self.fields(dict(items[:middle]), matters) | self.fields(dict(items[middle:]), matters)
 
-    def _plan(self, types: Mapping[FieldPath, ValueType]) -> Plan | None:
+    def rounding(self, types: Mapping[FieldPath, ValueType]) -> list[tuple[FieldPath | None, Guard]]:
+        """Returns the JSON fields that the query rounds only with these types. The path is None in another topic."""
+        if (changed := self._with_types(types))[self._topic].types == self._columns[self._topic].types:
+            return []
+        try:
+            usual, found = (
+                checked_guards(self._connection, self._step.query, list(inputs_of(self._step, columns)))
+                for columns in (self._columns, changed)
+            )
+        except InvalidArgument:  # The field may hold decimals, or is text. No guard describes which values are rounded.
+            return [(None, Guard(""))]
+        fields = (one for declared in (False, True) for one in changed[self._topic].nested_fields(declared=declared))
+        paths = {(self._topic, path_text(one.path)): one.path for one in fields}
+        return [
+            (paths.get((topic, guard.path)), guard)
+            for topic, guards in found.items()
+            for guard in guards - usual[topic]
+            if guard.places is not None
+        ]
+
+    def _with_types(self, types: Mapping[FieldPath, ValueType]) -> Mapping[str, TopicColumns]:
         known = self._columns[self._topic]
-        columns = {**self._columns, self._topic: replace(known, types=with_types(known.types, types))}
+        return {**self._columns, self._topic: replace(known, types=with_types(known.types, types))}
+
+    def _plan(self, types: Mapping[FieldPath, ValueType]) -> Plan | None:
+        columns = self._with_types(types)
         with self._connection.cursor() as cursor:
             try:
                 for name, _, _, listed in inputs_of(self._step, columns):
