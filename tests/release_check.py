@@ -1,6 +1,7 @@
 """Runs every test and suite that a release needs, one at a time, and says whether the commit can be released.
 
 Results and logs are kept in `build/release-check`, so a second run continues with the checks that have not passed.
+Each check has its own files, so runs with different `--only` can share a machine that has enough cores.
 """
 
 from __future__ import annotations
@@ -17,7 +18,6 @@ from typing import NamedTuple
 
 PASSED, FAILED, NOT_RUN = "passed", "failed", "not run"
 FOLDER = Path("build/release-check")
-RESULTS = FOLDER / "results.json"
 OPTIONS = {"sim": ["SEEDS=500"], "suite-soak": ["TOPICS=500"]}
 """The simulator starts at a random seed, which its log names."""
 INCLUDED = {"suite-released-quick", "suite-kafka-differential", "suite-spark-flink"}
@@ -66,6 +66,16 @@ def run(target: str, commit: str) -> Result:
     return Result(state, commit, round((time.monotonic() - began) / 60, 1), skipped)
 
 
+def load() -> dict[str, Result]:
+    paths = {target: FOLDER / f"{target}.json" for target in targets()}
+    return {name: Result(**json.loads(path.read_text())) if path.exists() else Result() for name, path in paths.items()}
+
+
+def store(target: str, result: Result) -> None:
+    (new := FOLDER / f"{target}.new").write_text(json.dumps(result._asdict()))
+    new.replace(new.with_suffix(".json"))
+
+
 def unfinished(results: dict[str, Result], commits: Collection[str]) -> list[str]:
     return [target for target, one in results.items() if one.state != PASSED or one.commit not in commits]
 
@@ -90,21 +100,17 @@ def main() -> int:
     if options.since:
         commits += git("rev-list", "HEAD", "--not", f"{options.since}^@").split()
     FOLDER.mkdir(parents=True, exist_ok=True)
-    stored = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
-    results = {target: Result(**stored.get(target, {})) for target in targets()}
     try:
         check_unchanged(head)
-        for target in () if options.dry_run else options.only or unfinished(results, commits):
+        for target in () if options.dry_run else options.only or unfinished(load(), commits):
             result = run(target, head)
             check_unchanged(head)
-            results[target] = result
-            (new := RESULTS.with_suffix(".new")).write_text(json.dumps({k: v._asdict() for k, v in results.items()}))
-            new.replace(RESULTS)
+            store(target, result)
     except KeyboardInterrupt:
         return 130
     finally:
-        report(results, commits)
-    return 1 if unfinished(results, commits) else 0
+        report(load(), commits)
+    return 1 if unfinished(load(), commits) else 0
 
 
 if __name__ == "__main__":

@@ -41,3 +41,15 @@ def test_a_run_continues_with_what_has_not_passed_at_this_commit(tmp_path):
     assert check("touch fix")[0] == 1
     assert check(COMMIT, "--only", "sim") == (1, ["passed", "not run", "not run"])
     assert check("true", "--since", "HEAD~", "--dry-run") == (0, ["passed"] * 3)
+
+
+@pytest.mark.process
+def test_a_run_keeps_the_results_of_another_that_ends_meanwhile(tmp_path):
+    command = f"{sys.executable} {release_check.__file__}"
+    (tmp_path / "tests").mkdir()
+    suites = f"suite-outer: ## A\n\t-{command} --only sim\n"
+    for name, text in {"Makefile": MAKEFILE, "tests/suites.mk": suites, ".gitignore": "build"}.items():
+        (tmp_path / name).write_text(text)
+    subprocess.run(f"git init -q && {COMMIT}", shell=True, cwd=tmp_path, check=True)
+    ran = subprocess.run(f"{command} --only suite-outer", shell=True, cwd=tmp_path, capture_output=True, text=True)
+    assert "2 of 2 checks have passed" in ran.stdout
