@@ -112,6 +112,40 @@ forks.send_nowait(b"after")
     assert stored(server, "forks") == [b"before", b"child", b"between", b"process", b"after"]
 
 
+def test_messages_are_flushed_before_a_pool_terminates_its_workers(server):
+    text = """
+import multiprocessing
+from magnetar.client import Batching
+pooled = app.producer("pooled", batching=Batching(linger=1))
+def publish(number):
+    pooled.send_nowait(b"%d" % number)
+with multiprocessing.get_context("fork").Pool(2) as pool:
+    pool.map(publish, range(6))
+"""
+    with program(server, text) as process:
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    assert sorted(stored(server, "pooled")) == [b"%d" % number for number in range(6)]
+
+
+def test_messages_of_a_handler_that_logging_flushes_at_exit_are_stored(server):
+    text = """
+import logging.handlers
+from magnetar.client import Batching
+logs = app.producer("logs", batching=Batching(linger=1))
+class Publisher(logging.Handler):
+    def emit(self, record):
+        logs.send_nowait(record.msg.encode())
+logs.send_nowait(b"started")
+log = logging.getLogger("shop")
+log.addHandler(logging.handlers.MemoryHandler(10, target=(publisher := Publisher())))
+log.warning("first")
+log.warning("second")
+"""
+    with program(server, text) as process:
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    assert stored(server, "logs") == [b"started", b"first", b"second"]
+
+
 def test_messages_are_flushed_when_uvicorn_ends_the_process_with_the_signal(server):
     text = """
 import asyncio, signal, uvicorn

@@ -58,6 +58,8 @@ class Connection:
         self._calls = 0
         self._holders = 0
         self._is_forking = False
+        self.is_exiting = False
+        """Whether the hook for the end of the process has run, so that nothing will flush further messages."""
 
     @contextmanager
     def using(self, *, holds: bool = False) -> Iterator[OpenClient]:
@@ -101,6 +103,10 @@ class Connection:
             opened, self._open = self._open, None
         if opened is not None:
             opened.client.close()
+
+    def close_at_exit(self) -> None:
+        self.is_exiting = True
+        self.close_and_log()
 
     def close_and_log(self) -> None:
         try:
@@ -170,12 +176,12 @@ def _close_at_exit_of_child(connection: Connection) -> None:
     """A forked child of `multiprocessing` runs that package's finalizers, but no `atexit` functions."""
     multiprocessing, util = sys.modules.get("multiprocessing"), sys.modules.get("multiprocessing.util")
     if multiprocessing is not None and util is not None and multiprocessing.parent_process() is not None:
-        util.Finalize(None, connection.close_and_log, exitpriority=0)
+        util.Finalize(None, connection.close_at_exit, exitpriority=0)
 
 
 def _close_all() -> None:
     for connection in list(_connections):
-        connection.close_and_log()
+        connection.close_at_exit()
 
 
 def _flush_all() -> None:

@@ -92,12 +92,15 @@ class SharedProducer(Sender[ValueT_contra]):
         producers = self._connection.begin_call().producers
         try:
             latest = self._latest() if self._latest is not None and self in producers else None
-            if latest is not None and _is_usable(latest):
+            if latest is not None and _is_usable(latest) and not self._connection.is_exiting:
                 return latest.send_nowait(payload, **options)
         finally:
             self._connection.end_call()
         with self._opened() as producer:
-            return producer.send_nowait(payload, **options)
+            sent = producer.send_nowait(payload, **options)
+        if self._connection.is_exiting:  # A later `atexit` function is sending, such as that of `logging`.
+            self._connection.flush_and_log()
+        return sent
 
     def delete(self, key: Key, **options: Any) -> MessageId:
         """Sends a tombstone and waits until it is durable. See `magnetar.client.Producer.delete`."""
