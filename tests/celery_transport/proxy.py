@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import select
 import socket
 import threading
@@ -25,6 +26,7 @@ class _Handler(BaseRequestHandler):
                     proxy.state == "without brokers" and (source is gateway or b"/readyz" in data)
                 ):
                     proxy.publishes += data.count(b"/messages?envelope")
+                    proxy.delays_s += tuple(map(float, re.findall(rb"deliver_after=([\d.]+)", data)))
                     (self.request if source is gateway else gateway).sendall(data)
 
 
@@ -34,6 +36,7 @@ class _Proxy(ThreadingTCPServer):
     """Also "down", which closes connections, "hung", and "without brokers", which responds only to probes."""
     responses_to_lose = 0
     publishes = 0
+    delays_s = ()
 
 
 @contextmanager

@@ -6,7 +6,7 @@ import contextvars
 import itertools
 import json
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import pytest
 from celery import group, signature
@@ -109,6 +109,18 @@ def test_a_block_stores_each_task_once_in_few_requests(tmp_path, proxy, client, 
         assert names_in(client, f"{namespace}/celery") == list(range(100))
         assert names_in(client, f"{namespace}/celery__p5") == ["unimportant"]
         assert world.app.control.purge() == 102
+
+
+@pytest.mark.parametrize("block", [batch, nullcontext])
+def test_the_time_of_retries_counts_towards_the_delay_of_a_task(tmp_path, proxy, block):
+    with World(tmp_path, proxy.url) as world:
+        world.send("work", "first")
+        retries = {"interval_start": 0.2, "max_retries": 10}
+        proxy.responses_to_lose = 3
+        with block():
+            world.send("work", "delayed", countdown=600, retry_policy=retries)
+        assert 0 < proxy.delays_s[-1] < proxy.delays_s[0] <= 590
+        assert world.app.control.purge() == 2
 
 
 def test_no_way_of_leaving_or_waiting_in_a_block_keeps_a_task_back(tmp_path, url, client, namespace):

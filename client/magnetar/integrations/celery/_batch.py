@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from time import monotonic, sleep, time
+from time import monotonic, sleep
 from typing import NamedTuple
 
 from kombu.exceptions import OperationalError
@@ -121,11 +121,10 @@ class Batch:
         """Retries until the time limit. The idempotency keys keep the broker from storing a task twice."""
         call, retries = Call(monotonic() + self._timeout_s, is_retried=True), Retries("send tasks")
         first, lines = request[0], [message.line for message in request]
-        delay_s = max(0.0, first.due_s - time())
         while True:
             try:
                 with call.limited():
-                    return first.gateways.publish(first.topic, lines, delay_s=delay_s)
+                    return first.gateways.publish(first.topic, lines, due_s=first.due_s)
             except GatewayUnavailable as error:
                 sleep(max(0.0, min(retries.failed(error), call.deadline_s - monotonic())))
 
@@ -166,7 +165,8 @@ def batch(*, timeout: float = RESPONSE_S) -> Iterator[Batch]:
     transaction: tasks may start before it ends, and are also sent if it raises an exception.
 
     Args:
-        timeout: The seconds for which each request is retried during an outage.
+        timeout: The seconds for which each request is retried during an outage. Connecting has only Celery's
+            own retries, so a block that begins during an outage can fail sooner.
 
     Raises:
         kombu.exceptions.OperationalError: The timeout has passed. `Batch.unconfirmed` has the affected tasks.

@@ -15,7 +15,7 @@ from functools import cache
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from math import inf
 from pathlib import Path
-from time import monotonic
+from time import monotonic, time
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -73,9 +73,12 @@ class Gateways:
         data = b"" if body is None else json.dumps(body).encode()
         return json.loads(self.send(Request("POST", path, data, headers, timeout_s)) or "null")
 
-    def publish(self, topic: str, lines: Sequence[bytes], timeout_s: float = RESPONSE_S, delay_s: float = 0.0) -> None:
-        """Stores messages, each of which is given as an envelope in JSON."""
-        query = {"deliver_after": f"{delay_s:.3f}"} if delay_s else {}
+    def publish(self, topic: str, lines: Sequence[bytes], timeout_s: float = RESPONSE_S, due_s: float = 0.0) -> None:
+        """Stores messages, each of which is given as an envelope in JSON. They are scheduled if `due_s` is given.
+
+        Overdue messages are scheduled too, because only the schedule would recognize a repeat of an earlier attempt.
+        """
+        query = {"deliver_after": f"{max(due_s - time(), 0.001):.3f}"} if due_s else {}
         path = self.path(topic, "messages", envelope="true", **query)
         headers = {"content-type": "application/jsonl"}
         self.send(Request("POST", path, b"\n".join(lines), headers, timeout_s))

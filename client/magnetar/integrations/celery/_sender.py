@@ -69,15 +69,16 @@ class Sender:
     ) -> None:
         line, properties = envelope(message, exchange, routing_key, attempt.sent_s, attempt.key), message["properties"]
         topics = self._topics_for(exchange, routing_key, properties.get("priority") or 0)
+        due_s = attempt.sent_s + attempt.delay_s if attempt.delay_s else 0.0
         if not self._routes.is_for_celery(exchange):
-            due_s = int(attempt.sent_s + attempt.delay_s) if attempt.delay_s else 0
             task_id = message["headers"].get("id") or properties.get("correlation_id") or attempt.key
-            if add_to_batch([Outgoing(self._gateways, topic, due_s, line, str(task_id)) for topic in topics], call):
+            outgoing = [Outgoing(self._gateways, topic, int(due_s), line, str(task_id)) for topic in topics]
+            if add_to_batch(outgoing, call):
                 return
         elif self._routes.types.get(exchange) == "fanout" and (revocation := revocation_in(message)):
             self._gateways.publish(self._create(TOPIC, retention=RETENTION_S), [revocation])
         for topic in topics:
-            self._gateways.publish(topic, [line], delay_s=attempt.delay_s)
+            self._gateways.publish(topic, [line], due_s=due_s)
 
     def create_queue(self, topic: str) -> str:
         """Creates the subscription before the first message, because a topic without one keeps messages for 7 days."""
