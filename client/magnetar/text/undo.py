@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from magnetar.v1.admin_pb2 import OffsetRange
 
 FILTER_SCOPE: Mapping[str, str] = {"former-filter": ""}
+DELETION_SCOPE: Mapping[str, str] = {"last-positions": ""}
 RANGES_MAX = 256
 """More ranges would not fit into a link. Without them, a restore also repeats consumed messages, and says so."""
 
@@ -49,7 +50,9 @@ def undo_options(
 ) -> tuple[str, dict[str, str]]:
     """Returns the argument and the options of `topics restore` that undo a change. A flag has an empty value."""
     options = {"at": time_text(point.at)}
-    if is_deleted and (point.restores_parts or not topic.endswith(SCHEDULE_SUFFIX)):
+    if is_deleted and point.restores_parts:
+        return topic, {**options, **DELETION_SCOPE}
+    if is_deleted and not topic.endswith(SCHEDULE_SUFFIX):
         return topic, options
     if not point.restores_parts:
         topic = topic.removesuffix(SCHEDULE_SUFFIX)

@@ -74,7 +74,7 @@ class DescribeUndoResponse(_message.Message):
     def __init__(self, at_us: _Optional[int] = ..., restores_parts: bool = ..., kept_bytes_max: _Optional[int] = ...) -> None: ...
 
 class RestoreTopicAtRequest(_message.Message):
-    __slots__ = ("job_id", "topic", "source_topic", "at_us", "accept_loss", "dry_run", "subscription", "hide_from_patterns", "only", "former_filter")
+    __slots__ = ("job_id", "topic", "source_topic", "at_us", "accept_loss", "dry_run", "subscription", "hide_from_patterns", "only", "former_filter", "last_positions")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SOURCE_TOPIC_FIELD_NUMBER: _ClassVar[int]
@@ -85,6 +85,7 @@ class RestoreTopicAtRequest(_message.Message):
     HIDE_FROM_PATTERNS_FIELD_NUMBER: _ClassVar[int]
     ONLY_FIELD_NUMBER: _ClassVar[int]
     FORMER_FILTER_FIELD_NUMBER: _ClassVar[int]
+    LAST_POSITIONS_FIELD_NUMBER: _ClassVar[int]
     job_id: bytes
     topic: str
     source_topic: str
@@ -95,7 +96,8 @@ class RestoreTopicAtRequest(_message.Message):
     hide_from_patterns: bool
     only: str
     former_filter: bool
-    def __init__(self, job_id: _Optional[bytes] = ..., topic: _Optional[str] = ..., source_topic: _Optional[str] = ..., at_us: _Optional[int] = ..., accept_loss: bool = ..., dry_run: bool = ..., subscription: _Optional[str] = ..., hide_from_patterns: bool = ..., only: _Optional[str] = ..., former_filter: bool = ...) -> None: ...
+    last_positions: bool
+    def __init__(self, job_id: _Optional[bytes] = ..., topic: _Optional[str] = ..., source_topic: _Optional[str] = ..., at_us: _Optional[int] = ..., accept_loss: bool = ..., dry_run: bool = ..., subscription: _Optional[str] = ..., hide_from_patterns: bool = ..., only: _Optional[str] = ..., former_filter: bool = ..., last_positions: bool = ...) -> None: ...
 
 class RestoreTopicAtResponse(_message.Message):
     __slots__ = ("report",)

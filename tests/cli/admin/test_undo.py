@@ -66,7 +66,8 @@ def test_the_printed_line_undoes_a_command(cluster, mistake):
         ("t", "s", False, {}, "restore t --at T --as t-restored"),
         ("t.later", "schedule", True, {}, "restore t.later --at T --subscription schedule"),
         ("t.later", "schedule", False, {}, "restore t --at T --as t-restored"),
-        ("t.later", "", True, {"is_deleted": True}, "restore t.later --at T"),
+        ("t.later", "", True, {"is_deleted": True}, "restore t.later --at T --last-positions"),
+        ("t", "", False, {"is_deleted": True}, "restore t --at T"),
         ("t.later", "", False, {"is_deleted": True}, "restore t --at T --as t-restored"),
         ("t", "", True, {"is_deleted": True, "size_bytes": 101}, "undo-window` (time=`T`)"),
     ],
@@ -146,6 +147,17 @@ def test_a_restore_prints_the_command_for_the_former_policy(cluster):
     command = cluster.call(*undo).err.split("`")[1].split()[1:]
     assert cluster.call(*command, "--yes").out == before != ""
     assert cluster.call("topics", "cancel-restore", "ruled").is_refused(1, "not being restored")
+
+
+@pytest.mark.parametrize("mistake", ["topics delete {}", "subscriptions delete {} s"])
+def test_the_printed_line_repeats_nothing_that_was_consumed_just_before_a_deletion(cluster, mistake):
+    topic = f"busy-{mistake.split()[0]}"
+    cluster.call("topics", "create", topic)
+    cluster.call("subscriptions", "create", topic, "s")
+    cluster.call("produce", topic, "-m", "one", "-m", "two", "-m", "three")
+    cluster.call("consume", topic, "--subscription", "s", "--count", "2")
+    undone(cluster, cluster.call(*mistake.format(topic).split()))
+    assert cluster.call("consume", topic, "--subscription", "s", "--no-wait").out == "three\n"
 
 
 def test_json_output_has_the_line_on_standard_error(cluster):

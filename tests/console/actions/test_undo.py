@@ -35,6 +35,7 @@ async def test_a_deleted_topic_is_restored_from_the_page_of_its_deletion(cluster
     [link] = re.findall(r'href="(/topics/change/restore[^"]*)"', done.text)
     form = forms_of(await browser.get(unescape(link), headers=HERE))[0]
     assert (form["topic"], form["as"]) == ("t", "")
+    assert "last-positions=yes" in link
 
     may_finish, finish = asyncio.Event(), NewShard.finish
 

@@ -31,7 +31,7 @@ from magnetar.cli.framework.position import parse_position, parse_where
 from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.format import at_least
 from magnetar.text.offset_changes import effect
-from magnetar.text.undo import FILTER_SCOPE, seek_scope
+from magnetar.text.undo import DELETION_SCOPE, FILTER_SCOPE, seek_scope
 from magnetar.wire.filters import filter_of, filter_text
 
 if TYPE_CHECKING:
@@ -313,7 +313,7 @@ def delete(
                 f"{topic} has no other subscription: its messages stay for the retention time, 7 days by default; "
                 f"`magnetar topics delete {topic}` deletes them at once"
             )
-    undo.show()
+    undo.show(scope=DELETION_SCOPE)
 
 
 @app.command()

@@ -444,8 +444,8 @@ def _restored(restored: Restored, bookies: Collection[BookieRegistration]) -> st
     if not bookies or any(one.unknown_uncounted for one in bookies):
         kept, forget = "an unknown number of ledgers", "the bookies are still counting them, so check again later"
     return (
-        f"the metadata was restored from a backup of {copied:%Y-%m-%d %H:%M} UTC, so bookies delete nothing older than "
-        f"the restore, and keep {kept} that it does not list: {forget}"
+        f"the metadata was restored from a backup or a bookie's copy of {copied:%Y-%m-%d %H:%M} UTC, so bookies "
+        f"delete nothing older than the restore, and keep {kept} that it does not list: {forget}"
     )
 
 

@@ -64,7 +64,7 @@ class SubscriptionRestore:
             self._request.topic = restored_name(self._topic, self._name)
         self._report = report
         self._check_admin = check_admin
-        self._survey = Survey(parts, request.at_us)
+        self._survey = Survey(parts, request.at_us, last_positions=request.last_positions)
         self._copy = TopicRestoreAt(parts, self._request, caller, report)
         self._mark = b"restored at %d" % request.at_us
         self._history = partial(parts.history, request.at_us)
@@ -80,6 +80,7 @@ class SubscriptionRestore:
         report.subscriptions.append(self._name)
         now = await self._present(old)
         self._check_scope(old, now)
+        self._survey.note_repeats(report)
         is_retained = now is None and not old.is_deleted and await self._is_retained(old)
         if not self._request.dry_run and not old.is_deleted:
             for problem, _ in (loss for plan in old.shards for loss in plan.source.losses):
@@ -122,6 +123,10 @@ class SubscriptionRestore:
         if unknown := self._scope.named_shards - {plan.source.shard_id for plan in old.shards}:
             raise invalid_argument(f"the topic has had no such shard: check --only (shard=`{min(unknown)}`)")
         is_same = now is not None and now.subscription_id == old.subscriptions[0].subscription_id
+        if self._request.last_positions and is_same:
+            raise operation_refused(
+                f"the subscription has not been deleted: leave out --last-positions (subscription=`{self._name}`)"
+            )
         if (self._request.only or self._request.former_filter) and not is_same:
             raise operation_refused(
                 "the subscription has been deleted since that time: restore its whole backlog, without --only and "

@@ -28,7 +28,7 @@ from magnetar.wire.names import SCHEDULE_SUBSCRIPTION, SCHEDULE_SUFFIX, restored
 
 def names_schedule(request: RestoreTopicAtRequest) -> bool:
     is_schedule = request.subscription == SCHEDULE_SUBSCRIPTION and request.source_topic.endswith(SCHEDULE_SUFFIX)
-    return is_schedule and not request.former_filter
+    return is_schedule and not request.former_filter and not request.last_positions
 
 
 async def restore_cancelled(

@@ -73,6 +73,8 @@ class LaterChanges(CursorReplay):
         self._outgoing = BitMap64()
         self._starts: dict[str, tuple[tuple[int, int], int]] = {}
         """The id and the number of moves of each cursor, and its first known floor since one of them changed."""
+        self._last: dict[tuple[str, int], Cursor] = {}
+        """Each cursor by its name and id. The replay keeps it current until its subscription is deleted."""
 
     def changed(self, changes: Sequence[CursorChange]) -> None:
         super().changed(changes)
@@ -96,6 +98,7 @@ class LaterChanges(CursorReplay):
                 self._note_start(cursor)
 
     def _note_start(self, cursor: Cursor) -> None:
+        self._last[cursor.name, cursor.subscription_id] = cursor
         version = cursor.subscription_id, cursor.positions
         if cursor.name not in self._starts or self._starts[cursor.name][0] != version:
             self._starts[cursor.name] = version, cursor.floor
@@ -103,6 +106,16 @@ class LaterChanges(CursorReplay):
     def starting_point(self, subscription: str) -> int:
         """Returns the offset at which a present cursor was created or last moved, or a later offset."""
         return self._starts[subscription][1]
+
+    def with_last_positions(self, then: CursorTable, subscriptions: Iterable[SubscriptionRecord]) -> CursorTable:
+        """Returns the cursors of the restored time, each in its last known state unless a seek has followed."""
+        table = CursorTable()
+        table.cursors.update(then.cursors)
+        for record in subscriptions:
+            last = self._last.get((record.name, record.subscription_id))
+            if last is not None and last.seeks == record.seeks:
+                table.cursors[record.name] = last
+        return table
 
     def outcome(self, offset: int) -> Outcome:
         if offset in self._aborted:

@@ -78,7 +78,8 @@ class TopicRestoreAt:
         self._caller = caller
         self._report = report
         self._mark = f"{request.source_topic}@{request.at_us}#{request.subscription}".removesuffix("#")
-        if request.only or request.former_filter:  # Such a copy must not continue one that has other messages.
+        # Such a copy must not continue one that has other messages.
+        if request.only or request.former_filter or request.last_positions:
             self._mark += f"#{zlib.crc32(request.only.encode())}"
         self._has_former_name = request.topic == request.source_topic
         self._limits = TopicLimits(parts.common.metadata, parts.common.keyspace, parts.common.topics.limits)
@@ -90,7 +91,9 @@ class TopicRestoreAt:
     async def run(self) -> None:
         request, report = self._request, self._report
         await self.check_target()
-        olds = await Survey(self._undo, request.at_us).topic(request.source_topic, request.topic)
+        survey = Survey(self._undo, request.at_us, last_positions=request.last_positions)
+        olds = await survey.topic(request.source_topic, request.topic)
+        survey.note_repeats(report)
         for old in olds:
             is_schedule = old.record.purpose is TopicPurpose.SCHEDULE
             report.subscriptions.extend(() if is_schedule else [record.name for record in old.subscriptions])
@@ -340,8 +343,8 @@ def _empty_shard(topic: TopicRecord, shard: LayoutShard, plan: ShardPlan) -> Sha
 
 
 def _name_in_use(record: TopicRecord, request: RestoreTopicAtRequest) -> RpcError:
-    cause = "the topic exists, and running clients may have created it again"
-    remedy = f"choose a new name, such as --as {restored_name(record.topic)}"
+    cause = "the topic exists, because an earlier restore has finished or running clients have created it again"
+    remedy = f"if it lacks the messages, choose a new name, such as --as {restored_name(record.topic)}"
     if request.subscription:
         cause = "the subscription's lost messages have to be copied, but a topic has the name of the copy"
     elif record.purpose is TopicPurpose.SCHEDULE and record.topic == request.source_topic:

@@ -7,10 +7,15 @@ whereas the opposite order would lose it.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import reduce
+from itertools import chain
 
+from pyroaring import BitMap64
+
+from magnetar.broker.tier.jobs import add_notice
 from magnetar.broker.undo.cursors import restored_cursors, shifted_cursors
 from magnetar.broker.undo.history import History
 from magnetar.broker.undo.old_ledgers import OldLedgers
@@ -26,6 +31,7 @@ from magnetar.metadata.model.levels import RESTORED_TOPICS
 from magnetar.metadata.model.records import AtOffsets, SubscriptionRecord, TopicPurpose, TopicRecord
 from magnetar.node.rpc import RpcError, invalid_argument
 from magnetar.tier.names import TopicFolder
+from magnetar.v1.archive_pb2 import ArchiveReport
 from magnetar.v1.common_pb2 import ERROR_REASON_SUBSCRIPTION_NOT_FOUND
 from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
 from magnetar.wire.names import restored_name, schedule_of
@@ -60,9 +66,12 @@ class OldTopic:
 class Survey:
     """The methods raise RpcError, MetadataError, CopyUnavailable, StoreError, or an error for damaged data."""
 
-    def __init__(self, parts: UndoParts, at_us: int) -> None:
+    def __init__(self, parts: UndoParts, at_us: int, *, last_positions: bool = False) -> None:
         self._undo, self._parts = parts, parts.common
         self._at_us = at_us
+        self._last_positions = last_positions
+        self._held: dict[str, BitMap64] = defaultdict(BitMap64)
+        """By subscription, the offsets that transactions without an outcome had acknowledged in its last position."""
 
     async def topic(self, source: str, target: str, *, is_empty: bool = False) -> list[OldTopic]:
         """Returns the source, without messages if `is_empty`, followed by its schedule if it had one."""
@@ -70,6 +79,8 @@ class Survey:
         life = await history.life(source, self._at_us)
         if life.record.purpose is TopicPurpose.SCHEDULE:
             return [await self._schedule_alone(history, life.record, target)]
+        if self._last_positions and life.end_us is None:  # Its cursors could pass the end of the copy.
+            raise operation_refused(f"the topic has not been deleted: leave out --last-positions (topic=`{source}`)")
         schedules = []
         if lives := schedule_lives(await history.topic(schedule_of(source)), life.at_us, life.end_us):
             schedules.append(await self._schedules(history, lives))
@@ -78,7 +89,7 @@ class Survey:
         subscriptions, plans = await history.subscriptions(source, life.at_us), []
         for layout, shard in zip(life.record.shards, await self._shards(history, life, subscriptions), strict=True):
             await shard.select(shard.end_offset if is_empty else 0)
-            then = None if is_empty else shard.cursors
+            then = None if is_empty else await self._cursors(shard, subscriptions)
             cursors = restored_cursors(then, shard.past.then, layout, subscriptions, shard.start_offset)
             plans.append(ShardPlan(shard, cursors))
         has_producers = await history.has_named_producers(source, life.at_us)
@@ -99,12 +110,32 @@ class Survey:
             )
         plans, starts = [], dict(record.start.offsets) if isinstance(record.start, AtOffsets) else {}
         for layout, shard in zip(life.record.shards, await self._shards(history, life, [record]), strict=True):
-            cursors = restored_cursors(shard.cursors, shard.past.then, layout, [record], shard.start_offset)
+            then = await self._cursors(shard, [record])
+            cursors = restored_cursors(then, shard.past.then, layout, [record], shard.start_offset)
             if not cursors.cursors and shard.shard_id not in record.excluded_shards:
                 floor = min(max(shard.start_offset, starts.get(shard.shard_id, 0)), shard.end_offset)
                 cursors.create(name, record.subscription_id, record.type, floor, record.seeks)
             plans.append(ShardPlan(shard, cursors))
         return OldTopic(life.record, [record], plans, life.end_us is not None)
+
+    async def _cursors(self, shard: OldShard, subscriptions: Sequence[SubscriptionRecord]) -> CursorTable | None:
+        if not self._last_positions or shard.cursors is None or not subscriptions:
+            return shard.cursors
+        table = (await shard.later_changes()).with_last_positions(shard.cursors, subscriptions)
+        for cursor in table.cursors.values():
+            for first, end in chain.from_iterable(cursor.holds.values()):
+                self._held[cursor.name].add_range(first, end)
+        return table
+
+    def note_repeats(self, report: ArchiveReport) -> None:
+        """A transaction can commit in its other topics although the deleted shard never stored its outcome."""
+        for name, offsets in self._held.items():
+            add_notice(
+                report,
+                f"transactions were ending when {name} was deleted, and the messages that they acknowledged are "
+                "delivered again: check whether their results exist "
+                f"(first_offset=`{offsets.min()}` last_offset=`{offsets.max()}`)",
+            )
 
     async def _schedule_alone(self, history: History, record: TopicRecord, target: str) -> OldTopic:
         """Surveys a deleted schedule whose topic still exists."""
@@ -128,7 +159,8 @@ class Survey:
             for layout, shard in zip(life.record.shards, await self._shards(history, life, subscriptions), strict=True):
                 await shard.select()
                 later = await shard.later_changes()
-                then = later.table if keeps_cancellations and life.record.created_us > self._at_us else shard.cursors
+                is_newer = keeps_cancellations and life.record.created_us > self._at_us
+                then = later.table if is_newer or (self._last_positions and life.end_us) else shard.cursors
                 cursors = restored_cursors(
                     then, shard.past.then, layout, subscriptions, shard.start_offset, later.published()
                 )

@@ -13,7 +13,7 @@ from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, number, short, subscription_path, topic_path
 from magnetar.text.format import number_of
 from magnetar.text.position import HINT, message_id, parse_position, parse_time
-from magnetar.text.undo import FILTER_SCOPE, seek_scope, skip_scope
+from magnetar.text.undo import DELETION_SCOPE, FILTER_SCOPE, seek_scope, skip_scope
 from magnetar.wire.filters import covers, filter_of, filter_text, parse_filter
 
 _SKIP = [
@@ -80,7 +80,8 @@ def _changes(client: Client, topic: str, name: str) -> Changes:
         verb = "would be" if dry_run else "was"
         text = f"{name} {verb} deleted, along with its backlog of {number_of(deleted.backlog_messages, 'message')}"
         link = None if dry_run else (f"Topic {short(topic)}", topic_path(topic))
-        return Outcome(text, "Delete subscription", command=command("subscriptions", "delete", *words), link=link)
+        command_line = command("subscriptions", "delete", *words)
+        return Outcome(text, "Delete subscription", command=command_line, link=link, undo_scope=DELETION_SCOPE)
 
     return {
         "move": PageChange(

@@ -52,6 +52,9 @@ def restore(
     former_filter: Annotated[
         bool, typer.Option("--former-filter", help="Undo only the filter changes of --subscription.")
     ] = False,
+    last_positions: Annotated[
+        bool, typer.Option("--last-positions", help="Keep what was acknowledged between the time and the deletion.")
+    ] = False,
     hide_from_patterns: Annotated[
         bool, typer.Option("--hide-from-patterns", help="Let consumers find the new topic only by its name.")
     ] = False,
@@ -83,6 +86,7 @@ def restore(
                 on_wait=note,
                 only=only,
                 former_filter=former_filter,
+                last_positions=last_positions,
             )
 
         found = run_with_client(server, timeout, body)

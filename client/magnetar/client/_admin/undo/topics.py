@@ -110,6 +110,7 @@ class UndoCalls(AdminCalls):
         on_wait: Callable[[str], object] | None = None,
         only: str | None = None,
         former_filter: bool = False,
+        last_positions: bool = False,
     ) -> RestoredTopic:
         """Creates a topic with every message that `topic` held at a time or has received since.
 
@@ -133,6 +134,8 @@ class UndoCalls(AdminCalls):
             only: Limits `subscription` to the shards, message ids or ranges that a seek or a skip covered, such as
                 `"7,8:20,9:5-12"`. A range includes its last offset.
             former_filter: Gives `subscription` its filter of that time, and copies only what later filters dropped.
+            last_positions: Also keeps the acknowledgements and cancellations between `at` and the deletion of the
+                topic or of `subscription`. Use it to undo a deletion, because `undo_time` is about a second early.
 
         Returns:
             What was restored, and what was lost.
@@ -150,7 +153,7 @@ class UndoCalls(AdminCalls):
         for name, text in (("subscription", subscription), ("only", only)):
             if text is not None and not (isinstance(text, str) and text):
                 raise InvalidArgument(f"{name} must be a non-empty string or None ({name}=`{text!r:.60}`)")
-        if subscription or hide_from_patterns or only or former_filter:
+        if subscription or hide_from_patterns or only or former_filter or last_positions:
             self._lifetime.check()
             await check_feature(self._brokers(), RESTORED_TOPICS, "only whole, visible topics can be restored")
         request = pb.RestoreTopicAtRequest(
@@ -164,6 +167,7 @@ class UndoCalls(AdminCalls):
             hide_from_patterns=hide_from_patterns,
             only=only,
             former_filter=former_filter,
+            last_positions=last_positions,
         )
         return _restored(await self._poll_restore(request, on_progress, on_wait))
 
