@@ -303,6 +303,7 @@ def test_values_that_cannot_work_are_refused() -> None:
     assert "replica" in refusal("image.repository=r/m", "bookies.replica=4")
     assert "needs security.issuer" in refusal("image.repository=r/m", "outside.domain=mq.example.com")
     assert "needs security.issuer" in refusal("image.repository=r/m", "outside.host=mq.example.com")
+    assert "outside/host" in refusal("image.repository=r/m", "security.issuer=ca,outside.host=203.0.113.5")
     assert "needs security.issuer" in refusal("image.repository=r/m", "console.url=https://console.example.com")
 
 

@@ -87,8 +87,9 @@ security:
 
 # Access for clients outside this Kubernetes cluster. Requires security.issuer.
 outside:
-  # The name of one load balancer for all brokers, such as mq.example.com. Its ports are 7750, 6651 for Pulsar's clients
-  # and 9094 for Kafka's. With brokers.kafka, each broker also gets its own, such as magnetar-broker-0.mq.example.com.
+  # The DNS name of one load balancer for all brokers, such as mq.example.com. Its ports are 7750, 6651 for Pulsar's
+  # clients and 9094 for Kafka's. With brokers.kafka, each broker also gets its own, such as
+  # magnetar-broker-0.mq.example.com.
   host: ""
   # If set, each broker gets a load balancer and a name in this domain, such as magnetar-broker-0.DOMAIN. All clients
   # are sent to these names, even those inside Kubernetes. Python clients before 0.5.0 need this instead of `host`.

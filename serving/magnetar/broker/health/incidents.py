@@ -168,6 +168,7 @@ def _bookies_read_only(findings: Findings) -> Iterator[Incident]:
             "`magnetar cluster usage` shows the largest topics, and `magnetar cluster traffic` the subscriptions that "
             "retain the most."
         )
+        inodes = "If a disk has free space, check its inodes with `df -i`."
         yield Incident(
             "bookies_read_only",
             Symptom.READ_ONLY,
@@ -175,7 +176,7 @@ def _bookies_read_only(findings: Findings) -> Iterator[Incident]:
             " ".join(actions),
             "New messages are stored only on the other bookies.",
             full,
-            [largest, "You can also start more bookies."] if data else [],
+            [largest, inodes, "You can also start more bookies."] if data else [],
         )
 
 
