@@ -41,7 +41,8 @@ def parse_time(text: str, *, note: Callable[[str], None] | None = None) -> datet
     if text.isdecimal() and len(text) > len("20130131"):
         return None  # Python would parse some millisecond timestamps as a date in the year 1767.
     # Python would read the minutes of `15.37` as a fraction of a second.
-    iso = re.sub(r"(?<=[ T])(\d\d)\.(\d\d)(?!\d)", r"\1:\2", re.sub(r"(?i) ?(UTC|GMT)$", "Z", text))
+    iso = re.sub(r"(?i) ?(UTC|GMT)$", "Z", text)
+    iso = re.sub(r"(?<=[ T])\d\d(\.\d\d){1,2}(?!\d)", lambda found: found[0].replace(".", ":"), iso)
     try:
         time = datetime.fromisoformat(iso)
     except ValueError:
@@ -61,6 +62,8 @@ def parse_past_time(text: str, now: datetime, note: Callable[[str], None]) -> da
         time = now - timedelta(seconds=int(ago[1]) * units_s[0]) if units_s else None
     elif hour := re.match(r"\d\d?(?=:)", text):
         time = parse_time(f"{now.date()} {hour[0].zfill(2)}{text[hour.end() :]}")
+        if time is not None:  # Another time zone can have another date.
+            time = datetime.combine(now.astimezone(time.tzinfo).date(), time.timetz())
     else:
         return parse_time(text, note=note)
     if time is not None:

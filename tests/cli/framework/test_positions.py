@@ -44,6 +44,12 @@ def test_a_past_time_can_be_typed_as_people_write_it(text):
     )
 
 
+@pytest.mark.parametrize("text", ["2013-01-31 06.42.35", "2013-01-31T06.42.35.000Z", "22:42:35-08:00"])
+def test_dotted_seconds_and_the_date_of_another_time_zone_are_understood(text):
+    now = datetime(2013, 1, 31, 6, 43, tzinfo=UTC)
+    assert parse_past_time(text, now, print) == datetime(2013, 1, 31, 6, 42, 35, tzinfo=UTC)
+
+
 @pytest.mark.parametrize("text", ["2 months ago", "5ms ago", "25:00", "ago"])
 def test_other_text_is_no_past_time(text):
     assert parse_past_time(text, datetime.now(UTC), print) is None
