@@ -36,6 +36,14 @@ PROGRAMS = {
     "logged": "import logging\ndef load():\n logging.debug('loading')\n return VALUE\nRATE = load()\n"
     + "logging.debug('OTHER')\n"
     + FUNCTION.format("RATE"),
+    "edited remarks": "import logging\ndef load():\n 'Loads OTHER'\n logging.debug('OTHER')\n return VALUE\n"
+    + "with open(__file__):\n RATE = load()\n print('OTHER')\n"
+    + FUNCTION.format("RATE"),
+    "time zone": "from datetime import *\nZONE = timezone(timedelta(hours=VALUE))\n" + FUNCTION.format("ZONE"),
+    "named zone": "from zoneinfo import ZoneInfo\nZONE = ZoneInfo('Etc/GMT-' + str(VALUE))\n" + FUNCTION.format("ZONE"),
+    "proxy": "from types import MappingProxyType\nRATES = MappingProxyType({1: VALUE})\n" + FUNCTION.format("RATES"),
+    "private": "from tariff import Tariff\n" + FUNCTION.format("Tariff._RATE"),
+    "slots": "from tariff import Slotted\nt = Slotted()\nt.rate = VALUE\n" + FUNCTION.format("t.rate"),
     "local": "rate = OTHER\nRATE = VALUE\n" + FUNCTION.format("(rate := RATE) * rate"),
     "two files": "with open(__file__) as file:\n RATE = file and VALUE\nwith open(__file__) as file:\n other = OTHER\n"
     + FUNCTION.format("RATE"),
@@ -43,6 +51,7 @@ PROGRAMS = {
 }
 TAIL = "UNUSED = OTHER\npipeline.sql('SELECT f(x) FROM a', to='b')\npipeline.sql('SELECT OTHER FROM a', to='c')\n"
 TARIFF = "import os\nUNUSED = OTHER\nRATE = VALUE\ndef f(x: int) -> int:\n    return x * RATE\n"
+TARIFF += "class Tariff:\n    _RATE = VALUE\nclass Slotted:\n    __slots__ = ['rate']\n"
 LOADED = "int(os.environ['RATE'])"
 
 
@@ -79,6 +88,20 @@ def test_a_literal_that_is_edited_during_the_upgrade_changes_the_query(start):
     before = start(PROGRAMS["derived"], "3")._replace(sources={})
     assert changed_part(before, start(PROGRAMS["derived"], "3")) is None
     assert "uses a constant" in changed_part(before, start(PROGRAMS["derived"], "4"))
+
+
+@pytest.mark.process
+def test_an_edited_array_changes_the_query(start):
+    program = "import numpy\nWEIGHTS = numpy.array([VALUE, 1])\n" + FUNCTION.format("WEIGHTS[0]")
+    assert changed_part(start(program, "3"), start(program, "3")) is None
+    assert "uses a constant" in changed_part(start(program, "3"), start(program, "4"))
+
+
+def test_an_upgrade_does_not_change_a_query_whose_values_had_no_digest(start):
+    now = start(PROGRAMS["private"], "3")
+    assert len(now.uses["f"].split()) == 2
+    before = now._replace(uses={"f": "61a31dc107c445f7"}, sources={})  # As 0.4.0 has stored it.
+    assert (changed_part(before, now), with_other_values(before, now)) == (None, [])
 
 
 def test_tracked_values_change_the_query_wherever_they_come_from(start):

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from weakref import WeakKeyDictionary
 
 from magnetar.pipelines._model.steps import EachStep, SqlStep
-from magnetar.pipelines._runtime.edits.function_digests import source_digest, uses_digest
+from magnetar.pipelines._runtime.edits.function_digests import is_same_use, source_digest, uses_digest
 from magnetar.pipelines._runtime.edits.value_sources import LITERAL, sources_digest
 from magnetar.pipelines._state.step_records import StepRecord
 from magnetar.pipelines.pipeline import Pipeline
@@ -90,7 +90,7 @@ def changed_part(before: StepRecord, now: StepRecord) -> str | None:
 
 def with_other_values(before: StepRecord, now: StepRecord) -> list[str]:
     """Returns the functions whose constants or helpers differ, through an edit or because the program loads them."""
-    return [name for name, one in before.uses.items() if now.uses.get(name, one) != one]
+    return [name for name, one in before.uses.items() if not is_same_use(one, now.uses.get(name, one))]
 
 
 def _is_edit(before: StepRecord, now: StepRecord, function: str) -> bool:

@@ -4,6 +4,9 @@ One digest covers the source of a function. A second covers what the function na
 numbers, texts and containers of them, and the functions, classes and modules of the program. Installed libraries, the
 contents of files, and objects such as connections are left out. The program can be installed too, so the package that
 defines the function is never a library.
+
+Version 0.4.0 left out time zones, arrays, mapping proxies, slots and private class attributes. If a function names such
+values, the second digest has a further word that covers them, so that its first word still matches older records.
 """
 
 from __future__ import annotations
@@ -15,22 +18,34 @@ import re
 import sysconfig
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from datetime import date, time, timedelta
+from datetime import date, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
 from functools import partial
 from hashlib import sha256
+from itertools import chain
 from textwrap import dedent
-from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import (
+    CodeType,
+    FunctionType,
+    MappingProxyType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 VALUES_MAX = 1_000_000
+ARRAY_BYTES_MAX = 64 << 20
 DEPTH_MAX = 50
-"""Further or deeper values do not count."""
+"""Further, larger or deeper values do not count."""
 
 _PLAIN = (type(None), int, float, complex, str, Decimal, Fraction, UUID, range, date, time, timedelta)
+_PRIVATE = (*_PLAIN, bytes, tuple, list, dict, set, frozenset, re.Pattern, tzinfo, property)
 _LIBRARY = sysconfig.get_path("stdlib")
 
 
@@ -47,14 +62,21 @@ def source_digest(code: Any) -> str:
 def uses_digest(function: Any) -> str:
     """Returns a digest of the current values of the constants and helpers that a function names."""
     code = getattr(inspect.unwrap(function.func if isinstance(function, partial) else function), "__code__", None)
-    return _Walk(package_of(code.co_filename) if code else None).digest(function, ())
+    package = package_of(code.co_filename) if code else None
+    return " ".join(dict.fromkeys(_Walk(package, is_wide).digest(function, ()) for is_wide in (False, True)))
+
+
+def is_same_use(before: str, now: str) -> bool:
+    """Compares two results of `uses_digest` by the words that both have."""
+    return all(one == other for one, other in zip(before.split(" "), now.split(" "), strict=False))
 
 
 class _Walk:
     """Visits each function and class once, in an order that is the same in every process."""
 
-    def __init__(self, package: str | None) -> None:
+    def __init__(self, package: str | None, is_wide: bool) -> None:
         self._package = package
+        self._is_wide = is_wide
         self._seen: dict[int, Any] = {}
         self._left = VALUES_MAX
 
@@ -71,12 +93,15 @@ class _Walk:
             return _digest(hex(value) if isinstance(value, int) else f"{type(value).__name__} {value}")
         if isinstance(value, set | frozenset):  # Their order differs between processes, so none may be cut off.
             depth = max(depth + 1, DEPTH_MAX - 2)
-            return _digest(" ".join(sorted(_Walk(self._package).digest(one, (), depth) for one in value)))
+            digests = (_Walk(self._package, self._is_wide).digest(one, (), depth) for one in value)
+            return _digest(" ".join(sorted(digests)))
         if id(value) in self._seen:
             return ""
         if not isinstance(value, tuple | ModuleType):
             self._seen[id(value)] = value
-        parts = _parts(value, tuple(names), self._package)
+        names = tuple(names)
+        further = _further_parts(value, self._package) if self._is_wide else ()
+        parts = chain(_parts(value, names, self._package), ((part, names) for part in further))
         return _digest(" ".join(self.digest(part, used, depth + 1) for part, used in parts))
 
 
@@ -112,6 +137,26 @@ def _parts(value: Any, names: tuple[str, ...], package: str | None) -> Iterator[
     elif callable(value):  # Decorators such as `functools.cache` keep the function here.
         parts = [inspect.getattr_static(value, "__wrapped__", None)]
     yield from ((part, names) for part in parts)
+
+
+def _further_parts(value: Any, package: str | None) -> Iterable[Any]:
+    """Returns the values that `_parts` must leave out, because the digests of 0.4.0 lack them."""
+    kind = type(value)
+    if isinstance(value, ZoneInfo | timezone) or str(kind.__module__).partition(".")[0] == "pytz":
+        return [str(value)] if isinstance(value, tzinfo) else []
+    if isinstance(value, MappingProxyType):
+        return chain.from_iterable(value.items())
+    if kind.__module__ == "numpy" and hasattr(kind, "tobytes") and value.nbytes <= ARRAY_BYTES_MAX:
+        contents = value.tolist() if value.dtype.hasobject else sha256(value.tobytes()).hexdigest()
+        return value.shape, str(value.dtype), contents
+    owner = value if isinstance(value, type) else kind
+    members = [one for base in owner.__mro__ if _is_own_class(base, package) for one in vars(base).items()]
+    if value is owner:
+        private = (one for name, one in members if name.startswith("_") and not name.endswith("_"))
+        return [one for one in private if isinstance(one, _PRIVATE)]
+    if dataclasses.is_dataclass(value):
+        return []
+    return [getattr(value, name, None) for name, one in members if isinstance(one, MemberDescriptorType)]
 
 
 def _named_by(function: FunctionType) -> Iterator[tuple[Any, tuple[str, ...]]]:

@@ -25,6 +25,7 @@ from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._runtime.debezium_rows import DebeziumRows
 from magnetar.pipelines._runtime.edits.changes import code_digests, uses_digests
 from magnetar.pipelines._runtime.edits.former_queries import former_steps
+from magnetar.pipelines._runtime.edits.function_digests import is_same_use
 from magnetar.pipelines._runtime.edits.refills import closed_until
 from magnetar.pipelines._runtime.edits.stored_input import StoredInput
 from magnetar.pipelines._runtime.edits.survey import Survey
@@ -181,7 +182,8 @@ class Rebuild:
         """Collects the keys that a former query has published."""
         current = code_digests(self._pipeline)
         changed = [name for name, code in record.functions.items() if current.get(name) not in ("", code)]
-        changed += [name for name, one in record.uses.items() if uses_digests(self._pipeline).get(name) != one]
+        uses = uses_digests(self._pipeline)
+        changed += [name for name, one in record.uses.items() if name not in uses or not is_same_use(one, uses[name])]
 
         def collect(target: str, results: Sequence[StepResult]) -> None:
             for result in results:

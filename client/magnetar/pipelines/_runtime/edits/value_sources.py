@@ -65,6 +65,7 @@ class _Search:
             except SyntaxError:  # The file has changed since it was imported.
                 body = []
             lines = [site.line for site in self._sites if site.file == file]
+            _remove_remarks(body, lines)
             pipelines = _pipeline_names(body, lines)
             self.files[file] = {one: set(_set_names(one)) - pipelines for one in _unnested(body, lines)}
         return self.files[file]
@@ -90,6 +91,20 @@ class _Search:
         for module, rest in imported:
             if type(module) is ModuleType and not module.__name__.startswith("magnetar."):  # It may be a checkout.
                 yield from self._setters(vars(module).get("__file__") or module.__name__, vars(module), rest)
+
+
+def _remove_remarks(body: list[ast.stmt], lines: Sequence[int]) -> None:
+    """Removes docstrings and output, unless they contain one of the lines. Editing them changes no value."""
+
+    def is_remark(node: ast.AST) -> bool:
+        if not isinstance(node, ast.Expr) or any(_has_line(node, line) for line in lines):
+            return False
+        return isinstance(node.value, ast.Constant) or (isinstance(node.value, ast.Call) and _is_output(node.value))
+
+    for node in ast.walk(ast.Module(body, [])):
+        for _, children in ast.iter_fields(node):
+            if isinstance(children, list):
+                children[:] = [one for one in children if not is_remark(one)]
 
 
 def _pipeline_names(body: Sequence[ast.AST], lines: Sequence[int]) -> set[str]:
