@@ -146,13 +146,7 @@ class UndoCalls(AdminCalls):
             AlreadyExists: A topic has the new name.
             OrderRefused: The time is too long ago, data is lost, or the new name is in a replicated namespace.
         """
-        if not isinstance(at, datetime) or at.utcoffset() is None:
-            raise InvalidArgument(
-                f"at must be a datetime with a time zone, such as datetime.now(UTC) (at=`{at!r:.60}`)"
-            )
-        for name, text in (("subscription", subscription), ("only", only)):
-            if text is not None and not (isinstance(text, str) and text):
-                raise InvalidArgument(f"{name} must be a non-empty string or None ({name}=`{text!r:.60}`)")
+        _check_restore(at, subscription, only)
         if subscription or hide_from_patterns or only or former_filter or last_positions:
             self._lifetime.check()
             await check_feature(self._brokers(), RESTORED_TOPICS, "only whole, visible topics can be restored")
@@ -267,6 +261,14 @@ class UndoCalls(AdminCalls):
             if on_progress is not None:
                 on_progress(state)
             await asyncio.sleep(ERASURE_POLL_S)
+
+
+def _check_restore(at: datetime, subscription: str | None, only: str | None) -> None:
+    if not isinstance(at, datetime) or at.utcoffset() is None:
+        raise InvalidArgument(f"at must be a datetime with a time zone, such as datetime.now(UTC) (at=`{at!r:.60}`)")
+    for name, text in (("subscription", subscription), ("only", only)):
+        if text is not None and not (isinstance(text, str) and text):
+            raise InvalidArgument(f"{name} must be a non-empty string or None ({name}=`{text!r:.60}`)")
 
 
 def _restored(found: ArchiveReport) -> RestoredTopic:
