@@ -29,6 +29,7 @@ FIRST, SEEDS, ROUNDS = (
     int(os.environ.get(f"MIGRATION_{name}", n)) for name, n in (("FIRST", 1), ("SEEDS", 2), ("ROUNDS", 1))
 )
 RUN_S = 120
+JSONB = psycopg.postgres.types["jsonb"].oid
 
 VALUES = {
     "int": ["0", "1", "-7"],
@@ -165,9 +166,20 @@ class Copies:
                 database.adapters.register_loader(type, psycopg.types.string.TextLoader)
             return database.execute(f"TABLE {table}").fetchall()
 
+    def json_columns(self, table):
+        with psycopg.connect(self.shop.dsn) as database:
+            return {
+                one.name.lower() for one in database.execute(f"TABLE {table}").description if one.type_code == JSONB
+            }
+
     def rows(self, kind):
         if kind == "postgres":
-            return self.in_postgres(self.name)
+            # An array's column is jsonb in the copy. If the source changes it to a date, that is a JSON string there.
+            rows, kept = self.in_postgres(self.name), self.json_columns(self.name) - self.json_columns("t")
+            for row in rows:
+                strings = [name for name, one in row.items() if name.lower() in kept and (one or "").startswith('"')]
+                row.update({name: json.loads(row[name]) for name in strings})
+            return rows
         if kind == "delta":
             query = QueryBuilder().register("t", DeltaTable(self.folder / self.name)).execute("SELECT * FROM t")
             return pa.table(query.read_all()).to_pylist()
