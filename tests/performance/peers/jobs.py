@@ -40,7 +40,7 @@ class Side:
 
     def __init__(self, system: str, running: ExitStack, data_dir: str) -> None:
         others = set(psutil.Process().children(recursive=True))
-        folder = Path(running.enter_context(tempfile.TemporaryDirectory(dir=data_dir)))
+        folder = Path(running.enter_context(tempfile.TemporaryDirectory(dir=data_dir))).resolve()
         address = running.enter_context(CLUSTERS[system](folder, fsync=True))
         self.servers = sorted(set(psutil.Process().children(recursive=True)) - others, key=lambda one: one.pid)
         python = sys.executable if system == "magnetar" else fetching.python()
