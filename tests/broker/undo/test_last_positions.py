@@ -8,7 +8,9 @@ import pytest
 from broker.undo.test_restore_at import begun, with_backlog
 from broker.undo.test_same_topic import cancel, published, schedule
 
+from magnetar.broker.undo.old_shard import OldShard
 from magnetar.client import LATEST, OrderRefused, TopicNotFound
+from magnetar.ledger.client import ReadError
 from testing.broker_world import eventually
 
 
@@ -58,6 +60,23 @@ async def test_a_notice_names_the_message_of_a_transaction_that_the_deletion_int
     [notice] = (await cluster.admin.topics.restore("t", at, last_positions=True)).notices
     assert "first_offset=`5` last_offset=`5`" in notice
     assert sorted(await cluster.backlog("t", "s", 14)) == [5, *range(7, 20)]
+
+
+async def test_a_notice_says_that_the_last_position_cannot_be_read(cluster, monkeypatch):
+    at, states, seen = await with_backlog(cluster), OldShard._states, set()
+    await work(cluster, 3)
+    await cluster.admin.topics.delete("t")
+
+    def only_once(shard, state):
+        if shard in seen:
+            raise ReadError(0, 0, {})
+        seen.add(shard)
+        return states(shard, state)
+
+    monkeypatch.setattr(OldShard, "_states", only_once)
+    restored = await cluster.admin.topics.restore("t", at, last_positions=True)
+    assert any("last positions cannot be read" in notice for notice in restored.notices)
+    assert sorted(await cluster.backlog("t", "s", 15)) == list(range(5, 20))
 
 
 async def test_a_successor_with_the_same_name_does_not_lend_its_position(cluster):

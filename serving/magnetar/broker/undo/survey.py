@@ -72,6 +72,7 @@ class Survey:
         self._last_positions = last_positions
         self._held: dict[str, BitMap64] = defaultdict(BitMap64)
         """By subscription, the offsets that transactions without an outcome had acknowledged in its last position."""
+        self._lacks_positions = False
 
     async def topic(self, source: str, target: str, *, is_empty: bool = False) -> list[OldTopic]:
         """Returns the source, without messages if `is_empty`, followed by its schedule if it had one."""
@@ -121,7 +122,9 @@ class Survey:
     async def _cursors(self, shard: OldShard, subscriptions: Sequence[SubscriptionRecord]) -> CursorTable | None:
         if not self._last_positions or shard.cursors is None or not subscriptions:
             return shard.cursors
-        table = (await shard.later_changes()).with_last_positions(shard.cursors, subscriptions)
+        later = await shard.later_changes()
+        self._lacks_positions |= not later.is_complete
+        table = later.with_last_positions(shard.cursors, subscriptions)
         for cursor in table.cursors.values():
             for first, end in chain.from_iterable(cursor.holds.values()):
                 self._held[cursor.name].add_range(first, end)
@@ -129,6 +132,8 @@ class Survey:
 
     def note_repeats(self, report: ArchiveReport) -> None:
         """A transaction can commit in its other topics although the deleted shard never stored its outcome."""
+        if self._lacks_positions:
+            add_notice(report, "some of the last positions cannot be read, so finished messages may be delivered again")
         for name, offsets in self._held.items():
             add_notice(
                 report,
@@ -159,6 +164,7 @@ class Survey:
             for layout, shard in zip(life.record.shards, await self._shards(history, life, subscriptions), strict=True):
                 await shard.select()
                 later = await shard.later_changes()
+                self._lacks_positions |= self._last_positions and not later.is_complete
                 is_newer = keeps_cancellations and life.record.created_us > self._at_us
                 then = later.table if is_newer or (self._last_positions and life.end_us) else shard.cursors
                 cursors = restored_cursors(
