@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 
 from magnetar.broker.tier.restore_metrics import RestoreMetrics
 from magnetar.broker.tier.service import TierService
-from magnetar.catalog.errors import operation_refused
+from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.catalog.shard_history import PLAIN_IDS_END, shard_ids
 from magnetar.catalog.topic_cache import StoredTopic
 from magnetar.catalog.topics import TopicCatalog
@@ -25,6 +25,7 @@ from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
 from magnetar.metadata.model.levels import RESTORED_TOPICS
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Operation, Put, unchanged
+from magnetar.node.rpc import unavailable
 
 SOURCES_MAX = 16
 """The record of a copy of copies names this many of its most recent sources."""
@@ -55,6 +56,7 @@ class HiddenTopic:
         self._parts = parts
         self._topic = topic
         self._revisions: dict[str, int] = {}
+        self._has_begun = False
 
     @property
     def revision(self) -> int:
@@ -84,17 +86,32 @@ class HiddenTopic:
         puts = [Put(self._parts.keyspace.topic(one.topic), encode_topic(one)) for one in records]
         revision = await self.commit([*puts, *operations], compares)
         self._revisions.update((one.topic, revision) for one in records)
+        self._has_begun = True
 
     async def commit(self, operations: Sequence[Operation], compares: Sequence[Compare] = ()) -> int:
         """Commits a transaction unless this attempt was fenced, and returns its revision."""
         fences = [unchanged(self._parts.keyspace.topic(topic), at) for topic, at in self._revisions.items()]
         result = await self._parts.metadata.txn([*fences, *compares], operations)
         if not result.succeeded:
+            await self._check_overtaken()
             raise operation_refused(
                 "the restore was cancelled, or another request has created, deleted or restored the topic meanwhile "
                 f"(topic=`{self._topic}`)"
             )
         return result.revision
+
+    async def _check_overtaken(self) -> None:
+        """Makes the client try again if another attempt has written the record before this one could.
+
+        A client that loses its connection asks another broker, while its first attempt still runs. The next attempt
+        reads the record again, and then continues that work or says why it cannot. A cancelled restore stays cancelled.
+        """
+        stored = None if self._has_begun else await self._parts.topics.find(self._topic)
+        if stored is not None and not stored.record.deleting and stored.mod_revision != self.revision:
+            raise unavailable(
+                f"another request is writing the topic: try again (topic=`{self._topic}`)",
+                retry_after_ms=RETRY_AFTER_MS,
+            )
 
     async def check(self) -> None:
         """Raises RpcError if this attempt was fenced. It lets a restore stop long before its next transaction."""

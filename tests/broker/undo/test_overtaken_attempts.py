@@ -1,0 +1,64 @@
+"""A client that loses its connection repeats its restore at another broker, while the first attempt still runs."""
+
+from __future__ import annotations
+
+import pytest
+from broker.undo.test_restore_at import NS, with_backlog
+
+from magnetar.broker.tier.hidden_topic import HiddenTopic
+from magnetar.broker.undo.new_shard import NewShard
+from magnetar.client import AlreadyExists, OrderRefused
+
+
+@pytest.fixture
+async def restores(cluster, monkeypatch):
+    return Restores(cluster.admin.topics, await with_backlog(cluster), monkeypatch)
+
+
+class Restores:
+    def __init__(self, topics, at, monkeypatch):
+        self._topics, self._at, self._monkeypatch = topics, at, monkeypatch
+
+    async def whole(self):
+        await self._topics.restore("t", self._at, as_topic="u")
+
+    async def interrupted(self):
+        async def failing(*_, **__):
+            raise TimeoutError
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(NewShard, "append", failing)
+            with pytest.raises(OrderRefused, match="run the command again"):
+                await self.whole()
+
+    async def overtaken_by(self, rival):
+        """Runs the rival after this restore has read the topic's record, and before it writes the record."""
+        store = HiddenTopic.store
+
+        async def late(*arguments):
+            self._monkeypatch.setattr(HiddenTopic, "store", store)
+            await rival()
+            await store(*arguments)
+
+        self._monkeypatch.setattr(HiddenTopic, "store", late)
+        await self.whole()
+
+
+async def test_it_continues_the_attempt_that_has_overtaken_it(cluster, restores):
+    await restores.interrupted()
+    await restores.overtaken_by(restores.interrupted)
+    assert await cluster.numbers("u") == list(range(20))
+
+
+async def test_it_says_that_the_topic_exists_if_the_other_attempt_has_finished(cluster, restores):
+    await restores.interrupted()
+    with pytest.raises(AlreadyExists):
+        await restores.overtaken_by(restores.whole)
+    assert await cluster.numbers("u") == list(range(20))
+
+
+async def test_it_does_not_start_a_cancelled_restore_again(cluster, restores):
+    await restores.interrupted()
+    with pytest.raises(OrderRefused, match="was cancelled"):
+        await restores.overtaken_by(lambda: cluster.admin.topics.cancel_restore("u"))
+    assert await cluster.broker.topics.find(f"{NS}/u") is None
