@@ -15,7 +15,8 @@ from testing.tiers import LONG
 MAKEFILES = ("Makefile", "tests/suites.mk", "tests/performance/benchmarks.mk")
 RECIPES = {one for name in MAKEFILES for one in re.findall(r"(?m)^([a-z-]+):.*##", (ROOT / name).read_text())}
 RECIPES |= {"bench-list", "suite-list"}
-TOP_LEVEL = {path.name for path in ROOT.iterdir() if path.is_dir()}
+TOP_LEVEL = {path.name for path in ROOT.iterdir() if path.is_dir()} - {"build"}
+"""The contents of `build` depend on which targets have run."""
 FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 
 
