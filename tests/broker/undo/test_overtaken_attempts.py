@@ -62,3 +62,15 @@ async def test_it_does_not_start_a_cancelled_restore_again(cluster, restores):
     with pytest.raises(OrderRefused, match="was cancelled"):
         await restores.overtaken_by(lambda: cluster.admin.topics.cancel_restore("u"))
     assert await cluster.broker.topics.find(f"{NS}/u") is None
+
+
+async def test_it_has_to_start_again_if_the_source_was_split_during_the_interruption(cluster, restores):
+    await restores.interrupted()
+    await cluster.admin.topics.split("t")
+    await cluster.send("t", range(20, 30))
+    await cluster.moment()
+    with pytest.raises(OrderRefused, match=r"its source has new shards .*cancel-restore public/default/u"):
+        await restores.whole()
+    await cluster.admin.topics.cancel_restore("u")
+    await restores.whole()
+    assert sorted(await cluster.numbers("u")) == list(range(30))

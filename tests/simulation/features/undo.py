@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -16,7 +17,7 @@ from simulation.features.shared import TOPIC, TopicFeature
 from simulation.history import NUMBER
 from simulation.world import Shape
 
-from magnetar.client import LATEST, AlreadyExists, Client, ClusterUnavailable
+from magnetar.client import LATEST, AlreadyExists, Client, ClusterUnavailable, OrderRefused, TopicNotFound
 
 COPY = f"{TOPIC}-copy"
 SETTLED_S = 1.5
@@ -54,6 +55,12 @@ class Undo(TopicFeature):
                 await client.admin.topics.restore(TOPIC, at, as_topic=name)
             except (AlreadyExists, ClusterUnavailable) as error:  # The response to a finished restore can get lost.
                 return "" if name in await client.admin.topics.list() else str(error)
+            except OrderRefused as error:
+                if name != COPY or "its source has new shards" not in str(error):  # A deleted source cannot change.
+                    raise
+                with suppress(ClusterUnavailable, OrderRefused, TopicNotFound):  # The next attempt shows the outcome.
+                    await client.admin.topics.cancel_restore(name)
+                return str(error)
             return ""
 
         await self.run.site.until(partial(self.run.site.call, attempt))

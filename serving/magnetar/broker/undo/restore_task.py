@@ -227,7 +227,7 @@ class TopicRestoreAt:
                 ids = await self._hidden.new_shard_ids(old.record)
                 news.append(hidden_topic(old.record, topic, ids, now_us, self._mark))
             if len(news) < len(olds) or not all(map(has_same_shards, (old.record for old in olds), news)):
-                raise _other_attempt(name)
+                raise _source_changed(name)
             created_by = admission.created_by or news[0].created_by
             news[0] = await self._hidden.with_sources(replace(news[0], created_by=created_by), first)
             if first.purpose is TopicPurpose.SCHEDULE:  # A deletion of its topic must find the schedule.
@@ -356,4 +356,12 @@ def _other_attempt(topic: str) -> RpcError:
     return operation_refused(
         "an unfinished restore with another source, time or layout has this name: run `magnetar topics cancel-restore "
         f"{topic}`, or choose another name"
+    )
+
+
+def _source_changed(topic: str) -> RpcError:
+    """The shards that are already copied may lack messages that precede those of the new shards."""
+    return operation_refused(
+        "the unfinished restore cannot continue, because its source has new shards or a new schedule: run `magnetar "
+        f"topics cancel-restore {topic}`, and then restore the topic again"
     )
