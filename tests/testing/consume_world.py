@@ -47,6 +47,7 @@ class ConsumeClient(Stream):
         consumer: str = "",
         held: Iterable[tuple[int, int]] = (),
         followed: int | None = None,
+        subscription_id: int = 0,
         nacked: Iterable[broker_pb2.ReturnedMessages] = (),
         messages: int = 1000,
         size_bytes: int = 1 << 20,
@@ -65,6 +66,7 @@ class ConsumeClient(Stream):
                     consumer=consumer or f"consumer-{id(self)}-{handle}",
                     held=ranges_of(held),
                     followed=followed,  # type: ignore[arg-type]  # None leaves it out
+                    subscription_id=subscription_id,
                     nacked=nacked,
                 )
             ],

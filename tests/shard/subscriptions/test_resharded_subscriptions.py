@@ -19,7 +19,7 @@ from magnetar.shard.subscriptions import lineage_task, stream_subscription
 from magnetar.shard.subscriptions.lineage import left_in, slots_of
 from magnetar.v1 import admin_pb2
 from magnetar.v1.metadata_pb2 import StartPosition
-from testing.broker_world import KEYSPACE, TOPIC, Calls, Cluster, ProduceClient, batch, eventually, refusal
+from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch, eventually, refusal
 from testing.consume_world import EARLIEST, LATEST, QUEUE, STREAM, ConsumeClient
 from testing.cut_topic import cut
 
@@ -110,6 +110,38 @@ async def test_a_consumer_that_took_all_ancestors_gets_the_child_before_it_ackno
     assert (await client.open(child, CHILD, kind=STREAM, followed=0)).active
     assert await client.offsets(10, handle=CHILD) == list(range(10, 20))
     assert not (await client.open(child, 3, kind=STREAM, followed=7)).active, "of another number of seeks"
+
+
+@pytest.mark.parametrize("outcome", ["parent is consumed", "parent is not consumed", "it leaves"])
+async def test_a_follower_does_not_take_a_child_from_its_consumer_before_the_owner_has_read_the_ancestors(
+    topic, parent, client, calls, monkeypatch, outcome
+):
+    may_read, read = asyncio.Event(), lineage_task.LineageTask._read
+
+    async def read_late(task):
+        await may_read.wait()
+        await read(task)
+
+    monkeypatch.setattr(lineage_task.LineageTask, "_read", read_late)
+    await topic.subscribe()
+    (child,) = await topic.cut(parent)
+    await topic.publish(child)
+    opened = await client.open(parent, PARENT, kind=STREAM)
+    await client.offsets(10, handle=PARENT)
+    if outcome == "parent is consumed":
+        await client.ack(floor=10, handle=PARENT, request_id=1)
+        async with asyncio.timeout(PATIENCE_S):
+            while await topic.drained(parent) is None:  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+    async with ConsumeClient(calls) as former:
+        assert not (await former.open(child, CHILD, kind=STREAM, subscription_id=opened.subscription_id)).active
+        assert not (await client.open(child, CHILD, kind=STREAM, followed=0)).active
+        if outcome != "it leaves":
+            may_read.set()
+            chosen = former if outcome == "parent is consumed" else client
+            assert await chosen.offsets(10, handle=CHILD) == list(range(10, 20))
+    if outcome == "it leaves":
+        assert await client.offsets(10, handle=CHILD) == list(range(10, 20))
 
 
 async def test_a_consumer_that_comes_back_to_a_child_with_drained_ancestors_stays_active(
@@ -770,7 +802,7 @@ async def test_a_new_shard_reads_a_record_with_slots_although_another_shard_know
     await (await topic.broker.shard(TOPIC, parent)).seeking.seek("audit", 0)
     await client.open(high, high, key_ordered=True)
     opened = (await topic.broker.shard(TOPIC, high)).subscriptions["audit"]._lineage
-    await eventually(lambda: opened._has_read)
+    await eventually(lambda: opened.has_read)
     assert opened.unconsumed[parent] >> 40_000 & 1
 
 

@@ -55,6 +55,7 @@ class StreamDispatch(Dispatch):
         self.on_stalled: Callable[[], None] = lambda: None
         self._choose = choose
         self._followed: dict[int, int] = {}
+        self._reserved_for: int | None = None
         self._changes: list[tuple[int, bool]] = []
         """Consumers that have become active or inactive and have not been notified yet."""
 
@@ -79,8 +80,14 @@ class StreamDispatch(Dispatch):
     def detach(self, consumer: int) -> None:
         del self.consumers[consumer]
         self._followed.pop(consumer, None)
-        if consumer == self.active:
-            self._elect()
+        if consumer == self._reserved_for:
+            self._reserved_for = None
+        self._elect()
+
+    def reserve(self, consumer: int | None) -> None:
+        """Keeps a blocked shard from all other consumers, even if they have followed. None ends the reservation."""
+        self._reserved_for = consumer
+        self._elect()
 
     def appoint(self, consumer: int) -> None:
         """Makes the consumer the active one, if it is eligible."""
@@ -157,7 +164,9 @@ class StreamDispatch(Dispatch):
         return causes
 
     def _may_serve(self, consumer: int) -> bool:
-        return not self.is_blocked or self._followed.get(consumer) == self.cursor.seeks
+        if not self.is_blocked:
+            return True
+        return self._followed.get(consumer) == self.cursor.seeks and self._reserved_for in (None, consumer)
 
     def _elect(self) -> None:
         if self.active is None or self.active not in self.consumers or not self._may_serve(self.active):

@@ -60,6 +60,8 @@ class LineageTask:
     Attributes:
         subscription: The subscription record that the cursor has applied.
         unconsumed: The slots blocked by each ancestor, by ancestor ID, or None if that is not known yet.
+        has_read: Whether the task has read the ancestors' records. Until then, they may block the shard needlessly.
+        on_read: Called after each round of reads.
     """
 
     def __init__(
@@ -73,6 +75,8 @@ class LineageTask:
     ) -> None:
         self.subscription = subscription
         self.unconsumed: dict[int, int] | None = None
+        self.has_read = False
+        self.on_read: Callable[[], None] = lambda: None
         self._topics = topics
         self._shard_id = shard_log.shard_id
         self._tasks = shard_log.tasks
@@ -84,7 +88,6 @@ class LineageTask:
         self._blocked = lineage.ALL_SLOTS
         self._read_at: dict[int, int] = {}
         self._reads = 0
-        self._has_read = False
         self._woken = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -164,7 +167,7 @@ class LineageTask:
         """Recomputes the blocking ancestors from the known layout and records."""
         if self._layout is not None:
             seeks, drained = self._cursor.seeks, self._followed.records
-            if not self._has_read:
+            if not self.has_read:
                 partly = [shard_id for shard_id, one in drained.items() if one.except_slots and one.seeks == seeks]
                 drained = drained | dict.fromkeys(partly, lineage.left_in(lineage.ALL_SLOTS, seeks))
             self._become(lineage.unconsumed(self._layout, self._shard_id, self.subscription, seeks, drained))
@@ -221,8 +224,10 @@ class LineageTask:
                 # Ancestors without a valid record block all their slots. Query their owners before reading more
                 # records.
                 break
-        self._has_read = self.unconsumed is not None
+        self.has_read = self.unconsumed is not None
         self.evaluate()
+        if self.has_read:
+            self.on_read()
 
     async def _refresh(self, ancestor: int) -> None:
         """Reads the ancestor's record if necessary. Raises MetadataUnavailable."""
@@ -232,7 +237,7 @@ class LineageTask:
             record = followed.records.get(ancestor)
             if record == Drained(self._cursor.seeks):
                 return False
-            return (record is not None and not self._has_read) or not self._is_repeated(ancestor)
+            return (record is not None and not self.has_read) or not self._is_repeated(ancestor)
 
         if not is_needed():
             return

@@ -77,8 +77,20 @@ class StreamSubscription(Subscription):
         self._start_delivering()
         if was_active:
             self._assignment.came_back(port.name)
+            self._reserve_until_ancestors_are_read(consumer)
         self._assignment.changed()
         return self._finish_attach(active=self._core.active == consumer)
+
+    def _reserve_until_ancestors_are_read(self, consumer: int) -> None:
+        """A standby that has followed the ancestors would otherwise get the messages that this consumer holds."""
+
+        def end() -> None:
+            self._core.reserve(None)
+            self._task.wake()
+
+        if self._core.active is None and self._lineage is not None and not self._lineage.has_read:
+            self._lineage.on_read = end
+            self._core.reserve(consumer)
 
     def _detached(self, port: ConsumerPort, consumer: int, taken: Sequence[Range] | None) -> None:
         self._core.detach(consumer)
