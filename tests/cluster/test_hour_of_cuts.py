@@ -18,10 +18,12 @@ from pathlib import Path
 import psutil
 import pytest
 from cluster.cuts import Operator, records_bytes
+from cluster.hand_offs import moved, owners
 from cluster.harness import Cluster, pass_time, until
 from cluster.load import DRAIN_S, REDELIVERY_S
 
 from magnetar.client import EARLIEST, Message, Producer, QueueConsumer, StreamConsumer, connect
+from magnetar.native.parts import CACHE_BYTES_MAX
 from testing.full_size import sized
 
 TOPIC = "busy"
@@ -29,7 +31,7 @@ MINUTES = sized(5, 60)
 CUTS = 1_000 * MINUTES // 60
 CUT_EVERY_S = 60 * MINUTES / CUTS
 SETTLED_CUTS = max(CUTS // 5, 40)
-"""By then the topic's record has its full list of recent cuts, and caches are filled."""
+"""By then the topic's record has its full list of recent cuts."""
 SHARDS_MAX = 6
 MESSAGES_PER_S = 5_000
 TICK_S = 0.1
@@ -149,6 +151,25 @@ class Hour:
         return {"records": records, "memory": psutil.Process(self.cluster.pid("broker0")).memory_info().rss}
 
 
+async def fill_cache_of_parts(cluster: Cluster) -> None:
+    """How soon the traffic would fill this cache of the first broker depends on the shards that it happens to get."""
+    topic, count = "filler", int(MESSAGES_PER_S * TICK_S)
+    with cluster.connect(TIMEOUT_S) as admin:
+        admin.admin.topics.create(topic)
+        await moved(cluster.address("broker0"), list(owners(admin, topic)), "broker0")
+    async with connect(cluster.servers, timeout=TIMEOUT_S) as client:
+        queue = client.queue_consumer(topic, subscription="queue", prefetch=count // 2)  # It gets parts of batches.
+        async with queue, client.producer(topic) as producer:
+            for _ in range(CACHE_BYTES_MAX // (100 * count)):
+                await producer.send_many([b"%100d" % number for number in range(count)], map(str, range(count)))
+                left = count
+                while left:
+                    for message in await queue.receive_batch(timeout=TIMEOUT_S):
+                        queue.ack(message)
+                        left -= 1
+        await client.admin.topics.delete(topic)
+
+
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with Cluster(tmp_path, brokers=3, settings={"broker": {"trim_interval_s": 1}}) as cluster:
@@ -159,6 +180,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 @pytest.mark.full_size
 @pytest.mark.timeout(120 * MINUTES)
 async def test_cuts_and_kills_lose_nothing_and_leave_nothing_behind(cluster: Cluster) -> None:
+    await fill_cache_of_parts(cluster)
     traffic = Traffic()
     stream, keyed, queue = traffic.subscriptions
     with cluster.connect(TIMEOUT_S) as admin:
