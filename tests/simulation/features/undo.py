@@ -20,6 +20,7 @@ from simulation.world import Shape
 from magnetar.client import LATEST, AlreadyExists, Client, ClusterUnavailable, OrderRefused, TopicNotFound
 
 COPY = f"{TOPIC}-copy"
+BOOKIES_DOWN, NEW_SHARDS = "because bookies are down", "its source has new shards"
 SETTLED_S = 1.5
 """A restore can lack the changes of the last second before its time."""
 
@@ -56,10 +57,12 @@ class Undo(TopicFeature):
             except (AlreadyExists, ClusterUnavailable) as error:  # The response to a finished restore can get lost.
                 return "" if name in await client.admin.topics.list() else str(error)
             except OrderRefused as error:
-                if name != COPY or "its source has new shards" not in str(error):  # A deleted source cannot change.
+                # Only the copy meets faults of bookies and cuts of its source. A refusal that lasts fails the run.
+                if name != COPY or not any(cause in str(error) for cause in (BOOKIES_DOWN, NEW_SHARDS)):
                     raise
-                with suppress(ClusterUnavailable, OrderRefused, TopicNotFound):  # The next attempt shows the outcome.
-                    await client.admin.topics.cancel_restore(name)
+                if NEW_SHARDS in str(error):
+                    with suppress(ClusterUnavailable, OrderRefused, TopicNotFound):
+                        await client.admin.topics.cancel_restore(name)
                 return str(error)
             return ""
 
