@@ -95,12 +95,18 @@ def loads(cluster: Cluster, released: Version, tmp_path: Path) -> Iterator[list[
             load.close()
 
 
+def has_recovered(client: Client) -> bool:
+    """Storing the stock is so fast that the disk of a small machine is forecast to be full within the hour."""
+    health = client.admin.cluster.health()
+    return health.healthy or {"will be full in about" in problem for problem in health.problems} == {True}
+
+
 def replace(cluster: Cluster, client: Client, name: str, version: Version, loads: Sequence[Load]) -> None:
     """As the guide says: stop it, start it, go on when the cluster is healthy."""
     assert cluster.processes[name].terminate() == 0
     cluster.processes[name].inside = version
     cluster.restart(name)
-    until(f"the cluster is healthy with another {name}", lambda: client.admin.cluster.health().healthy)
+    until(f"the cluster is healthy with another {name}", lambda: has_recovered(client))
     for load in loads:
         load.run_until_answered(BETWEEN)
 
