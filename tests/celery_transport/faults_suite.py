@@ -150,7 +150,8 @@ os.wait()
 
 def test_one_gateway_serves_a_fleet_of_idle_workers_on_30_queues(tmp_path, served):
     port, queues, idle_s = free_ports(2)[0], [f"queue{number}" for number in range(30)], 60
-    with World(tmp_path, f"magnetar://127.0.0.1:{port}/shop/fleet") as world:
+    # All workers connect at once to reply to the ping, which can take two cores longer than Celery's default of 4 s.
+    with World(tmp_path, f"magnetar://127.0.0.1:{port}/shop/fleet", broker_connection_timeout=30) as world:
         world.spawn(
             "gateway", sys.executable, "-m", "magnetar", "gateway", "--server", served["server"], "--port", port
         )
