@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import nullcontext
 from datetime import timedelta
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -10,6 +13,9 @@ from gateway.test_grpc import Request, finish, received
 
 from magnetar.api.v1 import gateway_pb2 as pb
 from magnetar.client import EARLIEST, LATEST
+from magnetar.client._core.names import full_topic
+from magnetar.gateway.core import management
+from magnetar.gateway.core.receipts import Subscription
 from testing.gateway_world import MANAGEMENT, numbers_in, ok, refusal
 
 pytestmark = pytest.mark.process
@@ -121,3 +127,21 @@ async def test_grpc_has_the_same_operations(gateway, client, topic):
     await finish(stream)
     assert [one.properties["dead-letter.reason"] for one in await dead_letters(client, topic)] == ["invalid"]
     assert await call(gateway, "Purge", subscription="work", scheduled=True) == pb.PurgeResponse(scheduled=1)
+
+
+async def test_a_message_that_becomes_due_during_the_count_is_counted(gateway, client, monkeypatch):
+    ok(await gateway.on_queue("create", start="earliest"))
+    summary, began = management._summary, []
+
+    async def slow_summary(*arguments):
+        found = await summary(*arguments)
+        if not began:  # The first count precedes the message's arrival in the queue, and the second one follows it.
+            began.append(await gateway.publish_numbers(range(1), deliver_after=0.5))
+            async with asyncio.timeout(30):
+                while await backlog(gateway) != {"backlog": 1, "scheduled": 0}:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+        return found
+
+    monkeypatch.setattr(management, "_summary", slow_summary)
+    counting = management.Management(SimpleNamespace(client=lambda _: nullcontext(client)))
+    assert await counting.counts(Subscription("", full_topic(gateway.topic), "work")) == (1, 0)

@@ -81,6 +81,9 @@ class Management:
             if found is None:
                 raise SubscriptionNotFound(f"the subscription does not exist (topic=`{topic}` subscription=`{name}`)")
             schedule = await _summary(client, schedule_of(topic), SCHEDULE_SUBSCRIPTION) if _schedules(topic) else None
+            if schedule is not None and not (found.backlog_messages or schedule.backlog_messages):
+                # A message that became due between the two counts is in neither, and the queue would seem to be empty.
+                found = await _summary(client, topic, name) or found
         if found.uncounted_shards or (schedule and schedule.uncounted_shards):
             raise ClusterUnavailable("the owner of a shard does not respond, so its messages are unknown: try again")
         return Counts(found.backlog_messages, schedule.backlog_messages if schedule else 0)
