@@ -363,5 +363,5 @@ def _source_changed(topic: str) -> RpcError:
     """The shards that are already copied may lack messages that precede those of the new shards."""
     return operation_refused(
         "the unfinished restore cannot continue, because its source has new shards or a new schedule: run `magnetar "
-        f"topics cancel-restore {topic}`, and then restore the topic again"
+        f"topics cancel-restore {topic}`, and then repeat the restore"
     )
