@@ -188,7 +188,7 @@ def test_the_commands_of_the_manual_name_what_the_chart_and_the_command_have() -
     claims = " ".join(f"{volume}-magnetar-metadata-{number}" for number in range(metadata["replicas"]))
     assert f"kubectl delete pvc {claims}\n" in commands
     assert "RESTORE" in yaml.safe_dump(made["cronjob", "magnetar-backup"])
-    calls = re.findall(r"(?:^|-- )magnetar (.*)$", commands, re.MULTILINE)
+    calls = re.findall(r"(?:^|^until |-- )magnetar (.*?)(?:; do)?$", commands, re.MULTILINE)
     assert len(calls) == 6
     assert [unknown_options(shlex.split(call)) for call in calls] == [set()] * len(calls)
     assert f"magnetar:{VERSION.removesuffix('.dev0')} " in commands
