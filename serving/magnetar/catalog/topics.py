@@ -124,7 +124,7 @@ class TopicCatalog:
         self.geo = GeoRecords(store, keyspace)
         self.subscriptions = SubscriptionRecords(store, keyspace, ids, self._cache, now_us, self.geo, self.policies)
         self.limits = LimitRecords(store, keyspace)
-        self._topic_limits = TopicLimits(store, keyspace, self.limits)
+        self.topic_limits = TopicLimits(store, keyspace, self.limits)
         self.ask_owner: AskOwner = ask_owner or _no_owner
         self.on_topic: list[Callable[[str, TopicRecord | None], None]] = []
         self.on_stored: list[Callable[[str, TopicRecord | None, int], None]] = []
@@ -373,7 +373,7 @@ class TopicCatalog:
         await check_storable(self._store, self._keyspace, topic)
         if partitions is not None:
             await self.check_kafka_allowed(topic)
-        async with self._topic_limits.admit(topic, caller):
+        async with self.topic_limits.admit(topic, caller):
             pass
 
     async def check_kafka_allowed(self, topic: str) -> None:
@@ -431,7 +431,7 @@ class TopicCatalog:
         await check_storable(self._store, self._keyspace, topic)
         namespace = namespace_of(topic)
         for _ in range(CAS_ATTEMPTS):
-            async with self._topic_limits.admit(topic, caller) as admission:
+            async with self.topic_limits.admit(topic, caller) as admission:
                 shard_ids = [await self._ids.next_id(COUNTER_SHARD) for _ in range(shards)]
                 record, shard_records = layout.new_topic(topic, shard_ids, self._now_us(), by_use=by_use)
                 record = _configured(record, role, partitions, admission)
@@ -696,7 +696,7 @@ class TopicCatalog:
     def _last_deletions(self, record: TopicRecord) -> list[Operation]:
         topic = record.topic
         return [
-            *self._topic_limits.deletions(record),
+            *self.topic_limits.deletions(record),
             DeletePrefix(self._keyspace.subscriptions_prefix(topic)),
             DeletePrefix(self._keyspace.producers_prefix(topic)),
             Delete(self._keyspace.topic(topic)),

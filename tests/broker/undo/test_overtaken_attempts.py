@@ -1,6 +1,11 @@
-"""A client that loses its connection repeats its restore at another broker, while the first attempt still runs."""
+"""Another request changes the metadata while a restore begins.
+
+For example, a client that loses its connection repeats its restore at another broker, while the first attempt runs.
+"""
 
 from __future__ import annotations
+
+import asyncio
 
 import pytest
 from broker.undo.test_restore_at import NS, with_backlog
@@ -33,14 +38,14 @@ class Restores:
 
     async def overtaken_by(self, rival):
         """Runs the rival after this restore has read the topic's record, and before it writes the record."""
-        store = HiddenTopic.store
+        store = HiddenTopic.try_store
 
         async def late(*arguments):
-            self._monkeypatch.setattr(HiddenTopic, "store", store)
+            self._monkeypatch.setattr(HiddenTopic, "try_store", store)
             await rival()
-            await store(*arguments)
+            return await store(*arguments)
 
-        self._monkeypatch.setattr(HiddenTopic, "store", late)
+        self._monkeypatch.setattr(HiddenTopic, "try_store", late)
         await self.whole()
 
 
@@ -74,3 +79,23 @@ async def test_it_has_to_start_again_if_the_source_was_split_during_the_interrup
     await cluster.admin.topics.cancel_restore("u")
     await restores.whole()
     assert sorted(await cluster.numbers("u")) == list(range(30))
+
+
+async def test_it_counts_again_if_the_topic_limit_was_written_meanwhile(cluster, restores):
+    """Each broker that creates a topic writes the limit's record."""
+    await cluster.admin.limits.namespace(NS, topics=10)
+    await restores.overtaken_by(lambda: cluster.admin.limits.namespace(NS, topics=11))
+    assert await cluster.numbers("u") == list(range(20))
+
+
+async def test_it_names_a_topic_limit_that_was_reached_meanwhile(cluster, restores):
+    await cluster.admin.limits.namespace(NS, topics=10)
+    with pytest.raises(OrderRefused, match="has reached its topic limit"):
+        await restores.overtaken_by(lambda: cluster.admin.limits.namespace(NS, topics=1))
+    assert await cluster.broker.topics.find(f"{NS}/u") is None
+
+
+async def test_it_succeeds_under_a_topic_limit_while_other_topics_are_created(cluster, restores):
+    await cluster.admin.limits.namespace(NS, topics=100)
+    await asyncio.gather(restores.whole(), *(cluster.admin.topics.create(f"other{number}") for number in range(60)))
+    assert await cluster.numbers("u") == list(range(20))

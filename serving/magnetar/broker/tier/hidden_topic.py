@@ -25,7 +25,7 @@ from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
 from magnetar.metadata.model.levels import RESTORED_TOPICS
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Operation, Put, unchanged
-from magnetar.node.rpc import unavailable
+from magnetar.node.rpc import RpcError, unavailable
 
 SOURCES_MAX = 16
 """The record of a copy of copies names this many of its most recent sources."""
@@ -79,26 +79,40 @@ class HiddenTopic:
         sources = [one for one in dict.fromkeys([*old.restored_from, old.topic]) if one != new.topic]
         return replace(new, restored_from=tuple(sources[-SOURCES_MAX:]))
 
-    async def store(
-        self, records: Sequence[TopicRecord], compares: Sequence[Compare] = (), operations: Sequence[Operation] = ()
-    ) -> None:
+    async def store(self, records: Sequence[TopicRecord]) -> None:
         """Writes the records in one transaction, which fences all earlier attempts."""
+        if not await self.try_store(records):
+            raise self._fenced()
+
+    async def try_store(
+        self, records: Sequence[TopicRecord], compares: Sequence[Compare] = (), operations: Sequence[Operation] = ()
+    ) -> bool:
+        """Writes the records like `store`, but returns False if only one of `compares` has failed."""
         puts = [Put(self._parts.keyspace.topic(one.topic), encode_topic(one)) for one in records]
-        revision = await self.commit([*puts, *operations], compares)
-        self._revisions.update((one.topic, revision) for one in records)
+        result = await self._parts.metadata.txn([*self._fences(), *compares], [*puts, *operations])
+        if not result.succeeded:
+            await self.commit([])  # This raises if the attempt was fenced.
+            return False
+        self._revisions.update((one.topic, result.revision) for one in records)
         self._has_begun = True
+        return True
+
+    def _fences(self) -> list[Compare]:
+        return [unchanged(self._parts.keyspace.topic(topic), at) for topic, at in self._revisions.items()]
 
     async def commit(self, operations: Sequence[Operation], compares: Sequence[Compare] = ()) -> int:
         """Commits a transaction unless this attempt was fenced, and returns its revision."""
-        fences = [unchanged(self._parts.keyspace.topic(topic), at) for topic, at in self._revisions.items()]
-        result = await self._parts.metadata.txn([*fences, *compares], operations)
+        result = await self._parts.metadata.txn([*self._fences(), *compares], operations)
         if not result.succeeded:
             await self._check_overtaken()
-            raise operation_refused(
-                "the restore was cancelled, or another request has created, deleted or restored the topic meanwhile "
-                f"(topic=`{self._topic}`)"
-            )
+            raise self._fenced()
         return result.revision
+
+    def _fenced(self) -> RpcError:
+        return operation_refused(
+            "the restore was cancelled, or another request has created, deleted or restored the topic meanwhile "
+            f"(topic=`{self._topic}`)"
+        )
 
     async def _check_overtaken(self) -> None:
         """Makes the client try again if another attempt has written the record before this one could.

@@ -33,10 +33,10 @@ from magnetar.broker.undo.restore import has_same_shards, hidden_topic, restored
 from magnetar.broker.undo.schedules import former_shards
 from magnetar.broker.undo.shard_copy import ShardCopier
 from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted
-from magnetar.catalog.errors import operation_refused, topic_name
+from magnetar.catalog.errors import operation_refused, too_many_changes, topic_name
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.policy import policy_of
-from magnetar.catalog.topic_limits import TopicLimits
+from magnetar.catalog.topic_cache import CAS_ATTEMPTS
 from magnetar.managed_log.errors import UploadBlocked
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -82,7 +82,7 @@ class TopicRestoreAt:
         if request.only or request.former_filter or request.last_positions:
             self._mark += f"#{zlib.crc32(request.only.encode())}"
         self._has_former_name = request.topic == request.source_topic
-        self._limits = TopicLimits(parts.common.metadata, parts.common.keyspace, parts.common.topics.limits)
+        self._limits = parts.common.topics.topic_limits
         self._hidden = HiddenTopic(parts.common, request.topic)
         self._news: list[TopicRecord] = []
         """The stored records of the new topic and its schedule."""
@@ -220,6 +220,13 @@ class TopicRestoreAt:
         return None if self._news or old.record.purpose is TopicPurpose.SCHEDULE else self._caller
 
     async def _begin(self, olds: Sequence[OldTopic]) -> None:
+        """Under a topic limit, the transaction fails whenever another broker has created a topic meanwhile."""
+        for _ in range(CAS_ATTEMPTS):
+            if await self._try_begin(olds):
+                return
+        raise too_many_changes("topic", self._request.topic)
+
+    async def _try_begin(self, olds: Sequence[OldTopic]) -> bool:
         parts, name, first = self._parts, self._request.topic, olds[0].record
         async with self._limits.admit(name, self._creator(olds[0])) as admission:
             news, compares, now_us = list(self._news), list(admission.compares), parts.now_us()
@@ -233,8 +240,10 @@ class TopicRestoreAt:
             if first.purpose is TopicPurpose.SCHEDULE:  # A deletion of its topic must find the schedule.
                 stored = await parts.topics.read(first.source)
                 compares.append(unchanged(parts.keyspace.topic(first.source), stored.mod_revision))
-            await self._hidden.store(news, compares, admission.operations)
+            if not await self._hidden.try_store(news, compares, admission.operations):
+                return False
         self._news = news
+        return True
 
     # --- steps 3 and 4 ---
 
