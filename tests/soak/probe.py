@@ -9,6 +9,7 @@ the commonest tasks and objects every two minutes. The probe collects no garbage
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import gc
 import json
 import os
@@ -59,9 +60,22 @@ def _census() -> dict[str, object]:
     types = Counter(map(type, chain.from_iterable(map(gc.get_objects, range(3)))))
     return {
         "blocks": sys.getallocatedblocks(),
+        "malloc_bytes": _malloc_bytes(),
         "collections": [generation["collections"] for generation in gc.get_stats()],
         "objects": {f"{kind.__module__}.{kind.__qualname__}": number for kind, number in types.most_common(TYPES_MAX)},
     }
+
+
+class _MallocInfo(ctypes.Structure):
+    _fields_ = (("values", ctypes.c_size_t * 10),)
+
+
+def _malloc_bytes() -> dict[str, int]:
+    """Returns what glibc has handed out, and what it keeps free. Only the former grows with a leak."""
+    mallinfo = ctypes.CDLL(None).mallinfo2
+    mallinfo.restype = _MallocInfo
+    _, _, _, _, mapped, _, _, used, free, _ = mallinfo().values
+    return {"used": mapped + used, "free": free}
 
 
 def shorten_histories(command: str) -> None:
@@ -75,6 +89,7 @@ def shorten_histories(command: str) -> None:
     elif command == "broker":
         import_module("magnetar.shard.state_table").StateLog.__init__.__kwdefaults__["rewrite_bytes_min"] = 4 << 10
         import_module("magnetar.catalog.layout").RESHARDS_KEPT = 6
+        import_module("magnetar.native.parts").CACHE_BYTES_MAX = 2 << 20
     elif command == "standalone":
         import_module("magnetar.metadata.backends.sqlite").SqliteStore.open.__kwdefaults__["history_changes_max"] = 1000
     elif command == "run":
