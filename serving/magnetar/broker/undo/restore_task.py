@@ -220,7 +220,7 @@ class TopicRestoreAt:
         return None if self._news or old.record.purpose is TopicPurpose.SCHEDULE else self._caller
 
     async def _begin(self, olds: Sequence[OldTopic]) -> None:
-        """Under a topic limit, the transaction fails whenever another broker has created a topic meanwhile."""
+        """Stores the hidden topic. Under a topic limit, it counts again if another broker has created a topic."""
         for _ in range(CAS_ATTEMPTS):
             if await self._try_begin(olds):
                 return
