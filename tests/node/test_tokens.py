@@ -7,6 +7,7 @@ import hmac
 import json
 import ssl
 import threading
+import warnings
 from base64 import urlsafe_b64encode
 from collections.abc import Iterator
 from dataclasses import replace
@@ -104,7 +105,9 @@ async def provider(source: Path, clocks: Clocks) -> JwtTokens:
     [(EC, "ES256", "ec"), (ED, "EdDSA", "ed"), (RSA, "RS256", "rsa"), (RSA, "PS256", "rsa")],
 )
 async def test_a_valid_token_names_a_user(provider: JwtTokens, key: Any, algorithm: str, key_id: str) -> None:
-    caller = await provider.identified(signed(key, algorithm, key_id), CALLER)
+    token = signed(key, algorithm, key_id)
+    with warnings.catch_warnings(action="error"):  # PyJWT warns of calls that its next version will refuse.
+        caller = await provider.identified(token, CALLER)
     assert (caller.principal, caller.ends_us, caller.peer) == ("user:ann", (NOW_S + 600) * 10**6, CALLER.peer)
 
 

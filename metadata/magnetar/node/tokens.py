@@ -48,8 +48,7 @@ class VerificationKey:
     """A public key of the provider, and any `others` with the same id. Keys are equal if their texts are."""
 
     text: str
-    algorithms: tuple[str, ...] = field(compare=False)
-    key: Any = field(repr=False, compare=False)
+    by_algorithm: Mapping[str, jwt.PyJWK] = field(repr=False, compare=False)
     others: tuple[VerificationKey, ...] = ()
 
 
@@ -90,12 +89,12 @@ def _key(described: Mapping[str, Any]) -> VerificationKey | None:
     if not algorithms or described.get("use", "sig") != "sig":
         return None
     try:
-        key = jwt.PyJWK(dict(described), algorithms[0]).key
+        by_algorithm = {name: jwt.PyJWK(dict(described), name) for name in algorithms}
     except jwt.PyJWTError:
         return None
-    if getattr(key, "key_size", RSA_BITS_MIN) < RSA_BITS_MIN and described["kty"] == "RSA":
+    if described["kty"] == "RSA" and by_algorithm[algorithms[0]].key.key_size < RSA_BITS_MIN:
         return None
-    return VerificationKey(json.dumps(described, sort_keys=True), algorithms, key)
+    return VerificationKey(json.dumps(described, sort_keys=True), by_algorithm)
 
 
 def claims_of(token: str, rules: JwtRules, now_s: float) -> JwtClaims:
@@ -131,10 +130,10 @@ def check_signature(token: str, claims: JwtClaims, key: VerificationKey) -> None
         with suppress(TokenProblem):
             check_signature(token, claims, other)
             return
-    if claims.algorithm not in key.algorithms:
+    if claims.algorithm not in key.by_algorithm:
         raise TokenProblem(f"the token's algorithm is not that of the key: alg=`{_shown(claims.algorithm)}`")
     try:
-        jwt.PyJWS().decode_complete(token, key.key, algorithms=list(key.algorithms))
+        jwt.PyJWS().decode_complete(token, key.by_algorithm[claims.algorithm], algorithms=[claims.algorithm])
     except jwt.PyJWTError as problem:
         raise TokenProblem(f"the token's signature is wrong: {type(problem).__name__}") from None
 
