@@ -74,6 +74,20 @@ def test_it_takes_that_back_from_all_descendants_when_an_ancestor_is_not_its_own
     assert ancestors.follow(4) == 0
 
 
+def test_a_lost_shard_is_reopened_as_followed_if_it_was_taken_with_all_its_ancestors(ancestors: Ancestors) -> None:
+    ended(ancestors, 1, 3, fully_consumed=True)
+    assert ancestors.follow_again(1) is None, "no other consumer gets its messages"
+    assert ancestors.follow_again(2) is None, "it was not taken to its end"
+    ended(ancestors, 3)
+    assert ancestors.follow_again(3) is None, "an ancestor was not taken to its end"
+    ended(ancestors, 2, seeks=1)
+    assert ancestors.follow_again(3) is None, "a seek has reached only one of the shards"
+    ended(ancestors, 2)
+    assert ancestors.follow_again(3) == 0
+    assert ancestors.withdraw(2) == [3]
+    assert ancestors.follow_again(3) is None, "another consumer may get the messages of an ancestor"
+
+
 def test_a_drained_ancestor_can_only_be_lost_by_a_move(ancestors: Ancestors) -> None:
     ended(ancestors, 1, 2)
     assert ancestors.follow(3) == 0

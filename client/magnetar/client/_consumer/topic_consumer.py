@@ -470,6 +470,8 @@ class TopicConsumer:
         self._ancestors.lost(fetcher.shard_id)
         if self._ancestors.may_lose(fetcher.shard_id):
             self._tasks.spawn(self._withdraw_if_out_of_reach(fetcher))
+        if isinstance(fetcher, StreamFetcher) and (seeks := self._ancestors.follow_again(fetcher.shard_id)) is not None:
+            fetcher.follow_at_next_open(seeks)
 
     async def _withdraw_if_out_of_reach(self, fetcher: ShardFetcher) -> None:
         await asyncio.sleep(OUT_OF_REACH_S)

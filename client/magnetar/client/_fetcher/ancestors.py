@@ -16,6 +16,8 @@ acknowledged them.
 - The client reopens the child as not followed when an ancestor that is not fully consumed is repositioned by a seek,
   gets another active consumer, or becomes unreachable. Otherwise another consumer could receive old messages of a key
   while this consumer handles newer ones.
+- The client reopens such an ancestor itself as followed. A new owner would otherwise make the consumer stand by until
+  it has read the records of the shard's own ancestors, which looks as if another consumer were active.
 - An acknowledgement in a child is not sent until all messages that the application received from the ancestors are
   acknowledged. Otherwise a restart could redeliver old messages of a key after newer ones were acknowledged.
 
@@ -197,6 +199,19 @@ class Ancestors:
         above = ancestors_of(shard_id, self._parents)
         numbers = {self._ends[ancestor].seeks for ancestor in above}
         if len(numbers) != 1 or numbers == {self._followed.get(shard_id)} or self._left.isdisjoint(above):
+            return None
+        (self._followed[shard_id],) = numbers
+        return self._followed[shard_id]
+
+    def follow_again(self, shard_id: int) -> int | None:
+        """Returns the seek count with which to reopen a lost shard as followed, or None to reopen it as before.
+
+        This applies to a sealed shard that was taken to its end, like all its ancestors, but is not fully consumed.
+        """
+        if shard_id in self._followed or not self._is_passed(shard_id) or self._ends[shard_id].fully_consumed:
+            return None
+        numbers = {self._ends[one].seeks for one in (shard_id, *ancestors_of(shard_id, self._parents))}
+        if len(numbers) != 1:
             return None
         (self._followed[shard_id],) = numbers
         return self._followed[shard_id]

@@ -93,6 +93,10 @@ class StreamFetcher(SubscriptionFetcher):
         if seeks is None:
             self._progress.note_repetition()  # Older messages of the same keys will be delivered again.
 
+    def follow_at_next_open(self, seeks: int) -> None:
+        """Like `follow`, for a shard that is about to be reopened anyway."""
+        self._followed = seeks
+
     def _request_open(self, request: broker_pb2.ConsumeRequest, number: int) -> int:
         ranges = super()._request_open(request, number)
         request.open[-1].started_us, request.open[-1].release_timeout_ms = self._member
