@@ -158,7 +158,8 @@ def test_a_topic_grows_and_shrinks_to_one_shard(
 ) -> None:
     """`cuts`: at least so many. It comes last: its hundreds of sealed shards would prolong the takeovers of others.
 
-    On two cores 500 cuts take almost an hour, and judging their ten million messages takes 18 GB of memory.
+    On two cores 500 cuts take almost an hour, and judging their ten million messages takes 18 GB of memory. Run
+    nothing beside it: the load continues while the cuts are slower, and 13 million messages need more than 23 GB.
     """
     load.run(QUIET_S)
     while len(operator.paused_s) < cuts:
