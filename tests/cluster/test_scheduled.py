@@ -19,7 +19,6 @@ from cluster.harness import START_S, TAKEOVER_S, Cluster, backlog, until
 
 from magnetar.client import EARLIEST, Client, connect
 from magnetar.client.sync import Client as BlockingClient
-from magnetar.node.memory_limit import PROCESS_BYTES
 from testing.full_size import sized
 
 TOPIC, SCHEDULE = "reminders", "reminders.later"
@@ -36,8 +35,10 @@ TIMEOUT_S = 90.0
 
 MB = 1_000_000
 CACHE_BYTES, PENDING_BYTES = 16 * MB, 24 * MB
+PROCESS_BYTES = 100 * MB
 MESSAGE_BYTES = 10
-"""The memory for each message that waits. `tests/shard/scheduling/test_scheduler.py` measures it precisely."""
+"""The manual says so of a broker's memory, and the same of each message that waits
+(`managed_log/cursors/redeliveries.py`)."""
 
 pytestmark = pytest.mark.together
 
