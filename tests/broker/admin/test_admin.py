@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import pytest
@@ -752,18 +751,19 @@ async def test_a_topic_that_is_cut_during_each_look_is_not_described_without_its
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client asks again."""
-    description, looks = topics.TopicAdmin._description, []
+    describe_shards, looks = topics.TopicAdmin._shards, []
     async with connect_client(broker.address, timeout=PATIENCE_S) as client:
         await client.admin.topics.create("busy")
 
-        async def cut_first(admin, record, **options):
-            looks.append(record.layout_epoch)
+        async def cut_first(admin, topic, ids, open_only):
+            looks.append(ids)
             if len(looks) <= topics.READS_MAX:
                 await client.admin.topics.split("busy")
-            return await description(admin, record, **options)
+            return await describe_shards(admin, topic, ids, open_only)
 
-        monkeypatch.setattr(topics.TopicAdmin, "_description", cut_first)
+        monkeypatch.setattr(topics.TopicAdmin, "_shards", cut_first)
         described = await client.admin.topics.describe("busy")
+    assert len(looks) > topics.READS_MAX
     slots = [shard.slots for shard in described.shards if shard.state == "OPEN"]
     assert sum(last - first + 1 for first, last in slots) == 1 << 16
 
@@ -782,10 +782,29 @@ async def test_splits_while_the_sealed_shards_are_described_do_not_restart_the_d
                 await client.admin.topics.split(TOPIC)
             return await describe_shard(admin, topic, shard_id, open_only)
 
-        monkeypatch.setattr(topics, "bounded_map", partial(topics.bounded_map, at_once=1))
         monkeypatch.setattr(topics.TopicAdmin, "_shard", split_first)
         described = await calls.describe_topic()
     assert [shard.shard_id for shard in described.shards] == [part.shard for part in (*cut.parents, *cut.children)]
+
+
+async def test_a_description_that_starts_again_asks_about_each_sealed_shard_once(
+    broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    describe_shard, asked = topics.TopicAdmin._shard, []
+    async with connect_client(broker.address, timeout=PATIENCE_S) as client, client.producer(TOPIC) as producer:
+        await producer.send(b"")
+        cut = await client.admin.topics.split(TOPIC)
+
+        async def split_first(admin, topic, shard_id, open_only):
+            asked.append(shard_id)
+            if len(asked) == 1:
+                await client.admin.topics.split(TOPIC, shard_id)
+            return await describe_shard(admin, topic, shard_id, open_only)
+
+        monkeypatch.setattr(topics.TopicAdmin, "_shard", split_first)
+        described = await calls.describe_topic()
+    assert sum(shard.state == metadata_pb2.SHARD_STATE_OPEN for shard in described.shards) == 3
+    assert asked.count(cut.parents[0].shard) == 1
 
 
 async def test_a_topic_is_not_described_without_its_new_shards_while_reads_are_stale(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
@@ -29,6 +29,11 @@ from magnetar.wire.slots import SLOTS
 
 T = TypeVar("T")
 Creation = Callable[[str, int], Awaitable[T]]
+Shards = dict[int, pb.ShardDescription | None]
+"""Descriptions by shard id. A shard that has been deleted meanwhile has None."""
+
+SHARDS_AT_ONCE = 64
+"""How many shards are described concurrently. Each takes about five round trips, which are slow on busy brokers."""
 
 READS_MAX = 3
 """Maximum number of attempts to describe a topic that is split or merged during each attempt."""
@@ -152,10 +157,13 @@ class TopicAdmin:
     async def describe(self, request: pb.DescribeTopicRequest, _context: Context) -> pb.DescribeTopicResponse:
         topic = topic_name(request.topic)
         epoch = 0
+        # Only the unsealed shards are described in each attempt, because describing hundreds of sealed shards can take
+        # longer than the time between two splits.
         for _ in range(READS_MAX):
             record = await self._topics.layout_since(topic, epoch)
-            described = await self._description(record, open_only=request.open_only)
-            if not _was_resharded(record, described):
+            ids = [shard.shard_id for shard in record.shards if shard.state is not ShardState.SEALED]
+            unsealed = await self._shards(topic, ids, request.open_only)
+            if not _was_resharded(record, unsealed):
                 break
             # Ask for a newer layout, because the cached record may predate the split or merge.
             epoch = record.layout_epoch + 1
@@ -163,7 +171,7 @@ class TopicAdmin:
             # If the record is still current, no reshard caused the mismatch, and a retry would not help.
             if not await self._topics.is_current(record):
                 raise unavailable(f"the topic's shards are being split or merged: try again (topic=`{topic}`)")
-        return pb.DescribeTopicResponse(topic=described)
+        return pb.DescribeTopicResponse(topic=await self._description(record, unsealed, open_only=request.open_only))
 
     @rpc("DeleteTopic", needs=Rule.ADMIN, changes=Changes.AUDITED)
     async def delete(self, request: pb.DeleteTopicRequest, _context: Context) -> pb.DeleteTopicResponse:
@@ -207,12 +215,13 @@ class TopicAdmin:
             return 0  # The schedule was deleted meanwhile, which must not stop the deletion of its topic.
         return sum(cursor.backlog_messages for one in found if one for cursor in one.subscriptions[0].shards)
 
-    async def _description(self, record: TopicRecord, *, open_only: bool = False) -> pb.TopicDescription:
-        # The open shards come first, because the description starts again if one of them turns out to be sealed, and
-        # describing hundreds of sealed shards can take longer than the time between two splits.
-        ids = [shard.shard_id for shard in sorted(record.shards, key=lambda shard: shard.state is ShardState.SEALED)]
-        found = await bounded_map(lambda shard_id: self._shard(record.topic, shard_id, open_only), ids)
-        by_id = dict(zip(ids, found, strict=True))
+    async def _description(
+        self, record: TopicRecord, known: Shards | None = None, *, open_only: bool = False
+    ) -> pb.TopicDescription:
+        """Describes the topic. `known` holds the shards that are already described."""
+        by_id = dict(known or {})
+        ids = [shard.shard_id for shard in record.shards if shard.shard_id not in by_id]
+        by_id |= await self._shards(record.topic, ids, open_only)
         shards = [by_id[shard.shard_id] for shard in record.shards]
         subscriptions = await self._topics.subscriptions.all(record.topic)
         return pb.TopicDescription(
@@ -224,6 +233,10 @@ class TopicAdmin:
             partitions=partition_shards(record) if record.partitions else (),
             exclusive=record.exclusivity.is_exclusive,
         )
+
+    async def _shards(self, topic: str, ids: Sequence[int], open_only: bool) -> Shards:
+        found = await bounded_map(lambda shard_id: self._shard(topic, shard_id, open_only), ids, at_once=SHARDS_AT_ONCE)
+        return dict(zip(ids, found, strict=True))
 
     async def _shard(self, topic: str, shard_id: int, open_only: bool) -> pb.ShardDescription | None:
         metadata = await self._records.shard(shard_id)
@@ -248,7 +261,7 @@ class TopicAdmin:
         return None if metadata is None else await describe_shard(metadata, None)
 
 
-def _was_resharded(record: TopicRecord, described: pb.TopicDescription) -> bool:
+def _was_resharded(record: TopicRecord, shards: Shards) -> bool:
     """Returns whether the topic was resharded between reading its record and describing its shards.
 
     The description then lacks the new shards.
@@ -256,7 +269,7 @@ def _was_resharded(record: TopicRecord, described: pb.TopicDescription) -> bool:
     open_before = {shard.shard_id for shard in record.shards if shard.state is ShardState.OPEN}
     # Check which shards are still unsealed rather than which are sealed, because a newly sealed shard may already have
     # been deleted.
-    unsealed = {shard.shard_id for shard in described.shards if shard.state != metadata_pb2.SHARD_STATE_SEALED}
+    unsealed = {one.shard_id for one in shards.values() if one and one.state != metadata_pb2.SHARD_STATE_SEALED}
     return not open_before <= unsealed
 
 
