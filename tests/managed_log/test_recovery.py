@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -10,6 +11,7 @@ import pytest
 
 from magnetar.ledger.writer import CommitOutcome
 from magnetar.ledger.writer_task import LedgerOwnership, WriterTask
+from magnetar.managed_log import recovery
 from magnetar.managed_log.cursors.cursor import PART_BYTES_MAX
 from magnetar.managed_log.errors import LogDamaged, LogReleased, LogUndecided
 from magnetar.managed_log.settings import LogSettings
@@ -81,6 +83,27 @@ async def test_of_the_cursors_the_next_owner_reads_their_last_snapshot_and_what_
     assert (successor.producer_chunks, successor.log.producers_covered_offset) == (producers, 7)
     cursor_ledger = owner.log.record.cursor_ledger
     assert min(ask.first_entry for ask in cluster.reads if ask.ledger_id == cursor_ledger) > 500
+
+
+@pytest.mark.slow
+async def test_replaying_many_small_cursor_changes_takes_little_memory_for_each(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    changes = 3_000
+    monkeypatch.setattr(recovery, "REPLAY_READ_ENTRIES_MAX", 100)
+    owner = await cluster.open()
+    await owner.append(*[b"x"] * changes)
+    await owner.log.create_cursor("s", 1, QUEUE, 0)
+    for floor in range(1, changes + 1):
+        await owner.log.ack("s", floor=floor)
+    tracemalloc.start()
+    try:
+        successor = await cluster.take_over(owner)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert successor.log.cursors["s"].floor == changes
+    assert peak_bytes < 250 * changes
 
 
 async def test_an_idle_shard_is_taken_over_without_creating_a_ledger(cluster: Cluster) -> None:

@@ -56,6 +56,7 @@ from magnetar.wire.entry import EntryInfo, MalformedEntry, peek_entry
 
 REPLAY_READ_BYTES = 1 << 20
 REPLAY_READ_ENTRIES = 256
+REPLAY_READ_ENTRIES_MAX = 2_048
 """The number of entries first read from the end of a cursor ledger. Each further read doubles the number."""
 
 T = TypeVar("T")
@@ -419,7 +420,7 @@ async def _replay_ledger(shard: OwnedShard, ledger: LedgerRecord, replay: Cursor
     The snapshot is found by reading backwards, because megabytes of changes may precede it.
     """
     reader = shard.client.reader(ledger, lac=None)
-    payloads: list[bytes | memoryview] = []
+    payloads: list[bytes] = []
     first, start, step = ledger.last_entry + 1, 0, REPLAY_READ_ENTRIES
     while first > start:
         older = await _payloads(reader, max(start, first - step), first - 1)
@@ -439,12 +440,13 @@ async def _replay_ledger(shard: OwnedShard, ledger: LedgerRecord, replay: Cursor
             replay_entry(payload, replay)
 
 
-async def _payloads(reader: ReaderTask, first: int, last: int) -> list[bytes | memoryview]:
-    payloads: list[bytes | memoryview] = []
-    while first + len(payloads) <= last:
+async def _payloads(reader: ReaderTask, first: int, last: int) -> list[bytes]:
+    """Returns copies of the payloads, because most are tiny, and a view of an entry takes about 400 more bytes."""
+    payloads: list[bytes] = []
+    while (start := first + len(payloads)) <= last:
         try:
-            entries = await reader.read(first + len(payloads), last, REPLAY_READ_BYTES)
+            entries = await reader.read(start, min(last, start + REPLAY_READ_ENTRIES_MAX - 1), REPLAY_READ_BYTES)
         except ReadError as error:
             raise ReadFailed(f"the cursor ledger cannot be read: {error}") from error
-        payloads += [entry.payload for entry in entries]
+        payloads += [bytes(entry.payload) for entry in entries]
     return payloads
