@@ -40,8 +40,8 @@ TIMEOUT_S = 90.0
 KILLED_WITHIN_S = 0.1
 """After the request for a cut was sent."""
 GROWTH_MAX = 1.05
-"""A busy machine can exceed this without a leak, because glibc keeps the memory of each peak. The broker's tables of
-closed handles and its caches of encoded fields also grow by about 2 KB per cut, until they reach their limits."""
+"""The broker's tables of closed handles and its caches of encoded fields grow by about 2 KB per cut, until they reach
+their limits."""
 
 
 @dataclass

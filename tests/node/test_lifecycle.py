@@ -3,9 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import platform
+import subprocess
+import sys
 from collections.abc import Awaitable, Callable
 
+import pytest
+
 from magnetar.node.lifecycle import Stack
+
+AFTER_A_PEAK = """
+import asyncio, psutil
+from magnetar.node.lifecycle import release_free_memory
+
+blocks = [b"x" * (50_000 + number % 2) for number in range(1_000)]
+blocks = blocks[::50] + blocks[-1:]
+before = psutil.Process().memory_info().rss
+asyncio.run(release_free_memory())
+print(before - psutil.Process().memory_info().rss)
+"""
 
 
 def noting(stopped: list[str], name: str) -> Callable[[], Awaitable[None]]:
@@ -44,3 +60,9 @@ async def test_stopping_ends_in_time_even_if_a_part_ignores_its_cancellation() -
     assert not await stack.close_in_time()
     assert stopped == []
     going_on.set()
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc's allocator")
+def test_free_memory_between_blocks_in_use_is_returned_to_the_operating_system() -> None:
+    released_bytes = int(subprocess.check_output([sys.executable, "-c", AFTER_A_PEAK]))
+    assert released_bytes > 40_000_000

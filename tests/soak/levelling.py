@@ -9,8 +9,8 @@ The first third of a run fills caches and retention, and is ignored. A series st
 A bookie's RocksDB caches and memtables take about 9 MB more until it has stored some 35,000 ledgers, which can take the
 whole hour. Repeat a run that fails only for that much with `MINUTES=180` before you look for a leak.
 
-A broker's memory also rises for most of an hour. Closed shards wait for a garbage collection, and glibc keeps the
-memory of each new peak. A leak would raise the lowest values of `malloc_bytes.used` or `blocks` in the broker's probe.
+A broker's memory can also rise for a while, because closed shards wait for a garbage collection. A leak would raise the
+lowest values of `malloc_bytes.used` or `blocks` in the broker's probe.
 """
 
 from __future__ import annotations

@@ -27,6 +27,9 @@ MALLOPT_ARENA_MAX = -8
 """The value of the constant M_ARENA_MAX in glibc's malloc.h."""
 ARENAS_MAX = 2
 
+RELEASE_MEMORY_S = 10.0
+"""The interval for `release_free_memory`. A busy process has to fetch the pages again after each call."""
+
 
 OPEN_FILES_MAX = 65_536
 """The limit on open connections and files in one process."""
@@ -97,6 +100,15 @@ def limit_malloc_arenas() -> None:
     """
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).mallopt(MALLOPT_ARENA_MAX, ARENAS_MAX)
+
+
+async def release_free_memory() -> None:
+    """Returns the free pages of glibc's allocator, if it is in use, to the operating system.
+
+    By itself glibc returns only the free end of an arena, so a process would keep the memory of its highest peak.
+    """
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def run(main: Callable[[asyncio.Event], Coroutine[Any, Any, None]]) -> None:

@@ -24,7 +24,7 @@ from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.node.audit import AuditFileError
-from magnetar.node.lifecycle import Stack
+from magnetar.node.lifecycle import RELEASE_MEMORY_S, Stack, release_free_memory
 from magnetar.node.settings import BrokerSettings
 from magnetar.node.telemetry import new_registry
 from magnetar.roles.connections import RackTraffic, bookie_directory
@@ -110,6 +110,7 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
     started.append(broker)
     isolation.append(Isolation(broker.api))
     broker.tasks.every(CHECK_S, isolation[0].ask_peers, "check whether new clients should use other brokers")
+    broker.tasks.every(RELEASE_MEMORY_S, release_free_memory, "return free memory to the operating system")
     return Ready(
         "broker",
         settings.id,
