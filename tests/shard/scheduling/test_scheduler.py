@@ -109,6 +109,12 @@ def test_messages_due_at_many_times_have_few_different_times_to_be_looked_at() -
     assert len(times) < 700
 
 
+def test_messages_due_throughout_an_hour_have_few_different_times() -> None:
+    """Each time takes about 1 KB in the cursor, and the manual promises at most 3 MB for a shard."""
+    times = {look_at(NOW_US, NOW_US + after_us) for after_us in range(1, 3600 * SECOND_US, SECOND_US // 20)}
+    assert len(times) < 3_000
+
+
 def test_a_message_due_in_a_month_is_read_about_five_times() -> None:
     world = World()
     world.send(30 * DAY_US)

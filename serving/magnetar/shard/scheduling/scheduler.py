@@ -40,8 +40,12 @@ from magnetar.managed_log.cursors.redeliveries import DUE_STEP_US, Redeliveries
 from magnetar.managed_log.cursors.schedule_outbox import LIST_MESSAGES_MAX, OutgoingList
 
 LIST_BYTES_MAX = 512 * 1024
-EXACT_US = 600 * 1_000_000
-"""Messages that are due within this time are delayed until exactly then."""
+EXACT_US = 240 * 1_000_000
+"""Messages that are due within this time are delayed until exactly then.
+
+Each distinct time takes about 1 KB in the cursor, and more during a snapshot, and a second has up to ten such times.
+With a much lower value, a message that is due in an hour would need a second recheck.
+"""
 
 LOOKS_PER_TIME = 32
 """Sets the recheck granularity: a message is checked again when between 1/64 and 1/16 of its remaining time is left."""
