@@ -348,6 +348,8 @@ class Consumer(Receiver[ValueT_co]):
         """
         if self._core.failure is not None or self._lifetime.over is not None or get_ident() != self._time_slice.thread:
             self._core.check_usable(outages=False)
+        if self._core.key_ordered:
+            self._core.run_posted_calls()  # See `BatchSource.run_posted_calls`.
         if isinstance(messages, Message):
             batch = messages._batch
             return Acknowledgement(self._source(batch).ack(batch, messages._index))

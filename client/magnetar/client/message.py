@@ -118,6 +118,13 @@ class BatchSource(Protocol):
     def check_loop(self) -> None:
         """Raises ClientClosed if called outside the consumer's event loop."""
 
+    def run_posted_calls(self) -> None:
+        """Applies the acknowledgements that wait for the end of a run.
+
+        In a key-ordered queue, this must precede an acknowledgement that does not pass through the inbox. If it
+        overtook those of its key, a crash could repeat the earlier messages without the later one.
+        """
+
     def belongs_to(self, core: object) -> bool:
         """Returns whether this is a fetcher of the consumer with this core."""
 
@@ -283,6 +290,8 @@ class Message(Generic[ValueT_co]):
     ) -> None:
         if hooks.messages is not None:
             hooks.messages.exited(self, error)
+        if self._batch.is_key_ordered:
+            self._batch.source.run_posted_calls()
         self._finish(error)
 
     def __enter__(self) -> Self:
@@ -849,7 +858,8 @@ class Origin:
     def ack(self, *arguments: object) -> NoReturn:
         raise self.error()
 
-    ack_batch = nack = release = interrupted = extend = took = untook = dropped = passed = check_loop = ack
+    ack_batch = nack = release = interrupted = extend = took = untook = dropped = passed = ack
+    check_loop = run_posted_calls = ack
 
 
 def unpickled(

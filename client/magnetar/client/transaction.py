@@ -177,7 +177,10 @@ class Transaction(OnlyAsync):
         Raises:
             InvalidArgument: The messages come from a reader or another client, or the call is outside the block.
         """
-        self._acks.add(*self._checked_ack(messages))
+        source, batch, indices = self._checked_ack(messages)
+        if batch.is_key_ordered:
+            source.run_posted_calls()
+        self._acks.add(source, batch, indices)
 
     def _checked_ack(
         self, messages: Message[Any] | MessageBatch[Any]

@@ -420,6 +420,34 @@ def test_each_job_of_a_run_has_a_span_that_covers_its_returned_work(client, topi
         assert (span.attributes["messaging.message.id"], was_open, span.is_recording()) == (id, True, False)
 
 
+@pytest.mark.parametrize("has_many_topics", [False, True])
+@pytest.mark.parametrize("way", ["ack", "async with", "transaction"])
+async def test_a_handlers_own_ack_does_not_overtake_the_acks_of_its_key(server, client, topic, way, has_many_topics):
+    """After a crash, the earlier messages would be handled again, and this one would not."""
+    fill(client, topic, 20)
+    backlogs = []
+
+    async def handle(message):
+        if message.payload != b"10":
+            return
+        if way == "ack":
+            await queue.ack(message)
+        elif way == "transaction":
+            async with other.transaction() as transaction:
+                transaction.ack(message)
+        else:
+            async with message:
+                pass
+            await queue._core.acks_ended()
+        backlogs.append((await other.admin.subscriptions.describe(topic, "s")).backlog_messages)
+        queue.stop()
+
+    topics = [topic] if has_many_topics else topic
+    async with aio.connect(server.address) as other, queue_of(other, topics, key_ordered=True) as queue:
+        await queue.run(handle, stop_on=())
+    assert backlogs == [9]
+
+
 async def test_a_nack_through_the_loop_precedes_the_next_job_of_its_key(server, client, topic):
     fill(client, topic, 20)
     call, done = asyncio.get_running_loop().call_soon_threadsafe, []

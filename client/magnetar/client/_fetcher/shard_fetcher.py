@@ -373,6 +373,9 @@ class ShardFetcher(ShardLink[ConsumeStream]):
     def check_loop(self) -> None:
         self._core.check_loop()
 
+    def run_posted_calls(self) -> None:
+        self._core.run_posted_calls()
+
     def took(self, batch: MessageBatch, start: int, stop: int) -> None:
         self._progress.took(batch, stop)
         self._free(stop - start, batch.size_bytes if stop == len(batch) else 0)
