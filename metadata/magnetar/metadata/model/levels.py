@@ -166,6 +166,9 @@ RESTORED_TOPICS = "restored-topics"
 LARGE_MESSAGES = "large-messages"
 """A policy can allow messages and batches of up to 64 MiB, each of which bookies store as one entry."""
 
+ADDED_COPIES = "added-copies"
+"""Bookies add copies to closed ledgers that have fewer than their topic's policy demands."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -216,11 +219,22 @@ FEATURE_LEVELS = {
     KAFKA_ACLS: 11,
     RESTORED_TOPICS: 11,
     LARGE_MESSAGES: 11,
+    ADDED_COPIES: 12,
 }
 """The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)
-BOOKIE_FEATURES = (PLACEMENT, BALANCING, MAINTENANCE, METADATA_COPY, GENERATIONS, UNDO, SEGMENT_MERGING, LARGE_MESSAGES)
+BOOKIE_FEATURES = (
+    PLACEMENT,
+    BALANCING,
+    MAINTENANCE,
+    METADATA_COPY,
+    GENERATIONS,
+    UNDO,
+    SEGMENT_MERGING,
+    LARGE_MESSAGES,
+    ADDED_COPIES,
+)
 """The features that bookies must support, too.
 
 Bookies rewrite ledger records during repair, and an older bookie would drop the fields that it does not know.
