@@ -9,11 +9,11 @@ import pytest
 from docs.manual import PAGES, ROOT
 
 GUIDE_WORDS_MAX = 1_200
-MANUAL_WORDS_MAX = 93_000
-GENERATED = ("reference/subcommands.md", "reference/settings.md", "reference/metrics.md", "operations/alerts.md")
+ALL_GUIDES_WORDS_MAX = 46_000
 NOT_GUIDES = ("reference/", "internals/", "start/glossary.md", "operations/alerts.md")
 DOCS = ROOT / "docs"
 TEXTS = {page.relative_to(DOCS).as_posix(): page.read_text() for page in PAGES if page.is_relative_to(DOCS)}
+GUIDE_WORDS = {name: len(text.split()) for name, text in TEXTS.items() if not name.startswith(NOT_GUIDES)}
 
 
 @pytest.mark.slow
@@ -29,14 +29,14 @@ def test_the_index_lists_every_page() -> None:
 
 
 def test_a_guide_is_short() -> None:
-    words = {name: len(text.split()) for name, text in TEXTS.items() if not name.startswith(NOT_GUIDES)}
-    too_long = {name: count for name, count in words.items() if count > GUIDE_WORDS_MAX}
+    too_long = {name: count for name, count in GUIDE_WORDS.items() if count > GUIDE_WORDS_MAX}
     assert not too_long, "split the guide, or move its exact rules to the reference"
 
 
-def test_the_hand_written_manual_does_not_grow() -> None:
-    words = sum(len(text.split()) for name, text in TEXTS.items() if name not in GENERATED)
-    assert words <= MANUAL_WORDS_MAX, "remove what another page, a docstring or an error message already says"
+def test_the_guides_together_stay_short() -> None:
+    """The reference has no limit, because its rules need full sentences and their reasons."""
+    words = sum(GUIDE_WORDS.values())
+    assert words <= ALL_GUIDES_WORDS_MAX, "move exact rules to the reference, or remove what another page already says"
 
 
 def test_only_the_upgrade_pages_name_feature_levels() -> None:
