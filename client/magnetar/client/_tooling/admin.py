@@ -1,0 +1,79 @@
+"""Administrative calls and results that the public API does not export."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from magnetar.client._admin.access import AccessAction, collecting_warnings
+from magnetar.client._admin.archives import checked_number, location_of
+from magnetar.client._admin.definitions.drops import drops_once_subscribed, has_messages, keys_to_warn_of
+from magnetar.client._admin.definitions.keys import values_of as policy_values
+from magnetar.client._admin.definitions.steps import cause_of_drop
+from magnetar.client._admin.definitions.syntax import FILE_BYTES_MAX
+from magnetar.client._admin.peek import MessageState, peeked_messages
+from magnetar.client._admin.policies import PolicyValues
+from magnetar.client._admin.rebalance_results import THROTTLE_DEFAULT
+from magnetar.client._admin.undo.topics import UndoPoint, undo_point_if_known
+from magnetar.client.client import Client
+from magnetar.client.message import Message
+from magnetar.client.message_id import MessageId
+from magnetar.client.positions import Position
+from magnetar.v1.admin_pb2 import OffsetRange, PeekSubscriptionRequest, PeekSubscriptionResponse
+
+__all__ = [
+    "FILE_BYTES_MAX",
+    "THROTTLE_DEFAULT",
+    "AccessAction",
+    "MessageState",
+    "PolicyValues",
+    "UndoPoint",
+    "cause_of_drop",
+    "checked_number",
+    "collecting_warnings",
+    "create_local_subscription",
+    "create_on_first_use",
+    "drops_once_subscribed",
+    "first_unacknowledged",
+    "has_messages",
+    "keys_to_warn_of",
+    "location_of",
+    "policy_values",
+    "skip_messages",
+    "undo_point_if_known",
+]
+
+
+async def create_on_first_use(client: Client, topic: str) -> None:
+    """Creates a topic as its first producer or consumer would, which does not need the permission `admin`."""
+    await client._entered().producing.layouts.get(topic, create=True, accepts_stale=False)
+
+
+async def create_local_subscription(client: Client, topic: str, subscription: str, start: Position) -> None:
+    """Creates a stream subscription that geo-replication leaves out, whatever the topic's policy says."""
+    await client.admin.subscriptions._create(topic, subscription, "stream", start, is_local=True)
+
+
+async def skip_messages(
+    client: Client,
+    topic: str,
+    subscription: str,
+    count: int | None,
+    until: datetime | str | None,
+    id: MessageId | str | None,
+    *,
+    dry_run: bool,
+) -> tuple[int, Sequence[OffsetRange]]:
+    """Like `admin.subscriptions.skip`, but also returns the ranges of offsets that the call selected."""
+    return await client.admin.subscriptions._skip(topic, subscription, count, until, id, dry_run=dry_run)
+
+
+async def first_unacknowledged(
+    client: Client, topic: str, subscription: str, shard: int, offset: int
+) -> Message | None:
+    """Returns a subscription's first unacknowledged message of a shard at or after an offset, without delivering it."""
+    request = PeekSubscriptionRequest(
+        topic=topic, subscription=subscription, shard_id=shard, first_offset=offset, limit=1
+    )
+    page = await client.admin.subscriptions._ask("PeekSubscription", request, PeekSubscriptionResponse)
+    return next((one.message for batch in page.batches for one in peeked_messages(topic, batch)), None)
