@@ -35,6 +35,12 @@ class ServerAt(StandaloneServer):
         return [sys.executable, "-c", self.program, str(self.now.timestamp()), *options]
 
 
+class ClusterDataAt(ServerAt):
+    """Serves the records of a cluster with the default name, which `standalone` does not use."""
+
+    program = f"import magnetar.roles.standalone as role\nrole.CLUSTER = 'magnetar'\n{WITH_CLOCK}"
+
+
 def unpacked(folder, release):
     with tarfile.open(COMPAT_DATA / f"standalone-{release}.tar.gz") as archive:
         unpack(archive, folder)

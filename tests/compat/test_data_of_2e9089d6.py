@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 import httpx
 import pulsar
 import pytest
-from compat.stored_data import WITH_CLOCK, ServerAt, stored, unpacked
+from compat.stored_data import WITH_CLOCK, ClusterDataAt, ServerAt, stored, unpacked
 
 from magnetar.client import IdempotencyKeyReused
 from magnetar.client.sync import connect
@@ -26,12 +26,6 @@ SOON_AFTER = datetime(2027, 1, 1, 13, tzinfo=UTC)
 """Idempotency keys and leases end one day after the data was written, and delayed messages are due after two."""
 
 WAIT_S = 30
-
-
-class RestoredServer(ServerAt):
-    """Serves the records of a cluster with the default name, which `standalone` does not use."""
-
-    program = f"import magnetar.roles.standalone as role\nrole.CLUSTER = 'magnetar'\n{WITH_CLOCK}"
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +62,7 @@ def backup(folder):
     (data := folder / "restored").mkdir()
     (folder / "bookie").rename(data / "bookie0")
     asyncio.run(fill())
-    with RestoredServer(SOON_AFTER, data) as server:
+    with ClusterDataAt(SOON_AFTER, data) as server:
         yield server
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from testing.archives import unpack
 
-RELEASES = ("8398162", "9061e203", "93672703", "94b8d396", "2e9089d6", "77dbe906")
+RELEASES = ("8398162", "9061e203", "93672703", "94b8d396", "2e9089d6", "77dbe906", "68524743")
 RELEASED = RELEASES[0]
 SOURCES = ("client", "proto", "metadata", "serving", "bookies")
 REPOSITORY = Path(__file__).parents[2]
