@@ -7,9 +7,9 @@ from contextlib import suppress
 from typing import Any
 
 from magnetar.client._fetcher.transaction_acks import StreamClaim
+from magnetar.client._senders.transaction_sends import TransactionSends
 from magnetar.client._transactions.coordinator import Coordinator
 from magnetar.client.errors import TransactionAborted, TransactionUnknown
-from magnetar.client.producer import TransactionSends
 from magnetar.managed_log.cursors.cursor import CursorTable
 from magnetar.managed_log.cursors.transactions import PieceKind, TransactionTable
 from magnetar.managed_log.log import ManagedLog

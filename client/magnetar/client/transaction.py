@@ -29,6 +29,8 @@ from magnetar.client._producer.batching import TOMBSTONE
 from magnetar.client._producer.receipts import EndOf
 from magnetar.client._producer.scheduled import due_time_us
 from magnetar.client._producer.validation import Key, key_to_bytes
+from magnetar.client._senders.traced import TracedProducer
+from magnetar.client._senders.transaction_sends import TransactionSends
 from magnetar.client._transactions.coordinator import Coordinator, NextTransaction
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client.errors import (
@@ -42,7 +44,7 @@ from magnetar.client.errors import (
 )
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
-from magnetar.client.producer import Producer, TransactionSends
+from magnetar.client.producer import Producer
 
 TIMEOUT_S_MAX = 300.0
 TRANSACTION_BYTES_MAX = 64 << 20
@@ -139,7 +141,7 @@ class Transaction(OnlyAsync):
         """Adds many messages. This is faster than adding them one by one. See `send` and `Producer.send_many`."""
         sends = self._sends_of(producer, is_scheduled=False)
         values, encoded, cost = sends.checked_many(payloads, keys)
-        if values and type(producer) is hooks.producer_class:
+        if values and hooks.producer_class is not None and isinstance(producer, TracedProducer):
             # With tracing, each message gets its trace context as a property, which `checked_many` does not support.
             messages = sends.each_of((values, encoded, cost))
             total = sum(own for _, own in messages)

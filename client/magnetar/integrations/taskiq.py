@@ -20,10 +20,9 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any
 
-from magnetar.client._core.dead_letters import DeadLetter
-from magnetar.client._core.lifetime import RUN_S
-from magnetar.client._core.text_forms import Duration
-from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
+from magnetar.client import DeadLetter
+from magnetar.client._tooling.consumers import RUN_S, AckTimeoutFetcher
+from magnetar.client._tooling.values import Duration
 from magnetar.client.client import FROM_ENVIRONMENT, Client, connect
 from magnetar.client.consumer import QueueConsumer
 from magnetar.client.errors import AlreadyExists, ClientClosed, InvalidArgument, NotAuthorized, RetriableError

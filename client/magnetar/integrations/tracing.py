@@ -14,16 +14,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any
 
-from magnetar.client._core import hooks
-from magnetar.client._core.dead_letters import reason_of
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
-from magnetar.client._producer.batching import cost_of, properties_size
-from magnetar.client._producer.receipts import MessageIds
-from magnetar.client._producer.validation import PROPERTIES_MAX, checked_properties
+from magnetar.client._tooling.consumers import subscription_of
+from magnetar.client._tooling.tracing import install_hooks, remove_hooks
+from magnetar.client._tooling.values import reason_of
 from magnetar.client.errors import MagnetarError
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
-from magnetar.client.producer import OutgoingMessage, Producer, _Chunk, _with_properties
 from magnetar.rpc.version import VERSION
 
 try:
@@ -62,14 +58,14 @@ def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
     """
     global _tracer
     _tracer = trace.get_tracer("magnetar.client", VERSION, tracer_provider)
-    hooks.producer_class, hooks.messages = _TracedProducer, _blocks
+    install_hooks(_Sends(), _blocks)
 
 
 def uninstrument() -> None:
     """Turns tracing off."""
     global _tracer
     _tracer = trace.NoOpTracer()
-    hooks.producer_class = hooks.messages = None
+    remove_hooks()
 
 
 def processing(messages: Message | MessageBatch | Sequence[Message]) -> AbstractContextManager[trace.Span]:
@@ -148,10 +144,8 @@ def _id_attributes(id: MessageId) -> dict[str, Any]:
 
 
 def _subscription_of(message: Message) -> dict[str, str]:
-    source = message.batch.source
-    if not isinstance(source, SubscriptionFetcher):
-        return {}
-    return {"messaging.destination.subscription.name": source._core.subscription}
+    name = subscription_of(message)
+    return {} if name is None else {"messaging.destination.subscription.name": name}
 
 
 def _context_of(message: Message) -> context.Context:
@@ -196,86 +190,30 @@ class _Blocks:
 _blocks = _Blocks()
 
 
-class _Carrier(dict[str, str]):
-    """The properties of a message whose span is already being recorded: its `own` ones, and the trace context."""
+class _Sends:
+    """Records the `send` and `create` spans of producers."""
 
-    def __init__(self, own: Mapping[str, str], added: Mapping[str, str]) -> None:
-        super().__init__(_merged(own, added))
-        self.own, self.added = own, added
+    def links(self, properties: Mapping[str, str] | None) -> Sequence[trace.Link]:
+        return _links([_context_in(properties)]) if properties else ()
 
+    def current_context(self) -> Mapping[str, str]:
+        carrier: dict[str, str] = {}
+        propagate.inject(carrier)
+        return carrier
 
-def _current_context() -> dict[str, str]:
-    carrier: dict[str, str] = {}
-    propagate.inject(carrier)
-    return carrier
+    def merged(self, own: Mapping[str, str], added: Mapping[str, str]) -> Mapping[str, str]:
+        """Adds a trace context to properties. It replaces an invalid W3C context, but no other property."""
+        return {**own, **{name: text for name, text in added.items() if name not in own or name in TRACE_PROPERTIES}}
 
+    def sending(
+        self, topic: str, links: Sequence[trace.Link], *, adds_context: bool, count: int | None = None
+    ) -> AbstractContextManager[trace.Span]:
+        kind = trace.SpanKind.PRODUCER if adds_context else trace.SpanKind.CLIENT
+        attributes = {} if count is None else {"messaging.batch.message_count": count}
+        return _span("send", topic, kind, attributes, links[:LINKS_MAX])
 
-def _merged(own: Mapping[str, str], added: Mapping[str, str]) -> dict[str, str]:
-    """Adds a trace context to properties. It replaces an invalid W3C context, but no other property."""
-    return {**own, **{name: text for name, text in added.items() if name not in own or name in TRACE_PROPERTIES}}
+    def stored(self, span: trace.Span, id: MessageId) -> None:
+        span.set_attributes(_id_attributes(id))
 
-
-class _TracedProducer(Producer[Any]):
-    """A producer that records spans, and adds their context to each message that has no context yet.
-
-    It adds the context only after `Producer` has validated and encoded the arguments, so that tracing changes neither
-    what a call stores nor what it raises.
-    """
-
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self._checks_each = True
-
-    async def send(self, payload: Any, *, properties: Mapping[str, str] | None = None, **options: Any) -> MessageId:
-        own = {} if properties is None else checked_properties(properties)
-        links = _links([_context_in(own)])
-        kind = trace.SpanKind.CLIENT if links else trace.SpanKind.PRODUCER
-        with _span("send", self.topic, kind, {}, links) as span:
-            id = await super().send(payload, properties=_Carrier(own, {} if links else _current_context()), **options)
-            span.set_attributes(_id_attributes(id))
-            return id
-
-    async def _send_valid(
-        self,
-        values: Sequence[bytes],
-        keys: Sequence[bytes | None] | None,
-        chunks: Sequence[_Chunk],
-        each: Sequence[tuple[OutgoingMessage, int]] | None,
-        sequence: int | None,
-    ) -> MessageIds:
-        each = each or _with_properties(values, keys, None, None, sequence, self._router)
-        own_links = [_links([_context_in(own)]) if own else [] for (_, _, _, own, _, _), _ in each]
-        links = [link for some in own_links for link in some][:LINKS_MAX]
-        kind = trace.SpanKind.CLIENT if values and all(own_links) else trace.SpanKind.PRODUCER
-        with _span("send", self.topic, kind, {"messaging.batch.message_count": len(values)}, links):
-            current = _current_context()
-            each = [one if own else self._adding(*one, current) for one, own in zip(each, own_links, strict=True)]
-            return await super()._send_valid(values, keys, chunks, each, sequence)
-
-    def _checked(
-        self, payload: Any, key: Any, properties: Mapping[str, str] | None, *others: Any, **options: Any
-    ) -> tuple[OutgoingMessage, int]:
-        if isinstance(properties, _Carrier):
-            return self._adding(*super()._checked(payload, key, properties.own, *others, **options), properties.added)
-        return self._with_context(*super()._checked(payload, key, properties, *others, **options))
-
-    def _with_context(self, message: OutgoingMessage, cost: int) -> tuple[OutgoingMessage, int]:
-        """Records a `create` span for a message of `send_nowait` or of a transaction.
-
-        The span cannot wait for the receipt. The producer would conclude that the application has awaited the receipt.
-        It would then no longer raise the failure of a message whose receipt the application ignores.
-        """
-        if _links([_context_in(message[3])]):
-            return message, cost
-        with _span("create", self.topic, trace.SpanKind.PRODUCER, {}):
-            return self._adding(message, cost, _current_context())
-
-    def _adding(self, message: OutgoingMessage, cost: int, added: Mapping[str, str]) -> tuple[OutgoingMessage, int]:
-        """Returns the message with a trace context, or unchanged if the context would take it over a limit."""
-        payload, key, slot, own, time_us, sequence = message
-        pairs = _merged(own or {}, added)
-        traced_cost = cost_of(len(payload), key, properties_size(pairs), time_us)
-        is_too_large = traced_cost > self._router.size_bytes_max or len(pairs) > PROPERTIES_MAX
-        if not added or is_too_large or self._router.refusal([(payload, key, pairs)]):
-            return message, cost
-        return (payload, key, slot, pairs, time_us, sequence), traced_cost
+    def creating(self, topic: str) -> AbstractContextManager[trace.Span]:
+        return _span("create", topic, trace.SpanKind.PRODUCER, {})

@@ -24,8 +24,9 @@ from magnetar.client._core.cron import Cron
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync
 from magnetar.client._core.names import checked_name, full_topic
 from magnetar.client._core.text_forms import Duration, seconds_of
+from magnetar.client._senders.handoff import ThreadHandoff
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError, ProducerFenced
-from magnetar.client.producer import Producer, ThreadHandoff
+from magnetar.client.producer import Producer
 from magnetar.wire.names import PERIODIC_PREFIX
 
 LATE_MAX = timedelta(days=6)

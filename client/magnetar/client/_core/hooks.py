@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
@@ -19,7 +20,7 @@ class MessageHooks(Protocol):
         """Records the end of a `with message:` block."""
 
 
-producer_class: type[Any] | None = None
-"""The subclass of `Producer` that `Client.producer` creates."""
+producer_class: Callable[..., Any] | None = None
+"""Creates the producers of `Client.producer`, in place of the class `Producer`."""
 
 messages: MessageHooks | None = None

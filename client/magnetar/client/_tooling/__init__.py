@@ -8,6 +8,8 @@ these modules working. They are not a public API, and may change in any release.
 - `schemas`: codecs, and lookups in the schema registry.
 - `arrow`: messages as pyarrow columns.
 - `producers`, `consumers` and `admin`: further operations on these objects.
+- `shared`: what the shared clients of the process have declared.
+- `tracing`: the hooks that record spans.
 - `connections`: contexts, credentials, RPCs and the event loop of a blocking client.
 
 This file imports nothing, so a program loads only the modules that it needs.

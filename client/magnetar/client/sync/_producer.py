@@ -18,6 +18,7 @@ from magnetar.client._core.inbox import Window
 from magnetar.client._core.portal import Portal
 from magnetar.client._core.text_forms import Duration
 from magnetar.client._producer.validation import IdempotencyKey, Key
+from magnetar.client._senders.handoff import ThreadHandoff
 from magnetar.client.errors import (
     MagnetarError,
     QueueFull,
@@ -86,7 +87,7 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
 
     def __init__(self, portal: Callable[[], Portal], inner: aio_producer.Producer) -> None:
         super().__init__(portal, inner)
-        self._handoff = aio_producer.ThreadHandoff(inner)
+        self._handoff = ThreadHandoff(inner)
         self._outcomes.callbacks_hurry = False
         self._window = Window()
         self._burst_messages, self._burst_began = 0, 0.0

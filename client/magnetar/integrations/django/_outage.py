@@ -20,7 +20,7 @@ from typing import Any
 
 from django.db import Error, connections
 
-from magnetar.client._consumer.worker_task import Handler, is_async
+from magnetar.client._tooling.consumers import Handler, is_async
 from magnetar.client.app import SharedQueueConsumer
 from magnetar.client.message import Message
 

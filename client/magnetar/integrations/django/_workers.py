@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 from django.conf import settings
 from django.utils.module_loading import autodiscover_modules, import_string
 
-from magnetar.client._consumer.worker_task import Handler, check_worker, enclosed
+from magnetar.client._tooling.consumers import Handler, check_worker, enclosed
 from magnetar.client.app import SharedQueueConsumer
 from magnetar.client.errors import InvalidArgument
 from magnetar.integrations.django._connections import HandlerConnections

@@ -10,7 +10,7 @@ from asgiref.sync import async_to_sync
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from magnetar.client import Message, testing
-from magnetar.client._consumer.worker_task import Handler
+from magnetar.client._tooling.consumers import Handler
 from magnetar.client.errors import MagnetarError
 from magnetar.integrations.django._settings import client
 from magnetar.integrations.django._workers import find_workers

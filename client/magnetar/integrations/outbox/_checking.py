@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from functools import partial
 
 from magnetar.client import Client, sync
-from magnetar.client._schema.registry import VALUE_SUFFIX
-from magnetar.client._schema.serializer import registered_prefix
+from magnetar.client._tooling.connections import in_loop
+from magnetar.client._tooling.schemas import VALUE_SUFFIX, registered_prefix
+from magnetar.client._tooling.shared import declared_schemas
 from magnetar.client.app import SharedClient, shared
-from magnetar.client.app._client import declared_schemas
 from magnetar.client.errors import InvalidArgument, SchemaMismatch
 from magnetar.integrations.outbox._rows import schema_from_text, schema_to_text
 from magnetar.integrations.outbox._sending import declared_outboxes
@@ -47,7 +47,7 @@ def check_schemas(client: sync.Client | SharedClient | None = None) -> list[Sche
     if not declared:
         return []
     if isinstance(client, sync.Client):
-        return client._in_loop(partial(_check_all, declared=declared)).result()
+        return in_loop(client, partial(_check_all, declared=declared)).result()
     with (client or shared()).connection() as connected:
         return check_schemas(connected)
 

@@ -16,9 +16,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from magnetar.client import Client, Producer
-from magnetar.client._producer.key_order import OUTAGES, OrderedMessage
-from magnetar.client._producer.validation import checked_properties
-from magnetar.client._schema.serializer import registered_prefix
+from magnetar.client._tooling.producers import OUTAGES, OrderedMessage, send_in_key_order
+from magnetar.client._tooling.schemas import registered_prefix
+from magnetar.client._tooling.values import checked_properties
 from magnetar.client.errors import InvalidArgument, MagnetarError, TopicNotFound
 from magnetar.integrations.outbox._rows import NewRow, Row, properties_from_text, schema_from_text
 
@@ -92,7 +92,7 @@ class TopicPublisher:
             return
         prefixes = await self._registered(client, dict.fromkeys(row.message.value_schema for row in rows))
         messages, errors = _messages_of(rows, prefixes, outcome.held)
-        sent = await producer._send_in_key_order(list(messages.values()))
+        sent = await send_in_key_order(producer, list(messages.values()))
         ids = list(messages)
         confirmed = {ids[index] for index in sent.confirmed}
         errors |= {ids[index]: error for index, error in sent.refused.items()}

@@ -24,7 +24,8 @@ from time import monotonic
 from typing import Any
 
 from magnetar.client import sync
-from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
+from magnetar.client._tooling.connections import in_loop
+from magnetar.client._tooling.consumers import STOP_SIGNALS, calling_on
 from magnetar.client.app import SharedClient, shared
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 from magnetar.integrations.outbox._database import DatabaseFailed, database_of
@@ -186,7 +187,7 @@ class Relay:
     def _start(self, client: sync.Client, topic: str, rows: list[Row]) -> Future[Outcome]:
         publisher = self._publishers.pop(topic, None) or TopicPublisher(topic)
         self._publishers[topic] = publisher  # The dict is in the order of last use.
-        future = client._in_loop(partial(publisher.publish, rows=rows))
+        future = in_loop(client, partial(publisher.publish, rows=rows))
         self._busy[topic] = future, sum(len(row.message.payload) for row in rows)
         future.add_done_callback(self._wake.put)
         if len(self._publishers) - len(self._busy) > IDLE_PRODUCERS_MAX:
@@ -256,4 +257,4 @@ class Relay:
 
 def _close(client: sync.Client, publisher: TopicPublisher) -> None:
     with suppress(ClientClosed, CancelledError):  # A closed client has closed its producers.
-        client._in_loop(lambda _: publisher.close()).result()
+        in_loop(client, lambda _: publisher.close()).result()

@@ -14,8 +14,9 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from magnetar.client import Client, Schema, sync
-from magnetar.client._core.names import full_topic
-from magnetar.client._schema.codecs import AvroValues, JsonValues, WriterSchema
+from magnetar.client._tooling.connections import in_loop
+from magnetar.client._tooling.schemas import AvroValues, JsonValues, WriterSchema, newest_schema
+from magnetar.client._tooling.values import full_topic
 from magnetar.client.app import SharedClient, shared
 from magnetar.client.errors import SchemaMismatch
 from magnetar.integrations.outbox._checking import refusal_of
@@ -66,7 +67,7 @@ def repair(
     with closing(database_of(database)) as opened:
         table = Table(opened)
         for text in table.failed_schemas(topic):
-            if (target := client._in_loop(partial(_replacement, topic=topic, text=text)).result()) is None:
+            if (target := in_loop(client, partial(_replacement, topic=topic, text=text)).result()) is None:
                 continue
             convert, after_id = _conversion(schema_from_text(text), *target), 0
             while rows := table.with_schema(topic, text, after_id):
@@ -80,7 +81,7 @@ def repair(
 
 async def _replacement(client: Client, topic: str, text: str) -> tuple[Schema, bool] | None:
     """Returns the topic's newest schema and whether it has references, if the topic refuses the schema `text`."""
-    if not await refusal_of(client, topic, text) or (newest := await client.admin.schemas._newest_of(topic)) is None:
+    if not await refusal_of(client, topic, text) or (newest := await newest_schema(client, topic)) is None:
         return None
     return newest[0], bool(newest[1])
 

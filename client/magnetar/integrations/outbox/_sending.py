@@ -8,20 +8,21 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any, Generic
 
-from magnetar.client._core.names import full_topic
-from magnetar.client._core.text_forms import Duration
-from magnetar.client._producer.batching import properties_size
-from magnetar.client._producer.scheduled import due_time_us, scheduled_properties
-from magnetar.client._producer.validation import (
+from magnetar.client._tooling.schemas import values_of
+from magnetar.client._tooling.values import (
     MESSAGE_BYTES_MAX,
+    Duration,
     Key,
     checked_idempotency_key,
     checked_properties,
+    due_time_us,
+    full_topic,
     key_to_bytes,
     payload_bytes,
+    properties_size,
+    scheduled_properties,
     too_large,
 )
-from magnetar.client._schema.codecs import values_of
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import to_microseconds
 from magnetar.client.schema import ANY, PREFIX_BYTES, SchemaOf, SentT

@@ -1,0 +1,1 @@
+"""Other ways into a producer: from other threads, from transactions, and with tracing. They use its internals."""
