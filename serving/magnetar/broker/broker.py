@@ -628,6 +628,7 @@ class Broker:
             features=FEATURES,
             tls_address=self.tls_address,
             internal_address=self.ports.internal_address,
+            certificate_address=self.ports.certificate_address,
             plain_metadata=self.settings.plain_metadata,
             heartbeats=self._detects_failures,
         )

@@ -1097,6 +1097,7 @@ def encode_broker(registration: BrokerRegistration) -> bytes:
         heartbeats=registration.heartbeats,
         unfit=registration.unfit,
         end_reason=registration.end_reason,
+        certificate_address=registration.certificate_address,
     ).SerializeToString(deterministic=True)
 
 
@@ -1120,6 +1121,7 @@ def decode_broker(data: bytes) -> BrokerRegistration:
         heartbeats=message.heartbeats,
         unfit=message.unfit,
         end_reason=message.end_reason,
+        certificate_address=message.certificate_address,
     )
 
 

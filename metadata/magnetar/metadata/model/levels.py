@@ -169,6 +169,15 @@ LARGE_MESSAGES = "large-messages"
 ADDED_COPIES = "added-copies"
 """Bookies add copies to closed ledgers that have fewer than their topic's policy demands."""
 
+GROUP_ACLS = "group-acls"
+"""An operator can require group ACLs, which then also apply to the names of subscriptions."""
+
+SIZE_CEILINGS = "size-ceilings"
+"""The limits of a namespace can cap the size of its messages."""
+
+MORE_PRINCIPALS = "more-principals"
+"""Grants, ACLs and limits can name the holders of client certificates and the groups of an identity provider."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -220,6 +229,9 @@ FEATURE_LEVELS = {
     RESTORED_TOPICS: 11,
     LARGE_MESSAGES: 11,
     ADDED_COPIES: 12,
+    GROUP_ACLS: 12,
+    SIZE_CEILINGS: 12,
+    MORE_PRINCIPALS: 12,
 }
 """The minimum feature level of each feature."""
 

@@ -1074,6 +1074,7 @@ class BrokerRegistration:
     pulsar_address: str = ""
     kafka_listeners: tuple[tuple[str, str], ...] = ()
     """The name and advertised address of each additional Kafka listener, sorted by name."""
+    certificate_address: str = ""
 
 
 @dataclass(frozen=True, slots=True)

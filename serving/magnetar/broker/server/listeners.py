@@ -40,7 +40,7 @@ class Listeners:
     ) -> None:
         self.port = self.tls_port = 0
         self.address = settings.advertised_address if settings.listen else ""
-        self.tls_address = self.internal_address = ""
+        self.tls_address = self.internal_address = self.certificate_address = ""
         self._settings = settings
         self._view = view
         self._serve = serve
