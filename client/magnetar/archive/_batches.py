@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from magnetar.archive._blocking import store_requests
-from magnetar.client._core import arrow
+from magnetar.client._tooling import arrow
 from magnetar.client.errors import ArchiveDamaged, MagnetarError
 from magnetar.tier.objects import ArchivedEntry, DamagedObject
 from magnetar.tier.survey import Gap, ShardObjects, Span

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from magnetar.client._core.portal import Portal
+from magnetar.client._tooling.connections import Portal
 from magnetar.client.errors import ArchiveDamaged, InvalidArgument, RetriableError, TopicNotFound
 from magnetar.tier.discovery import AmbiguousTopic, NotArchived
 from magnetar.tier.location import InvalidLocation

@@ -6,9 +6,7 @@ from functools import partial
 
 import pyarrow as pa
 
-from magnetar.client._schema.codecs import WriterSchema, values_of
-from magnetar.client._schema.deserializer import decoded_payload
-from magnetar.client._schema.registry import with_references
+from magnetar.client._tooling.schemas import WriterSchema, decoded_payload, values_of, with_references
 from magnetar.client.errors import InvalidArgument, SchemaMismatch
 from magnetar.client.message import unpickled
 from magnetar.client.schema import Schema

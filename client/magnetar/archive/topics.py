@@ -10,8 +10,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from magnetar.archive._blocking import store_requests
-from magnetar.client._admin.archives import checked_number, location_of
-from magnetar.client._core.names import full_topic
+from magnetar.client._tooling.admin import checked_number, location_of
+from magnetar.client._tooling.values import full_topic
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import from_microseconds, to_microseconds
 from magnetar.runtime.bounded import bounded_map

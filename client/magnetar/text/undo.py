@@ -12,7 +12,7 @@ from magnetar.wire.names import SCHEDULE_SUFFIX, restored_name
 
 if TYPE_CHECKING:
     from magnetar.client import TopicDeletion, UndoWindow
-    from magnetar.client._admin.undo.topics import UndoPoint
+    from magnetar.client._tooling.admin import UndoPoint
     from magnetar.v1.admin_pb2 import OffsetRange
 
 FILTER_SCOPE: Mapping[str, str] = {"former-filter": ""}

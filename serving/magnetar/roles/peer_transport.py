@@ -7,11 +7,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from magnetar.client._transport.broker_error import UNAUTHENTICATED, BrokerError
-from magnetar.client._transport.contexts import NamedFile, read_context
-from magnetar.client._transport.credentials import Credentials, credentials
-from magnetar.client._transport.identities import Identities
-from magnetar.client._transport.rpc import NO_ANSWER, GrpcRpc
+from magnetar.client._tooling.connections import (
+    NO_ANSWER,
+    UNAUTHENTICATED,
+    BrokerError,
+    Credentials,
+    GrpcRpc,
+    Identities,
+    NamedFile,
+    credentials,
+    read_context,
+)
 from magnetar.client.client import parse_servers
 from magnetar.client.errors import InvalidArgument
 from magnetar.node.rpc import RpcError, invalid_argument

@@ -14,9 +14,9 @@ from datetime import UTC, datetime, timedelta
 
 import structlog
 
-from magnetar.client._producer.receipts import Receipt
-from magnetar.client._transport.broker_error import BrokerError, unavailable
-from magnetar.client._transport.rpc import GrpcRpc
+from magnetar.client import Receipt
+from magnetar.client._tooling.connections import BrokerError, GrpcRpc, unavailable
+from magnetar.client._tooling.producers import copying_producer
 from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument, MagnetarError, MessageTooLarge, ProducerFenced
 from magnetar.client.producer import Producer
@@ -94,8 +94,7 @@ class ScheduleClient:
         await shield(self._connected)
         found = self._producers.get((topic, name))
         if found is None:
-            found = self._client.producer(topic, name=name, create=False, max_pending_bytes=PENDING_BYTES_MAX)
-            found._router.sends_copies = True
+            found = copying_producer(self._client, topic, name, max_pending_bytes=PENDING_BYTES_MAX)
             await found.__aenter__()
             self._producers[topic, name] = found
         return found

@@ -126,7 +126,7 @@ def revoke(
 @contextmanager
 def showing_warnings() -> Iterator[None]:
     """Prints the warnings that a change could be lost with the metadata store."""
-    from magnetar.client._admin.access import collecting_warnings
+    from magnetar.client._tooling.admin import collecting_warnings
 
     with collecting_warnings() as warnings:
         try:

@@ -31,7 +31,7 @@ from magnetar.text.undo import skip_scope
 
 if TYPE_CHECKING:
     from magnetar.client import Client, MessageLocation, PeekedMessage
-    from magnetar.client._admin.peek import MessageState
+    from magnetar.client._tooling.admin import MessageState
 
 SHOWN_MAX = 60
 """The maximum number of payload characters shown in the table."""
@@ -150,12 +150,11 @@ def skip(
 
     async def body(client: Client) -> tuple[int, Mapping[str, str]]:
         from magnetar.client import MessageId
+        from magnetar.client._tooling.admin import skip_messages
 
         message_id = None if id is None else MessageId.parse(id)
         await undo.prepare(client)
-        skipped, ranges = await client.admin.subscriptions._skip(
-            topic, subscription, count, time, message_id, dry_run=dry_run
-        )
+        skipped, ranges = await skip_messages(client, topic, subscription, count, time, message_id, dry_run=dry_run)
         return skipped, skip_scope(ranges)
 
     messages, scope = run_with_client(server, timeout, body)

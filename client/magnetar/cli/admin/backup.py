@@ -177,7 +177,7 @@ def _restore_file(
     generation: int,
     output: Output,
 ) -> None:
-    from magnetar.client._admin.archives import location_of
+    from magnetar.client._tooling.admin import location_of
     from magnetar.roles import metadata_backup
 
     location = location_of(*tier) if tier[0] else None

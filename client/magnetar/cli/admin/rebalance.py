@@ -100,7 +100,7 @@ def plan(
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Shows the moves that would balance the cluster. Exits with 3 if there are any. `apply` reads its JSON output."""
-    from magnetar.client._admin.rebalance_results import THROTTLE_DEFAULT
+    from magnetar.client._tooling.admin import THROTTLE_DEFAULT
 
     _check_bytes(goal, throttle, max_bytes)
     rate = throttle if isinstance(throttle, int) else THROTTLE_DEFAULT

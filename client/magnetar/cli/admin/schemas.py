@@ -170,11 +170,12 @@ def import_schemas(
 async def _import_all(client: Client, exported: list[dict[str, Any]], *, dry_run: bool) -> int:
     """Returns the number of new versions."""
     from magnetar.client import InvalidArgument
+    from magnetar.client._tooling.schemas import import_schema_version
 
     new = 0
     for item in exported:
         try:
-            new += await client.admin.schemas._import_version(item, dry_run=dry_run)
+            new += await import_schema_version(client, item, dry_run=dry_run)
         except InvalidArgument as error:
             raise CommandFailed(f"cannot import version {item['version']} of {item['subject']!r}: {error}") from None
     return new

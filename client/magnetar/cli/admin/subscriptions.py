@@ -70,7 +70,7 @@ def create(
     undo = UndoHint(topic, dry_run)
 
     async def body(client: Client) -> None:
-        from magnetar.client._core.names import checked_name
+        from magnetar.client._tooling.values import checked_name
 
         if await warn_of_first_subscription(client, topic, position, conditions):
             await undo.prepare(client)

@@ -148,7 +148,7 @@ async def _report_what_exists(client: Client, options: PrintOptions, *, from_giv
 
 
 async def _consume(client: Client, options: PrintOptions) -> None:
-    from magnetar.client.consumer import core_of
+    from magnetar.client._tooling.consumers import core_of
 
     is_several = is_pattern(options.topic)
     explaining = nullcontext() if is_several else explaining_reads(client, options.topic, options.subscription)

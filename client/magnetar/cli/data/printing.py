@@ -208,7 +208,7 @@ class Printer:
 def as_text(messages: Sequence[Message], shape: Shape, *, name_topics: bool = False) -> bytes:
     """Formats a whole group for one write, because a write per message would cost more than everything else."""
     if shape is Shape.value:
-        from magnetar.client._schema.codecs import value_as_json
+        from magnetar.client._tooling.schemas import value_as_json
 
         return b"".join(value_as_json(message) + b"\n" for message in messages)
     if shape is Shape.raw:

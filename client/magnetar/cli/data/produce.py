@@ -162,12 +162,12 @@ def produce(
 async def _size_limit(client: Client, producer: Producer) -> int:
     """Returns the limit on the messages of a producer that is not open yet, without creating its topic."""
     from magnetar.client import MagnetarError, TopicNotFound
+    from magnetar.client._tooling.producers import configured_message_limit
 
     limit = 0
     with suppress(MagnetarError):  # Opening the producer reports the error, after those of the input.
         try:
-            layouts = producer._router._cluster.layouts
-            limit = (await layouts.get(producer.topic, create=False, timeout_s=LIMIT_LOOKUP_S)).batch_bytes_max
+            limit = await configured_message_limit(producer, timeout_s=LIMIT_LOOKUP_S)
         except TopicNotFound:
             limit = (await client.admin.namespaces.policy(producer.topic.rpartition("/")[0])).max_message_bytes
     return max(limit, DEFAULT_MESSAGE_BYTES)
@@ -218,9 +218,7 @@ def _delete(
 
 def _check_destination(topic: str, due: datetime | None, idempotency_key: str | None) -> None:
     """Validates the topic, the delivery time and the idempotency key as sending would. Raises InvalidArgument."""
-    from magnetar.client._core.names import full_topic
-    from magnetar.client._producer.scheduled import due_time_us
-    from magnetar.client._producer.validation import checked_idempotency_key
+    from magnetar.client._tooling.values import checked_idempotency_key, due_time_us, full_topic
 
     full_topic(topic)
     if idempotency_key is not None:
@@ -282,7 +280,7 @@ def _properties(assignments: list[str] | None) -> dict[str, str] | None:
     """Parses the values of --property. Raises CommandFailed."""
     if not assignments:
         return None
-    from magnetar.client._producer.validation import checked_properties
+    from magnetar.client._tooling.values import checked_properties
     from magnetar.text.properties import parse_properties
 
     try:

@@ -27,13 +27,13 @@ async def with_schema(client: Client, topic: str, groups: AsyncIterator[Group]) 
         InputFailed: A message does not fit the schema. All messages before it have been yielded.
     """
     from magnetar.client import SchemaMismatch
-    from magnetar.client._schema.json_input import json_converter
+    from magnetar.client._tooling.schemas import json_converter, schemas_by_id
     from magnetar.client.schema import prefix_of
 
     schema_id = await _newest_schema_id(client, topic)
     if schema_id is None:
         raise CommandFailed(f"{topic} has no schema: register one with `magnetar schemas register {topic}-value FILE`")
-    convert = json_converter(*(await client.admin.schemas._by_id([schema_id]))[schema_id])
+    convert = json_converter(*(await schemas_by_id(client, [schema_id]))[schema_id])
     prefix, converted = prefix_of(schema_id), 0
     async for texts, keys in groups:
         payloads: list[bytes] = []
@@ -64,8 +64,8 @@ async def warn_if_schema_is_unused(client: Client, topic: str, first_payload: by
 
 async def _newest_schema_id(client: Client, topic: str) -> int | None:
     from magnetar.client import InvalidArgument
-    from magnetar.client._core.names import full_topic
-    from magnetar.client._schema.registry import VALUE_SUFFIX
+    from magnetar.client._tooling.schemas import VALUE_SUFFIX
+    from magnetar.client._tooling.values import full_topic
 
     subject = f"{full_topic(topic)}{VALUE_SUFFIX}"
     try:

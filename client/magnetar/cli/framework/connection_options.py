@@ -92,7 +92,7 @@ def _is_typed(context: typer.Context, name: str) -> bool:
 
 def _of_context(file: str) -> dict[str, str]:
     """Returns the connection settings in a context file. Raises InvalidArgument."""
-    from magnetar.client._transport.contexts import NamedFile, read_context
+    from magnetar.client._tooling.connections import NamedFile, read_context
     from magnetar.client.client import DEFAULT_SERVER
 
     found = read_context(NamedFile(Path(file).expanduser(), "--context"))

@@ -16,8 +16,7 @@ if TYPE_CHECKING:
 async def warn_of_first_subscription(client: Client, topic: str, start: Position, where: Filter) -> bool:
     """Warns, and returns true, if a subscription that is about to be created lets the messages that it skips go."""
     from magnetar.client import EARLIEST, MagnetarError
-    from magnetar.client._admin.definitions.drops import drops_once_subscribed, has_messages
-    from magnetar.client._admin.definitions.keys import values_of
+    from magnetar.client._tooling.admin import drops_once_subscribed, has_messages, policy_values
 
     if start == EARLIEST and not where:
         return False
@@ -25,7 +24,7 @@ async def warn_of_first_subscription(client: Client, topic: str, start: Position
         found = await client.admin.topics.describe(topic, open_only=True)
         if found.subscriptions or not has_messages(found):
             return False
-        if drops_once_subscribed(values_of(await client.admin.topics.policy(topic))):
+        if drops_once_subscribed(policy_values(await client.admin.topics.policy(topic))):
             note(
                 f"warning: {topic} can delete the messages that its first subscription skips, within seconds; "
                 f"`magnetar topics policy {topic} --retention 7d` keeps those that it still has"
@@ -38,7 +37,7 @@ async def warn_of_policy(
     client: Client, scope: str, name: str, before: PolicyDescription, after: PolicyDescription
 ) -> bool:
     """Warns, and returns true, if the policy of a "topic", a "namespace" or the "cluster" now keeps less."""
-    from magnetar.client._admin.definitions.drops import keys_to_warn_of
+    from magnetar.client._tooling.admin import keys_to_warn_of
 
     if keys := await keys_to_warn_of(client.admin, scope, name, before, after):
         topics = name if scope == "topic" else "the topics that inherit it"

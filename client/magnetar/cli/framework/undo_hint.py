@@ -11,7 +11,7 @@ from magnetar.text.undo import time_text, undo_command, undo_options
 
 if TYPE_CHECKING:
     from magnetar.client import Client
-    from magnetar.client._admin.undo.topics import UndoPoint
+    from magnetar.client._tooling.admin import UndoPoint
 
 
 class UndoHint:
@@ -26,7 +26,7 @@ class UndoHint:
         self._point: UndoPoint | None = None
 
     async def prepare(self, client: Client) -> None:
-        from magnetar.client._admin.undo.topics import undo_point_if_known
+        from magnetar.client._tooling.admin import undo_point_if_known
 
         self._point = await undo_point_if_known(client.admin.topics, self._topic or None) if self._is_wanted else None
 

@@ -147,7 +147,7 @@ def team_for(url: str, host: str, certificate: Path | None) -> Team | None:
 
     Exits the command if logging in would not be secure.
     """
-    from magnetar.client._transport.contexts import client_context
+    from magnetar.client._tooling.connections import client_context
     from magnetar.client.errors import InvalidArgument
     from magnetar.console.http.certificate_renewal import checked_certificate
 
@@ -186,7 +186,7 @@ def permissions_for(changes: bool | None, messages: bool | None) -> Permissions:
     If the console has credentials, every user of this machine could act with them. Changes and message contents are
     then allowed only if the options ask for them.
     """
-    from magnetar.client._transport.contexts import client_context
+    from magnetar.client._tooling.connections import client_context
     from magnetar.client.errors import InvalidArgument
 
     try:

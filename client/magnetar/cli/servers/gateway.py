@@ -127,7 +127,7 @@ def described(addresses: Addresses) -> str:
 
 def _cluster_ca() -> Path | None:
     """Returns the CA from the connection options. The gateway never uses a token or certificate of its own."""
-    from magnetar.client._transport.contexts import client_context
+    from magnetar.client._tooling.connections import client_context
 
     found = client_context(None)
     if found.token_file is not None or found.certificate is not None:

@@ -6,7 +6,7 @@ from functools import partial
 from typing import cast
 
 from magnetar.client import AccessGrant, Client
-from magnetar.client._admin.access import AccessAction, collecting_warnings
+from magnetar.client._tooling.admin import AccessAction, collecting_warnings
 from magnetar.console.actions.action import Changes, Outcome, PageChange, notes
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import (

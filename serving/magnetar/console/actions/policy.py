@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from magnetar.client import Client, PolicyDescription
-from magnetar.client._admin.definitions.drops import keys_to_warn_of
+from magnetar.client._tooling.admin import keys_to_warn_of
 from magnetar.console.actions.action import Outcome, PageChange, notes
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, short

@@ -8,9 +8,8 @@ from contextlib import suppress
 from functools import partial
 
 from magnetar.client import Client, InvalidArgument, MagnetarError, SubjectDescription
-from magnetar.client._producer.validation import checked_properties
-from magnetar.client._schema.json_input import json_converter
-from magnetar.client._schema.registry import VALUE_SUFFIX
+from magnetar.client._tooling.schemas import VALUE_SUFFIX, json_converter, schemas_by_id
+from magnetar.client._tooling.values import checked_properties
 from magnetar.client.schema import prefix_of
 from magnetar.console.actions.action import Outcome, PageChange, notes, whole_number
 from magnetar.console.widgets.form import FormField, Values
@@ -109,7 +108,7 @@ async def _encoded(client: Client, text: str, schema_id: int | None) -> bytes:
     """Returns the text as it is, or as JSON converted to a schema's format. Raises ValueError or MagnetarError."""
     if schema_id is None:
         return text.encode()
-    found = (await client.admin.schemas._by_id([schema_id])).get(schema_id)
+    found = (await schemas_by_id(client, [schema_id])).get(schema_id)
     if found is None:
         raise ValueError("the schema no longer exists: preview the message again")
     return prefix_of(schema_id) + await asyncio.to_thread(lambda: json_converter(*found)(text.encode()))

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from magnetar.client import Client, CursorDescription
+from magnetar.client._tooling.admin import skip_messages
 from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
 from magnetar.console.actions.undo import undoable
 from magnetar.console.widgets.form import FormField, Values
@@ -64,7 +65,7 @@ def _changes(client: Client, topic: str, name: str) -> Changes:
             raise ValueError(
                 "messages were acknowledged since the preview: preview again, or enter a time or a message id"
             )
-        skipped, ranges = await subscriptions._skip(topic, name, count, time, one, dry_run=dry_run)
+        skipped, ranges = await skip_messages(client, topic, name, count, time, one, dry_run=dry_run)
         option = ("--count", str(count)) if count else ("--id", id) if id else ("--until", until)
         text = f"{name} {'would skip' if dry_run else 'has skipped'} {number_of(skipped, 'message')}"
         button = f"Skip {number_of(skipped, 'message')}" if skipped else ""

@@ -9,7 +9,7 @@ from functools import partial
 from urllib.parse import urlencode
 
 from magnetar.client import Client, MagnetarError, RestoredTopic
-from magnetar.client._admin.undo.topics import undo_point_if_known
+from magnetar.client._tooling.admin import undo_point_if_known
 from magnetar.console.actions.action import Changes, Outcome, PageChange, Run, notes
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, change_path, command, remark, short, topic_path

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from magnetar.client import Message, Schema, SchemaMismatch
-from magnetar.client._schema.codecs import WriterSchema, as_json, exact_json, values_of
+from magnetar.client._tooling.schemas import WriterSchema, as_json, exact_json, values_of
 from magnetar.client.schema import PREFIX_BYTES, schema_id_of
 
 

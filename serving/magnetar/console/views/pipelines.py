@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from magnetar.client._core.dead_letters import REASON
+from magnetar.client._tooling.values import REASON
 from magnetar.console.data.dead_letters import SHOWN_MAX
 from magnetar.console.views.staleness import empty, missing
 from magnetar.console.widgets.page import (

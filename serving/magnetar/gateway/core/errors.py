@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from magnetar.client import errors
-from magnetar.client._fetcher.lease_fetcher import TooManyLeases
-from magnetar.client._transport.bootstrap import NoBroker
+from magnetar.client._tooling.connections import NoBroker
+from magnetar.client._tooling.consumers import TooManyLeases
 from magnetar.client.errors import MagnetarError, RetriableError
 
 SHOWN_CHARACTERS_MAX = 60

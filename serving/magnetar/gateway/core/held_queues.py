@@ -32,8 +32,8 @@ from magnetar.client import (
     SubscriptionNotFound,
     TopicNotFound,
 )
-from magnetar.client._fetcher.dead_letter_producer import EXPIRED
-from magnetar.client._transport.bootstrap import NoBroker
+from magnetar.client._tooling.connections import NoBroker
+from magnetar.client._tooling.consumers import EXPIRED
 from magnetar.gateway.core.callers import Callers
 from magnetar.gateway.core.errors import Overloaded
 from magnetar.gateway.core.metrics import GatewayMetrics

@@ -19,17 +19,15 @@ from functools import partial
 from typing import NamedTuple
 
 from magnetar.client import Backoff, Client, DeadLetter, Message, QueueConsumer, Start
-from magnetar.client._admin.peek import peeked_messages
-from magnetar.client._fetcher.lease_fetcher import LeaseCall, LeaseFetcher
-from magnetar.client._producer.receipts import EndOf
-from magnetar.client.consumer import core_of, topic_consumer_of
+from magnetar.client._tooling.admin import first_unacknowledged
+from magnetar.client._tooling.consumers import LeaseCall, LeaseFetcher, core_of, topic_consumer_of
+from magnetar.client._tooling.producers import EndOf
 from magnetar.gateway.core.receipts import LEASE_ID_BITS, Receipt, Subscription
 from magnetar.gateway.core.shares import Shares
 from magnetar.gateway.core.sizes import size_of
 from magnetar.gateway.core.turns import Turns, Worker
 from magnetar.gateway.settings import FETCH_S, LINGER_S, LINGERS_MAX, RECEIPTS_MAX, REQUEST_BYTES_MAX
 from magnetar.runtime.tasks import TaskSet
-from magnetar.v1.admin_pb2 import PeekSubscriptionRequest, PeekSubscriptionResponse
 from magnetar.v1.broker_pb2 import LEASE_ACTION_NACK, LEASE_ACTION_RELEASE, LEASE_ACTION_RENEW, LeaseAction
 from magnetar.wire.filters import Filter
 
@@ -289,15 +287,7 @@ class LeasedQueue:
 
         The message is read again, because gateways keep no payloads. A repeated call stores no second copy.
         """
-        request = PeekSubscriptionRequest(
-            topic=subscription.topic,
-            subscription=subscription.name,
-            shard_id=receipt.shard,
-            first_offset=receipt.offset,
-            limit=1,
-        )
-        page = await self._client.admin.subscriptions._ask("PeekSubscription", request, PeekSubscriptionResponse)
-        message = next((one.message for batch in page.batches for one in peeked_messages(request.topic, batch)), None)
+        message = await first_unacknowledged(self._client, subscription.topic, subscription.name, *receipt[:2])
         if receipt.shard not in self._topic.fetchers:
             await self._topic.find_shards({receipt.shard})
         fetcher = self._topic.fetchers.get(receipt.shard)

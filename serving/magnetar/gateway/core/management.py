@@ -12,10 +12,10 @@ from magnetar.client import (
     ConsumerBusy,
     InvalidArgument,
     SubscriptionNotFound,
+    SubscriptionSummary,
     TopicNotFound,
 )
-from magnetar.client._admin.policies import PolicyValues
-from magnetar.client._admin.results import SubscriptionSummary
+from magnetar.client._tooling.admin import PolicyValues, create_on_first_use
 from magnetar.client.errors import ClusterUnavailable
 from magnetar.client.positions import EARLIEST, LATEST
 from magnetar.gateway.core.callers import Callers
@@ -50,7 +50,7 @@ class Management:
             if seconds is not None and not 1 <= seconds <= KEPT_S_MAX:
                 raise InvalidArgument(f"`{name}` must be 1 to {KEPT_S_MAX} seconds ({name}=`{seconds}`)")
         async with self._callers.client(token) as client:
-            await _create_topic(client, topic)
+            await create_on_first_use(client, topic)
             if ttl_s is None and retention_s is None:
                 return
             sources = (await client.admin.topics.policy(topic)).sources
@@ -68,7 +68,7 @@ class Management:
         token, topic, name = subscription
         async with self._callers.client(token) as client:
             if (found := await _summary(client, topic, name, open_only=True)) is None:
-                await _create_topic(client, topic)
+                await create_on_first_use(client, topic)
                 with suppress(AlreadyExists):
                     await client.admin.subscriptions.create(topic, name, type="queue", start=_STARTS[start])
             elif found.type not in (None, "queue"):
@@ -100,11 +100,6 @@ class Management:
                 with suppress(TopicNotFound, SubscriptionNotFound):
                     scheduled = await skip(schedule_of(topic), SCHEDULE_SUBSCRIPTION, until=_AFTER_ALL_MESSAGES)
             return Counts(await skip(topic, name, until=_AFTER_ALL_MESSAGES), scheduled)
-
-
-async def _create_topic(client: Client, topic: str) -> None:
-    """Creates the topic as its first producer or consumer would, which does not need the permission `admin`."""
-    await client._entered().producing.layouts.get(topic, create=True, accepts_stale=False)
 
 
 async def _summary(client: Client, topic: str, name: str, *, open_only: bool = False) -> SubscriptionSummary | None:

@@ -21,8 +21,8 @@ from magnetar.client import (
     ProducerFenced,
     TopicNotFound,
 )
-from magnetar.client._producer.outcomes import REFUSALS, failure_among
-from magnetar.client._producer.scheduled import SCHEDULED_BYTES_MAX, due_time_us, scheduled_properties
+from magnetar.client._tooling.producers import REFUSALS, failure_among, message_limit, send_columns, validate
+from magnetar.client._tooling.values import due_time_us
 from magnetar.client.message import from_microseconds
 from magnetar.client.producer import SEQUENCE_MAX
 from magnetar.gateway.core.callers import Callers
@@ -95,8 +95,7 @@ class Publisher:
     async def request_bytes_max(self, token: str, topic: str) -> int:
         """Returns the limit on a request to this topic, which has room for its largest message in base64."""
         async with self.pool.use((token, topic, ""), lambda: self._open(token, topic, "")) as (producer, _):
-            await producer._router.is_limit_raised()
-            return max(REQUEST_BYTES_MAX, producer._router.size_bytes_max * 3 // 2)
+            return max(REQUEST_BYTES_MAX, await message_limit(producer) * 3 // 2)
 
     async def _send(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> Published:
         async with self.pool.use((token, topic, name), lambda: self._open(token, topic, name)) as (producer, lock):
@@ -125,7 +124,7 @@ def _is_broken(error: Exception) -> bool:
 async def _stored(producer: Producer, new: NewMessages, sequence: int | None) -> Published:
     if new.idempotency_keys or new.deliver_after_s is not None:
         return await _stored_singly(producer, new, sequence)
-    ids = await producer._send_many(new.payloads, new.keys, new.properties, new.event_times, sequence)
+    ids = await send_columns(producer, new.payloads, new.keys, new.properties, new.event_times, sequence)
     return Published(ids.texts())
 
 
@@ -137,12 +136,7 @@ async def _stored_singly(producer: Producer, new: NewMessages, sequence: int | N
     numbers = none if sequence is None else range(sequence, sequence + len(none))
     columns = new.keys or none, new.properties or none, new.event_times or none, numbers, new.idempotency_keys or none
     rows = list(zip(new.payloads, *columns, strict=True))
-    if max(map(len, new.payloads)) > SCHEDULED_BYTES_MAX:
-        await producer._router.is_limit_raised()
-    checked = [producer._checked(*row)[0] for row in rows]
-    for payload in () if due_us is None else new.payloads:
-        scheduled_properties(payload, None, 0, producer._router.size_bytes_max)
-    await producer._check_rules([(payload, key, pairs) for payload, key, _, pairs, _, _ in checked])
+    await validate(producer, rows, is_scheduled=due_us is not None)
     sends = (
         producer.send(
             payload, key=key, properties=pairs, event_time=time, sequence=number, idempotency_key=own, deliver_at=due

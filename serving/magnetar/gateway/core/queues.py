@@ -22,7 +22,7 @@ from magnetar.client import (
     SubscriptionNotFound,
     TopicNotFound,
 )
-from magnetar.client._transport.features import LEASE_RETURNS, LEASES, check_feature
+from magnetar.client._tooling.connections import LEASE_RETURNS, LEASES, require_feature
 from magnetar.gateway.core.callers import Callers
 from magnetar.gateway.core.held_queues import HeldQueues
 from magnetar.gateway.core.leased_queue import LeasedQueue, QueueOptions
@@ -191,7 +191,7 @@ class Queues:
         receipts, short = parse_receipts(texts, subscription)
         if not self._has_returns:
             async with self._callers.client(subscription.token) as client:
-                await check_feature(client._entered().brokers, LEASE_RETURNS, "messages cannot be released")
+                await require_feature(client, LEASE_RETURNS, "messages cannot be released")
             self._has_returns = True
         return short + await self._settle(subscription, LEASE_ACTION_RETURN, receipts, delay_s, via)
 

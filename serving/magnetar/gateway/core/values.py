@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
 from magnetar.client import MagnetarError, Message, Schema
-from magnetar.client._schema.codecs import AnyValues, WriterSchema, as_json
+from magnetar.client._tooling.schemas import AnyValues, WriterSchema, as_json, schemas_by_id
 from magnetar.client.schema import PREFIX_BYTES, schema_id_of
 from magnetar.gateway.core.callers import Callers
 
@@ -63,7 +63,7 @@ class JsonValues:
         if wanted := [one for one in ids if one not in cached or cached[one].until_s <= now_s][:LOOKUP_IDS_MAX]:
             with suppress(MagnetarError, TimeoutError):  # Schemas never change, so the cached ones remain correct.
                 async with asyncio.timeout(LOOKUP_S), self._callers.client(token) as client:
-                    found = await client.admin.schemas._by_id(wanted)
+                    found = await schemas_by_id(client, wanted)
                 writers |= {one: WriterSchema(*found[one]) if one in found else None for one in wanted}
             now_s = asyncio.get_running_loop().time()
             for one in wanted:

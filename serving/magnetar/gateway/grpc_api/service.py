@@ -14,7 +14,7 @@ from google.protobuf.wrappers_pb2 import StringValue
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from magnetar.api.v1 import gateway_pb2 as pb
-from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._tooling.values import checked_name, full_topic
 from magnetar.gateway.core.errors import INTERNAL, RequestTooLarge, for_caller
 from magnetar.gateway.core.gateway import Gateway, offsets_of
 from magnetar.gateway.core.positions import position_before, position_text, start_of

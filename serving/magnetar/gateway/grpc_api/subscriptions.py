@@ -10,10 +10,8 @@ import grpc.aio
 
 from magnetar.api.v1 import gateway_pb2 as pb
 from magnetar.client import InvalidArgument, Message, NotAuthenticated, RetriableError, Start, StreamConsumer
-from magnetar.client._core.names import checked_filter, checked_name, full_topic
-from magnetar.client._fetcher.lease_fetcher import TooManyLeases
-from magnetar.client._fetcher.stream_fetcher import StreamFetcher
-from magnetar.client.consumer import core_of
+from magnetar.client._tooling.consumers import StreamFetcher, TooManyLeases, core_of
+from magnetar.client._tooling.values import checked_filter, checked_name, full_topic
 from magnetar.client.message_id import received_id
 from magnetar.gateway.core.errors import Stalled
 from magnetar.gateway.core.gateway import Gateway

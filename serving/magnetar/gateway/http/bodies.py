@@ -16,7 +16,7 @@ from operator import itemgetter
 from typing import Any, NoReturn, TypeVar
 
 from magnetar.client import InvalidArgument, MessageTooLarge
-from magnetar.client._producer.validation import checked_idempotency_key
+from magnetar.client._tooling.values import checked_idempotency_key
 from magnetar.gateway.core.errors import shown
 from magnetar.gateway.core.properties import combined
 from magnetar.gateway.core.publishing import NewMessages

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from magnetar.client import EndOfTopic, InvalidArgument, MagnetarError, Message, Start
-from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._tooling.values import checked_name, full_topic
 from magnetar.gateway.core.errors import shown, status_of
 from magnetar.gateway.core.gateway import offsets_of
 from magnetar.gateway.core.leased_queue import QueueOptions

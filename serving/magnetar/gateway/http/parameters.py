@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 from urllib.parse import parse_qsl
 
 from magnetar.client import InvalidArgument
-from magnetar.client._producer.scheduled import AHEAD_MAX
+from magnetar.client._tooling.values import AHEAD_MAX
 from magnetar.client.producer import SEQUENCE_MAX
 from magnetar.gateway.core.errors import shown
 from magnetar.gateway.settings import (

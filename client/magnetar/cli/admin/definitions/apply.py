@@ -92,7 +92,7 @@ def apply(
 
 def _read(file: str) -> ClusterDefinitions:
     from magnetar.client import ClusterDefinitions
-    from magnetar.client._admin.definitions.syntax import FILE_BYTES_MAX
+    from magnetar.client._tooling.admin import FILE_BYTES_MAX
 
     if file == "-":
         return ClusterDefinitions.parse(sys.stdin.buffer.read(FILE_BYTES_MAX + 1))
@@ -133,7 +133,7 @@ def _topics(change: DefinitionChange) -> str:
 
 def _confirm(plan: DefinitionPlan, *, can_ask: bool) -> None:
     """Asks on a terminal whether messages may be dropped. Raises CommandFailed unless the answer is yes."""
-    from magnetar.client._admin.definitions.steps import cause_of_drop
+    from magnetar.client._tooling.admin import cause_of_drop
 
     first, *others = (change for change in plan.changes if change.drops_from)
     more = f", as can {number_of(len(others), 'other change')}" if others else ""
