@@ -177,6 +177,8 @@ SIZE_CEILINGS = "size-ceilings"
 
 MORE_PRINCIPALS = "more-principals"
 """Grants, ACLs and limits can name the holders of client certificates and the groups of an identity provider."""
+MERGED_RESTORES = "merged-restores"
+"""A restore can replace the topic that has its name, and the record of a restored topic names its former shards."""
 
 FEATURE_LEVELS = {
     ELASTIC: 2,
@@ -232,6 +234,7 @@ FEATURE_LEVELS = {
     GROUP_ACLS: 12,
     SIZE_CEILINGS: 12,
     MORE_PRINCIPALS: 12,
+    MERGED_RESTORES: 12,
 }
 """The minimum feature level of each feature."""
 
@@ -246,6 +249,7 @@ BOOKIE_FEATURES = (
     SEGMENT_MERGING,
     LARGE_MESSAGES,
     ADDED_COPIES,
+    MERGED_RESTORES,
 )
 """The features that bookies must support, too.
 
