@@ -39,6 +39,6 @@ def take_over(seed: int, loop: SimulatedLoop) -> None:
     for name in ("monotonic", "perf_counter"):
         setattr(time, name, loop.time)
         setattr(time, f"{name}_ns", lambda: int(loop.time() * 1e9))
-    time.thread_time = lambda: 0.0
+    time.thread_time = time.process_time = lambda: 0.0
     time.time = lambda: EPOCH_S + loop.time()
     time.time_ns = lambda: int((EPOCH_S + loop.time()) * 1e9)

@@ -1287,20 +1287,22 @@ class ReportLoadsResponse(_message.Message):
     def __init__(self, loads: _Optional[_Iterable[_Union[ShardLoad, _Mapping]]] = ...) -> None: ...
 
 class ShardLoad(_message.Message):
-    __slots__ = ("shard_id", "bytes_per_s", "messages_per_s", "batches_per_s", "delivered_bytes_per_s", "topic")
+    __slots__ = ("shard_id", "bytes_per_s", "messages_per_s", "batches_per_s", "delivered_bytes_per_s", "topic", "cores")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_PER_S_FIELD_NUMBER: _ClassVar[int]
     BATCHES_PER_S_FIELD_NUMBER: _ClassVar[int]
     DELIVERED_BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
+    CORES_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     bytes_per_s: float
     messages_per_s: float
     batches_per_s: float
     delivered_bytes_per_s: float
     topic: str
-    def __init__(self, shard_id: _Optional[int] = ..., bytes_per_s: _Optional[float] = ..., messages_per_s: _Optional[float] = ..., batches_per_s: _Optional[float] = ..., delivered_bytes_per_s: _Optional[float] = ..., topic: _Optional[str] = ...) -> None: ...
+    cores: float
+    def __init__(self, shard_id: _Optional[int] = ..., bytes_per_s: _Optional[float] = ..., messages_per_s: _Optional[float] = ..., batches_per_s: _Optional[float] = ..., delivered_bytes_per_s: _Optional[float] = ..., topic: _Optional[str] = ..., cores: _Optional[float] = ...) -> None: ...
 
 class ReportUnattendedRequest(_message.Message):
     __slots__ = ()

@@ -172,7 +172,7 @@ class ServedShard(SubscribedShard):
         self.published_bytes = 0
         self.published_messages = 0
         self.published_batches = 0
-        self.delivered_bytes = 0
+        self.delivered_bytes = self.delivered_messages = self.deliveries = 0
         self.slot_sample = SlotSample()
         self.sole_producer: ProducerPort | None = None
         self.has_native_keys = False
@@ -367,6 +367,8 @@ class ServedShard(SubscribedShard):
     def count_delivered(self, messages: int, size_bytes: int) -> None:
         self.note_activity()
         self.delivered_bytes += size_bytes
+        self.delivered_messages += messages
+        self.deliveries += 1
         self._metrics.delivered_messages.inc(messages)
         self._metrics.delivered_bytes.inc(size_bytes)
 
