@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
-from magnetar.ledger.ensemble import choose_ensemble, choose_replacements
 from magnetar.ledger.errors import NotEnoughBookies
+from magnetar.ledger.placement.ensemble import choose_ensemble, choose_replacements
 from magnetar.ledger.quorum import Quorum
 from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState
 from testing.ledger_world import registration

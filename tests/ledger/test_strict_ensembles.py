@@ -9,8 +9,8 @@ from itertools import combinations
 
 import pytest
 
-from magnetar.ledger.ensemble import choose_ensemble, choose_replacements, lacks_space, racks_of
 from magnetar.ledger.errors import NotEnoughBookies
+from magnetar.ledger.placement.ensemble import choose_ensemble, choose_replacements, lacks_space, racks_of
 from magnetar.ledger.quorum import Quorum
 from magnetar.metadata.model.records import BookieRegistration, BookieState
 

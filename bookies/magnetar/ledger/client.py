@@ -14,14 +14,6 @@ from random import Random
 from prometheus_client import CollectorRegistry
 
 from magnetar.ledger.add_queue import AddQueue
-from magnetar.ledger.ensemble import (
-    choose_ensemble,
-    could_gain_rack,
-    is_eligible,
-    lacks_space,
-    members_possible,
-    racks_of,
-)
 from magnetar.ledger.errors import (
     EntryMissing,
     EntryUnavailable,
@@ -40,13 +32,21 @@ from magnetar.ledger.loss_task import Substitute, accept_loss
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.ledger.moved_entries import bring_moved_entries
 from magnetar.ledger.pacing.traffic_reports import TrafficReports
+from magnetar.ledger.placement.ensemble import (
+    choose_ensemble,
+    could_gain_rack,
+    is_eligible,
+    lacks_space,
+    members_possible,
+    racks_of,
+)
+from magnetar.ledger.placement.replication import Replication
 from magnetar.ledger.priority import Priority
 from magnetar.ledger.quorum import Quorum
 from magnetar.ledger.reader import ReadLimits, SlowBookies
 from magnetar.ledger.reader_task import Entry, ReaderTask
 from magnetar.ledger.recovery import RecoveryLimits
 from magnetar.ledger.recovery_task import RecoveredLedger, RecoveryTask
-from magnetar.ledger.replication import Replication
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.writer import CommitOutcome, WriterLimits
 from magnetar.ledger.writer_task import CommitChange, LedgerOwnership, WriterTask

@@ -50,9 +50,9 @@ from magnetar.ledger.effects import (
     Wake,
     WriterEffect,
 )
-from magnetar.ledger.ensemble import Randomness
 from magnetar.ledger.errors import LostReason
 from magnetar.ledger.fragments import FRAGMENTS_MAX, Unreplicated, closed, fragment_of
+from magnetar.ledger.placement.ensemble import Randomness
 from magnetar.ledger.quorum import Quorum, filled_mask, replicas_of
 from magnetar.ledger.transport.bookie_rpc import AddResult, EntryOutcome, LacQuery, LacResult, ReadGroup, ReadResult
 from magnetar.ledger.writer import CommitOutcome, WriterCore, WriterLimits

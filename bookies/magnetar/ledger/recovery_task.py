@@ -17,10 +17,10 @@ from magnetar.ledger.driver import (
     response_of,
 )
 from magnetar.ledger.effects import AskEntries, AskLac, Recovered, RecoveryEffect, Report, Send, Undecided, Wake
-from magnetar.ledger.ensemble import Randomness
 from magnetar.ledger.errors import RecoverySuperseded, RecoveryUndecided
 from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.metrics import LedgerMetrics
+from magnetar.ledger.placement.ensemble import Randomness
 from magnetar.ledger.recovery import RecoveryCore, RecoveryLimits
 from magnetar.ledger.transport.bookie_rpc import AddResult, Bookies, LacResult, PendingResult, ReadResult
 from magnetar.ledger.writer import WriterLimits

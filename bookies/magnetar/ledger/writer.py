@@ -48,7 +48,6 @@ from magnetar.ledger.effects import (
     Wake,
     WriterEffect,
 )
-from magnetar.ledger.ensemble import Randomness, choose_replacements, racks_of
 from magnetar.ledger.errors import LedgerBusy, LostReason, WriterClosed
 from magnetar.ledger.fragments import FRAGMENTS_MAX, Unreplicated, appends_fragment, closed, with_ensemble
 from magnetar.ledger.member import (
@@ -64,6 +63,7 @@ from magnetar.ledger.member import (
     Outstanding,
     PendingEntry,
 )
+from magnetar.ledger.placement.ensemble import Randomness, choose_replacements, racks_of
 from magnetar.ledger.quorum import Quorum, filled_mask
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus
 from magnetar.metadata.model.racks import with_racks

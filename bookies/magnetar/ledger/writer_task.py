@@ -9,10 +9,10 @@ from enum import Enum
 from magnetar.ledger.add_queue import AddQueue, Listener
 from magnetar.ledger.driver import NO_LAC_RESPONSE, Alarm, do_nothing, log, log_report, response_of
 from magnetar.ledger.effects import Broadcast, Commit, Confirmed, Lost, Report, RollNeeded, Send, Wake, WriterEffect
-from magnetar.ledger.ensemble import Randomness
 from magnetar.ledger.errors import LedgerLost, LostReason, WriterClosed
 from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.metrics import LedgerMetrics
+from magnetar.ledger.placement.ensemble import Randomness
 from magnetar.ledger.transport.bookie_rpc import AddResult, Bookies, EntryOutcome, LacQuery, LacResult
 from magnetar.ledger.writer import CommitOutcome, Phase, WriterCore, WriterLimits
 from magnetar.metadata.model.records import VACANT, LedgerRecord

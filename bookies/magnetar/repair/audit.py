@@ -46,7 +46,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from magnetar.ledger.ensemble import Randomness, choose_replacements, unreachable
+from magnetar.ledger.placement.ensemble import Randomness, choose_replacements, unreachable
 from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import (

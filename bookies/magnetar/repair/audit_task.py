@@ -38,7 +38,7 @@ from typing import Any
 
 import structlog
 
-from magnetar.ledger.ensemble import hosts_of, lacks_racks
+from magnetar.ledger.placement.ensemble import hosts_of, lacks_racks
 from magnetar.ledger.quorum import ENSEMBLE_SIZE_MAX
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords

@@ -36,10 +36,10 @@ from functools import partial
 
 import structlog
 
-from magnetar.ledger import ensemble
 from magnetar.ledger.pacing.controller import UNLIMITED as UNLIMITED_RATE
 from magnetar.ledger.pacing.pacer import LIMITS, Pacer, Work, work_of
 from magnetar.ledger.pacing.throttle import Throttle
+from magnetar.ledger.placement import ensemble
 from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies, EntryOutcome, ReadGroup
 from magnetar.metadata.cluster.cluster_records import ClusterRecords

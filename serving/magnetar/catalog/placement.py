@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from magnetar.catalog.policy import InvalidPolicy, policy_of, resolved
 from magnetar.catalog.policy_records import PolicyRecords
-from magnetar.ledger.replication import Replication
+from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.keyspace import Keyspace

@@ -22,7 +22,7 @@ from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
 
-from magnetar.ledger.replication import Replication
+from magnetar.ledger.placement.replication import Replication
 from magnetar.managed_log.appender import AppendedEntry, Appender, AppendEvents, PendingBatch, TaggedBatch, tags_among
 from magnetar.managed_log.closing import CLOSED
 from magnetar.managed_log.compaction_round import Removable

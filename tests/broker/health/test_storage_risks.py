@@ -10,8 +10,8 @@ import pytest
 from magnetar.broker.health.checks import Findings
 from magnetar.broker.health.incidents import incidents_of
 from magnetar.catalog.placement import CLUSTER, ReplicationsInUse
-from magnetar.ledger.ensemble import choose_ensemble
-from magnetar.ledger.replication import Replication
+from magnetar.ledger.placement.ensemble import choose_ensemble
+from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata.model.codec import decode_bookie, encode_bookie
 from magnetar.metadata.model.records import BookieState, Replicas
 from testing.snapshots import bookie, ledger

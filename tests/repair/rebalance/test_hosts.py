@@ -12,7 +12,7 @@ from itertools import combinations
 
 import pytest
 
-from magnetar.ledger.ensemble import choose_ensemble, choose_replacements, could_gain_rack
+from magnetar.ledger.placement.ensemble import choose_ensemble, choose_replacements, could_gain_rack
 from magnetar.ledger.quorum import Quorum
 from magnetar.metadata.model.records import CopyReason, Loss, RepairSettings
 from magnetar.repair.audit import AuditSnapshot, new_task

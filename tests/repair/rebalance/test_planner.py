@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from magnetar.ledger.ensemble import lacks_racks
+from magnetar.ledger.placement.ensemble import lacks_racks
 from magnetar.metadata.model.records import (
     VACANT,
     BookieRegistration,

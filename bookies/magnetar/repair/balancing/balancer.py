@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from magnetar.ledger.ensemble import unreachable
+from magnetar.ledger.placement.ensemble import unreachable
 from magnetar.metadata.model.balancing import BalancingSettings
 from magnetar.metadata.model.records import CopyOperation, OperationState
 from magnetar.repair.reachability import not_reached

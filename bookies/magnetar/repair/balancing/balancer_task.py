@@ -20,7 +20,7 @@ from functools import partial
 
 import structlog
 
-from magnetar.ledger.ensemble import unreachable
+from magnetar.ledger.placement.ensemble import unreachable
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model import balancing

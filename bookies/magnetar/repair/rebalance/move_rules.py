@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
-from magnetar.ledger.ensemble import gains_rack, loses_rack
+from magnetar.ledger.placement.ensemble import gains_rack, loses_rack
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import BookieState, CopyMove, LedgerRecord
 from magnetar.metadata.txns.copies import fragments_to_fill, moved

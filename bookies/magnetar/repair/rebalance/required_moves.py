@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
-from magnetar.ledger.ensemble import gains_rack, lacks_racks
+from magnetar.ledger.placement.ensemble import gains_rack, lacks_racks
 from magnetar.metadata.model.hosts import is_better
 from magnetar.metadata.model.records import CopyMove, LedgerRecord
 from magnetar.repair.rebalance.layout import Layout, Segment, mask_of, members_of

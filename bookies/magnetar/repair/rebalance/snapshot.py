@@ -9,7 +9,7 @@ import pickle
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from magnetar.ledger.ensemble import hosts_of, unreachable
+from magnetar.ledger.placement.ensemble import hosts_of, unreachable
 from magnetar.metadata.model.codec import decode_ledger
 from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.records import BookieRegistration, BookieState, CopyMove, LedgerRecord

@@ -15,8 +15,8 @@ from functools import partial
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.catalog.placement import CLUSTER, replication_scopes
 from magnetar.catalog.updates import RecordUpdater
-from magnetar.ledger.ensemble import unreachable
-from magnetar.ledger.replication import Replication
+from magnetar.ledger.placement.ensemble import unreachable
+from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import read_present

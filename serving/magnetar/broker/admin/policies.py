@@ -14,8 +14,8 @@ from magnetar.catalog.placement import bookies_needed, check_placement, placemen
 from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved, why_never_offloaded
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.catalog.updates import update_topic
-from magnetar.ledger.ensemble import members_possible
-from magnetar.ledger.replication import Replication
+from magnetar.ledger.placement.ensemble import members_possible
+from magnetar.ledger.placement.replication import Replication
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker

@@ -22,7 +22,7 @@ from magnetar.broker.health.racks import RackFindings
 from magnetar.broker.health.summaries import ShardSummary
 from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
 from magnetar.catalog.placement import ReplicationsInUse
-from magnetar.ledger.ensemble import lacks_racks
+from magnetar.ledger.placement.ensemble import lacks_racks
 from magnetar.ledger.quorum import is_recoverable
 from magnetar.metadata.model.levels import FEATURE_LEVELS, METADATA_COPY, NEWEST_LEVEL, Versions
 from magnetar.metadata.model.records import (

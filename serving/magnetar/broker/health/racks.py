@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from magnetar.broker.health.storage_risks import StorageRisks
 from magnetar.catalog.placement import CLUSTER, ReplicationsInUse, bookies_needed
-from magnetar.ledger.ensemble import could_gain_rack, members_possible, racks_of
+from magnetar.ledger.placement.ensemble import could_gain_rack, members_possible, racks_of
 from magnetar.metadata.model.racks import has_quorum_in_one_rack
 from magnetar.metadata.model.records import BookieRegistration, BookieState, LedgerRecord, LedgerState
 from magnetar.node.wording import number_of

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from datetime import UTC, datetime
 
 from magnetar.catalog.placement import ReplicationsInUse
-from magnetar.ledger.ensemble import hosts_of
+from magnetar.ledger.placement.ensemble import hosts_of
 from magnetar.metadata.model.records import (
     BookieRegistration,
     BookieState,

@@ -1,0 +1,1 @@
+"""Decides which bookies store a ledger. Start with `ensemble.py`."""
