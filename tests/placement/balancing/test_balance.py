@@ -6,8 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from magnetar.placement.balancing.balance import COOL_DOWN_S, MOVES_PER_ROUND, TARGET, TRIGGER, Balancer, BrokerLoad
-from magnetar.placement.balancing.loads import HALF_LIFE_S, Loads, ShardLoad
+from magnetar.placement.balancing.balance import (
+    COOL_DOWN_S,
+    MOVES_PER_ROUND,
+    TARGET,
+    TRIGGER,
+    Balancer,
+    BrokerLoad,
+    weights_of,
+)
+from magnetar.placement.balancing.loads import CORRECTION_MAX, HALF_LIFE_S, Loads, ShardLoad
 
 MB = 1_000_000.0
 
@@ -18,7 +26,7 @@ def broker(name: str, *loads: float, first: int = 0) -> BrokerLoad:
 
 def test_a_shard_moves_from_the_busiest_broker_to_the_least_busy_one_with_the_reason() -> None:
     brokers = [broker("a", 4, 2, 2), broker("b", 3, first=10), broker("c", 1, first=20)]
-    [move] = Balancer().plan(brokers, 0.0)
+    move, _ = Balancer().plan(brokers, 0.0)
     assert (move.shard_id, move.source, move.target) == (2, "a", "c")
     assert move.reason == "a has 2.00 times the average load, c 0.25; the shard has 0.50"
 
@@ -36,6 +44,54 @@ def test_balancing_stops_at_a_smaller_difference_than_it_starts_at() -> None:
 
 def test_one_busy_shard_does_not_move_back_and_forth() -> None:
     assert Balancer().plan([broker("a", 8), broker("b", 0.1, first=10)], 0.0) == []
+
+
+def test_a_shard_above_half_the_gap_moves_if_that_helps_enough() -> None:
+    move, *_ = Balancer().plan([broker("a", 4, 4), broker("b", 1, first=10), broker("c", 1, first=20)], 0.0)
+    assert (move.source, move.target) == ("a", "b")
+
+
+def test_a_broker_with_one_hot_shard_does_not_keep_the_others_uneven() -> None:
+    brokers = [broker("a", 10), broker("b", 3, 3, 3, first=10), broker("c", first=20), broker("d", first=30)]
+    assert [move.source for move in Balancer().plan(brokers, 0.0)] == ["b", "b"]
+
+
+@pytest.mark.parametrize(
+    ("costly", "cheap"),
+    [
+        (ShardLoad(1, 40e3, 5, 5, 1e6, 125, 125), ShardLoad(2, 80e3, 10, 10)),
+        (ShardLoad(1, 40e3, 400, 400), ShardLoad(2, 4e6, 40e3, 40)),
+        (ShardLoad(1, 0, 0, 0, 50e6, 50e3, 50), ShardLoad(2, 1e6, 1e3, 10)),
+    ],
+    ids=["many subscriptions", "single sends", "a replay"],
+)
+def test_the_shard_with_fewer_published_bytes_can_be_the_heavier_one(costly, cheap) -> None:
+    assert weights_of([BrokerLoad("a", (costly,)), BrokerLoad("b", (cheap,))])[1] > 0.75
+
+
+def test_measured_times_count_unless_an_older_broker_has_traffic() -> None:
+    def weights(*cores):
+        return weights_of([BrokerLoad("a", (ShardLoad(n, MB, 1, cores=one),)) for n, one in enumerate(cores)])
+
+    assert weights(0.3, 0.1) == pytest.approx({0: 0.75, 1: 0.25})
+    assert weights(0.3, 0.0) == pytest.approx({0: 0.5, 1: 0.5})
+
+
+def test_cpu_time_is_divided_among_the_shards_and_leaves_with_them() -> None:
+    loads = Loads()
+    loads.sample(0.0, [(1, 0, 0, 0), (2, 0, 0, 0)], cpu_s=7.0)
+    loads.sample(10.0, [(1, 3000, 3000, 3000), (2, 1000, 1000, 1000)], cpu_s=11.0)
+    assert [one.cores for one in loads.report()] == pytest.approx([0.3, 0.1])
+    loads.sample(20.0, [(2, 2000, 2000, 2000)], cpu_s=12.0)
+    assert [one.cores for one in loads.report()] == pytest.approx([0.1])
+
+
+def test_little_traffic_is_not_charged_for_the_other_work_of_its_broker() -> None:
+    loads = Loads()
+    loads.sample(0.0, [(1, 0, 0, 0)], cpu_s=0.0)
+    loads.sample(10.0, [(1, 1000, 10, 10)], cpu_s=9.0)
+    [load] = loads.report()
+    assert load.cores == pytest.approx(CORRECTION_MAX * load.usual_cores)
 
 
 def test_a_shard_that_moved_stays_for_a_while() -> None:

@@ -2,18 +2,17 @@
 
 Rules:
 
-1. A shard has a fraction of the cluster's bytes/s and a fraction of its messages/s. The shard's load is the mean of the
-   two fractions, so the whole cluster has a load of 1.0. A broker's load is the sum over its shards.
+1. A shard's load is its fraction of the CPU time that all shards cost (`loads.py`), so the whole cluster has a load of
+   1.0. A broker's load is the sum over its shards.
 2. Nothing moves while the busiest broker is less than TRIGGER above the average. Once it is further above the average,
    moves continue until the busiest broker is less than TARGET above the average. The gap between the two thresholds
    keeps fluctuating loads from moving shards back and forth.
-3. A move takes a shard from the busiest broker to the least busy broker, if that brings their loads closer together. It
-   picks the largest shard whose load is at most half the difference between the two brokers. A shard that has moved is
-   not moved again for COOL_DOWN_S.
+3. A move takes a shard to the least busy broker from the busiest broker that has a suitable one (`Levels.move`). A
+   shard that has moved is not moved again for COOL_DOWN_S.
 4. A round has at most MOVES_PER_ROUND moves. A broker that accepts no shards receives none and is excluded from the
    average.
-5. Nothing moves while the cluster's traffic is below WORTH_BYTES_PER_S, because a hand-off would cost more than it
-   gains.
+5. Nothing moves while the cluster's traffic is below both WORTH_BYTES_PER_S and WORTH_CORES, because a hand-off would
+   cost more than it gains.
 
 Pure: this module does no I/O.
 """
@@ -26,11 +25,14 @@ from dataclasses import dataclass, field
 
 from magnetar.placement.balancing.loads import ShardLoad
 
-TRIGGER = 0.40
+TRIGGER = 0.30
 TARGET = 0.15
 MOVES_PER_ROUND = 2
 COOL_DOWN_S = 600.0
 WORTH_BYTES_PER_S = 100_000.0
+WORTH_CORES = 0.05
+OVERSHOOT_MAX = 0.75
+"""The largest fraction of the gap between two brokers that one move may take. It at least halves the gap."""
 SHARDS_REMEMBERED_MAX = 10_000
 ROUNDING = 1.0 + 1e-9
 """Tolerance factor for floating-point error in sums that should be equal."""
@@ -68,10 +70,7 @@ class Balancer:
             return []
         levels = Levels(weights, {b.broker_id: [s.shard_id for s in b.shards] for b in brokers}, fixed=self.moved_s)
         moves: list[ProposedMove] = []
-        while len(moves) < MOVES_PER_ROUND and self._uneven(levels):
-            move = self._next(levels)
-            if move is None:
-                break
+        while len(moves) < MOVES_PER_ROUND and (move := self._next(levels)) is not None:
             moves.append(move)
         return moves
 
@@ -79,20 +78,17 @@ class Balancer:
         """Records an attempted move. The shard is not moved again for COOL_DOWN_S, even if the move failed."""
         self.moved_s[shard_id] = now_s
 
-    def _uneven(self, levels: Levels) -> bool:
-        excess = max(levels.loads.values()) / levels.average - 1.0
-        self.balancing = excess > (TARGET if self.balancing else TRIGGER)
-        return self.balancing
-
     def _next(self, levels: Levels) -> ProposedMove | None:
-        source, target = levels.fullest_first()[0], levels.emptiest()
-        busy, idle = levels.loads[source] / levels.average, levels.loads[target] / levels.average
-        shard_id = levels.move_largest(source, target)
-        if shard_id is None:
-            return None
-        moved = levels.weights[shard_id] / levels.average
-        reason = f"{source} has {busy:.2f} times the average load, {target} {idle:.2f}; the shard has {moved:.2f}"
-        return ProposedMove(shard_id, source, target, reason)
+        limit = levels.average * (1.0 + (TARGET if self.balancing else TRIGGER))
+        sources, target = [one for one in levels.fullest_first() if levels.loads[one] > limit], levels.emptiest()
+        self.balancing = bool(sources)
+        for source in sources:
+            busy, idle = levels.loads[source] / levels.average, levels.loads[target] / levels.average
+            if (shard_id := levels.move(source, target)) is not None:
+                moved = levels.weights[shard_id] / levels.average
+                reason = f"{source} has {busy:.2f} times the average load, {target} {idle:.2f}"
+                return ProposedMove(shard_id, source, target, f"{reason}; the shard has {moved:.2f}")
+        return None
 
     def _forget(self, now_s: float) -> None:
         recent = {shard: moved for shard, moved in self.moved_s.items() if now_s - moved < COOL_DOWN_S}
@@ -126,13 +122,15 @@ class Levels:
         """Returns the least loaded broker of `among`, or of all brokers by default."""
         return min(among or self.loads, key=lambda broker: (self.loads[broker], broker))
 
-    def move_largest(self, source: str, target: str) -> int | None:
-        """Moves the largest shard whose load is at most half the gap between the brokers. Returns None if none fits."""
-        capacity = (self.loads[source] - self.loads[target]) / 2 * ROUNDING
-        place = bisect_right(self._movable[source], (capacity, 0)) - 1
-        if place < 0:
+    def move(self, source: str, target: str) -> int | None:
+        """Moves a shard that brings the brokers closer together, and returns its id, or None if there is none.
+
+        That is the largest shard with at most half the gap between them, or else the smallest one, up to OVERSHOOT_MAX.
+        """
+        gap, movable = self.loads[source] - self.loads[target], self._movable[source]
+        if not movable or movable[0][0] > gap * OVERSHOOT_MAX:
             return None
-        weight, negative_id = self._movable[source].pop(place)
+        weight, negative_id = movable.pop(max(0, bisect_right(movable, (gap / 2 * ROUNDING, 0)) - 1))
         self.loads[source] -= weight
         self.loads[target] += weight
         return -negative_id
@@ -141,14 +139,13 @@ class Levels:
 def weights_of(brokers: Iterable[BrokerLoad]) -> dict[int, float]:
     """Returns each shard's share of the cluster's load.
 
-    The result is empty if the load is too small to be worth a move.
+    The result is empty if the load is too small to be worth a move. Brokers before 0.6.0 do not measure their CPU time.
+    While one of them has traffic, all shards count with their usual costs, so that they remain comparable.
     """
     shards = [shard for broker in brokers for shard in broker.shards]
-    total_bytes = sum(shard.bytes_per_s for shard in shards)
-    total_messages = sum(shard.messages_per_s for shard in shards)
-    if total_bytes < WORTH_BYTES_PER_S:
+    is_measured = all(shard.cores for shard in shards)
+    cores = {shard.shard_id: shard.cores if is_measured else shard.usual_cores for shard in shards}
+    total = sum(cores.values())
+    if total < WORTH_CORES and sum(shard.bytes_per_s for shard in shards) < WORTH_BYTES_PER_S:
         return {}
-    return {
-        shard.shard_id: (shard.bytes_per_s / total_bytes + shard.messages_per_s / max(total_messages, 1.0)) / 2
-        for shard in shards
-    }
+    return {shard_id: one / total for shard_id, one in cores.items()}

@@ -12,6 +12,7 @@ balancing is suspended, and it splits and merges shards (`resharding/autoscale_t
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -97,6 +98,7 @@ class BalanceTask:
                 messages_per_s=load.messages_per_s,
                 batches_per_s=load.batches_per_s,
                 delivered_bytes_per_s=load.delivered_bytes_per_s,
+                cores=load.cores,
                 topic=load.topic,
             )
             for load in self.own_loads(recent=recent)
@@ -118,7 +120,7 @@ class BalanceTask:
         loaded = (shard for load in self.loads.report() if (shard := self._served.get(load.shard_id)) is not None)
         shards = dict.fromkeys([*self._served.dormant.awake(), *loaded])
         now_s, totals = asyncio.get_running_loop().time(), list(map(totals_of, shards))
-        self.loads.sample(now_s, totals)
+        self.loads.sample(now_s, totals, time.process_time())
         self._recent.sample(now_s, totals)
 
     def _became_dormant(self, shard: ServedShard) -> None:
@@ -185,7 +187,7 @@ class BalanceTask:
 def totals_of(shard: ServedShard) -> tuple[int, ...]:
     """Returns the shard's id and traffic totals in the form that `Loads.sample` takes."""
     published = shard.published_bytes, shard.published_messages, shard.published_batches
-    return shard.shard_id, *published, shard.delivered_bytes
+    return shard.shard_id, *published, shard.delivered_bytes, shard.delivered_messages, shard.deliveries
 
 
 async def measured_loads(view: ClusterView, peers: Peers) -> list[BrokerLoad]:
@@ -206,6 +208,7 @@ async def reported_loads(peers: Peers, broker: LiveBroker) -> BrokerLoad:
             load.messages_per_s,
             load.batches_per_s,
             load.delivered_bytes_per_s,
+            cores=load.cores,
             topic=load.topic,
         )
         for load in response.loads

@@ -3,6 +3,11 @@
 Recent traffic weighs more than old traffic. An average covers only the time for which this broker has served the shard,
 so a shard that has just arrived counts with its full load, not as if it had been idle before.
 
+A broker can measure only the CPU time of its whole process. Each sample divides that time among the shards, in
+proportion to what their traffic usually costs. The measurement corrects the usual costs for the protocol, for TLS, for
+the processor, and for the larger groups in which a busy broker works. Because the time is divided before it is
+averaged, a shard that moves away takes its part with it.
+
 Pure: this module does no I/O.
 """
 
@@ -10,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from operator import lt, sub
 
@@ -29,17 +34,45 @@ RECENT_S = 10.0
 QUIET_BYTES_PER_S = 1.0
 """A shard with less traffic than this is not reported."""
 
+BATCH_S, DELIVERY_S = 450e-6, 100e-6
+PUBLISHED_MESSAGE_S, DELIVERED_MESSAGE_S = 0.3e-6, 1e-6
+PUBLISHED_BYTE_S, DELIVERED_BYTE_S = 4e-9, 1e-9
+"""The usual CPU time for each unit of traffic, measured in a broker at a tenth of a core that writes three copies."""
+
+CORRECTION_MIN, CORRECTION_MAX = 1 / 8, 4.0
+"""Limits on the ratio of measured to usual CPU time, so that little traffic is not charged for other work."""
+
 
 @dataclass(frozen=True, slots=True)
 class ShardLoad:
-    """The publish and delivery rates of a shard. `topic` is empty if unknown."""
+    """The publish and delivery rates of a shard.
+
+    Attributes:
+        cores: The shard's part of its broker's CPU time, or 0.0 if that was not measured.
+        topic: Empty if unknown.
+    """
 
     shard_id: int
     bytes_per_s: float
     messages_per_s: float
     batches_per_s: float = 0.0
     delivered_bytes_per_s: float = 0.0
+    delivered_messages_per_s: float = 0.0
+    deliveries_per_s: float = 0.0
+    cores: float = field(default=0.0, kw_only=True)
     topic: str = field(default="", kw_only=True)
+
+    @property
+    def usual_cores(self) -> float:
+        """The CPU time per second that this traffic usually costs."""
+        return (
+            self.batches_per_s * BATCH_S
+            + self.messages_per_s * PUBLISHED_MESSAGE_S
+            + self.bytes_per_s * PUBLISHED_BYTE_S
+            + self.deliveries_per_s * DELIVERY_S
+            + self.delivered_messages_per_s * DELIVERED_MESSAGE_S
+            + self.delivered_bytes_per_s * DELIVERED_BYTE_S
+        )
 
 
 @dataclass(slots=True)
@@ -49,6 +82,7 @@ class _Meter:
     totals: tuple[int, ...]
     rates: list[float]
     seen: float = 0.0
+    cores: float = 0.0
 
 
 class Loads:
@@ -60,12 +94,15 @@ class Loads:
     def __init__(self) -> None:
         self._meters: dict[int, _Meter] = {}
         self._sampled_s: float | None = None
+        self._cpu_s: float | None = None
 
-    def sample(self, now_s: float, shards: Iterable[tuple[int, ...]]) -> None:
+    def sample(self, now_s: float, shards: Iterable[tuple[int, ...]], cpu_s: float | None = None) -> None:
         """Adds a sample.
 
-        Each tuple has a shard's id, followed by its totals since it was opened, in the order of the rates in ShardLoad:
-        bytes, messages and batches published, and bytes delivered. Trailing totals may be omitted.
+        Args:
+            shards: Each tuple has a shard's id, followed by its totals since it was opened, in the order of the rates
+                in ShardLoad. Trailing totals may be omitted.
+            cpu_s: The CPU time that the broker has used since it started, if that is known.
         """
         elapsed_s = 0.0 if self._sampled_s is None else now_s - self._sampled_s
         if 0.0 < elapsed_s < SAMPLE_S_MIN:
@@ -73,6 +110,7 @@ class Loads:
         self._sampled_s = now_s
         former, self._meters = self._meters, {}
         fresh = 1.0 - math.exp2(-elapsed_s / HALF_LIFE_S)
+        usual: dict[int, float] = {}
         for shard_id, *counted in shards:
             totals = tuple(counted)
             meter = former.get(shard_id)
@@ -81,10 +119,21 @@ class Loads:
                 meter = _Meter((0,) * len(totals), [0.0] * len(totals))
             self._meters[shard_id] = meter
             if elapsed_s > 0.0:
-                gains = zip(meter.rates, totals, meter.totals, strict=True)
-                meter.rates = [rate + fresh * ((total - old) / elapsed_s - rate) for rate, total, old in gains]
+                latest = [gain / elapsed_s for gain in map(sub, totals, meter.totals)]
+                usual[shard_id] = ShardLoad(shard_id, *latest).usual_cores
+                meter.rates = [old + fresh * (new - old) for old, new in zip(meter.rates, latest, strict=True)]
                 meter.seen += fresh * (1.0 - meter.seen)
             meter.totals = totals
+        if cpu_s is not None and self._cpu_s is not None and elapsed_s > 0.0:
+            self._divide((cpu_s - self._cpu_s) / elapsed_s, usual, fresh)
+        self._cpu_s = cpu_s
+
+    def _divide(self, cores: float, usual: Mapping[int, float], fresh: float) -> None:
+        """Adds each shard's part of the CPU time since the previous sample to its average."""
+        correction = min(max(cores / (sum(usual.values()) or 1.0), CORRECTION_MIN), CORRECTION_MAX)
+        for shard_id, usual_cores in usual.items():
+            meter = self._meters[shard_id]
+            meter.cores += fresh * (usual_cores * correction - meter.cores)
 
     def resume(self, shard: tuple[int, ...]) -> None:
         """Continues from these totals with a shard that was left out of the samples because it had no traffic."""
@@ -93,11 +142,12 @@ class Loads:
 
     def report(self) -> list[ShardLoad]:
         """Returns the loads of the shards that have at least QUIET_BYTES_PER_S of traffic."""
-        return [
-            ShardLoad(shard_id, *(rate / meter.seen for rate in meter.rates))
+        loads = (
+            ShardLoad(shard_id, *(rate / meter.seen for rate in meter.rates), cores=meter.cores / meter.seen)
             for shard_id, meter in self._meters.items()
-            if max(meter.rates[0], meter.rates[-1]) >= QUIET_BYTES_PER_S * meter.seen > 0.0
-        ]
+            if meter.seen > 0.0 and any(meter.rates)
+        )
+        return [load for load in loads if max(load.bytes_per_s, load.delivered_bytes_per_s) >= QUIET_BYTES_PER_S]
 
 
 class RecentLoads:

@@ -2,7 +2,7 @@
 
 The automatic balancer (`balance.py`) makes a few moves at a time, and only in a busy cluster. A plan, by contrast,
 contains all moves at once, including moves of *quiet* shards, which have almost no traffic. A plan measures load as the
-balancer does: the mean of a shard's fractions of the cluster's bytes/s and messages/s. Planning has two steps:
+balancer does: a shard's fraction of the CPU time that all shards cost. Planning has two steps:
 
 1. Shards with traffic move until the loads are even, or until no shard would bring two brokers closer together.
 2. Quiet shards move until the shard counts are even. This changes no load. In a quiet cluster it is the only step.
@@ -11,8 +11,8 @@ Rules for every plan:
 
 1. Nothing moves while all brokers are within TRIGGER of the average, because measured loads fluctuate. Once a broker is
    outside that range, moves continue until all are within TARGET or no remaining shard fits.
-2. A move takes a shard from a broker above the average to the least loaded broker. It picks the largest shard that
-   brings these two brokers closer together.
+2. A move takes a shard from a broker above the average to the least loaded broker. It picks a shard that brings these
+   two brokers closer together (`Levels.move`).
 3. A shard moves at most once in a plan, so no move depends on another.
 4. Stopping and drained brokers are not counted. They hand off their shards anyway, and receive none.
 5. Shards without a live owner do not move. They are claimed at the next request.
@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 
 from magnetar.metadata.model.records import Owner, ShardMove
 from magnetar.node.wording import by_reason, number_of
-from magnetar.placement.balancing.balance import WORTH_BYTES_PER_S, BrokerLoad, Levels, weights_of
+from magnetar.placement.balancing.balance import WORTH_BYTES_PER_S, WORTH_CORES, BrokerLoad, Levels, weights_of
 from magnetar.placement.balancing.loads import ShardLoad
 from magnetar.repair.rebalance.planner import MOVES_MAX
 
@@ -162,7 +162,7 @@ def _next(levels: Levels, targets: Collection[str]) -> ShardMove | None:
     for source in levels.fullest_first():
         if levels.loads[source] <= levels.average * (1.0 if lacks else 1 + TARGET):
             return None
-        shard_id = levels.move_largest(source, target)
+        shard_id = levels.move(source, target)
         if shard_id is not None:
             return ShardMove(shard_id, source, target)
     return None
@@ -197,8 +197,9 @@ def _notes(
         yield f"left out, because another rebalance is moving them: {number_of(busy, 'shard')}"
     if len(loads.loads) > 1 and counted and not loads.weights and not moves:
         yield (
-            f"less than {WORTH_BYTES_PER_S / 1000:g} kB/s is published in the cluster, too little to compare loads: "
-            "the plan evens out only the numbers of shards"
+            f"less than {WORTH_BYTES_PER_S / 1000:g} kB/s is published in the cluster, and its traffic costs less than "
+            f"{100 * WORTH_CORES:g} % of a core, too little to compare loads: the plan evens out only the numbers of "
+            "shards"
         )
     if moves >= MOVES_MAX:
         yield f"a plan has at most {MOVES_MAX:,} moves: create another plan when they are done"
