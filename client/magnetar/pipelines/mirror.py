@@ -13,7 +13,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from magnetar.client import Client, InvalidArgument, MagnetarError, ProducerFenced, RetriableError, TopicNotFound
-from magnetar.client._core.names import checked_namespace
+from magnetar.client._tooling.values import checked_namespace
 from magnetar.pipelines.sinks.messages import one_line
 from magnetar.runtime.extras import install_command
 

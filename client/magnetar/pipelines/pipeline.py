@@ -14,7 +14,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeVar, overload
 
-from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._tooling.values import checked_name, full_topic
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.durations import microseconds
 from magnetar.pipelines._model.event_time import SECOND_US, WindowSize

@@ -11,7 +11,7 @@ import duckdb
 import pyarrow as pa
 
 from magnetar.client import EARLIEST, MagnetarError, sync
-from magnetar.client._core.names import full_topic
+from magnetar.client._tooling.values import full_topic
 from magnetar.client.positions import Start
 from magnetar.pipelines._adhoc.formats import exportable
 from magnetar.pipelines._adhoc.session import QueryOptions, open_session

@@ -13,7 +13,7 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from magnetar.client._transport.contexts import PathLike
+from magnetar.client._tooling.connections import PathLike, asyncio_client_of, portal_of
 from magnetar.client.sync import connect
 from magnetar.pipelines._model.value_types import DOUBLE, ValueType, arrow_type
 from magnetar.pipelines._tools.engine_columns import KEY, OFFSET, PAYLOAD, SHARD, SPARK, TIME, quoted
@@ -58,7 +58,7 @@ def stream(
     """
     columns: Mapping[str, str] | None = options.pop("columns", None)
     with connect(context=context) as client:
-        found = client._portal().run(describe_topic(client._inner, topic, columns))
+        found = portal_of(client).run(describe_topic(asyncio_client_of(client), topic, columns))
     wanted = {
         "kafka.bootstrap.servers": kafka,
         "kafka.isolation.level": "read_committed",

@@ -16,7 +16,7 @@ from decimal import Decimal
 from typing import Any, TypeAlias
 from uuid import UUID
 
-from magnetar.client._core.names import full_topic
+from magnetar.client._tooling.values import full_topic
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.deletions import Deletion
 from magnetar.pipelines._model.functions import InputRow, StepResult

@@ -12,8 +12,15 @@ from typing import Any, TypeVar
 import pyarrow as pa
 
 from magnetar.client import EARLIEST, LATEST, MagnetarError, Message, Reader, Schema, sync
+from magnetar.client._tooling.connections import asyncio_client_of, portal_of
+from magnetar.client._tooling.consumers import (
+    LOAD_POLL_S,
+    first_published_us,
+    has_caught_up,
+    table_fetcher_of,
+    table_reader,
+)
 from magnetar.client.positions import ShardPosition, Start, parsed_position
-from magnetar.client.table import LOAD_POLL_S, table_fetcher_of
 from magnetar.pipelines._adhoc.topic_rows import TopicRows
 from magnetar.pipelines._runtime.debezium_history import NOTICE, stop_cause
 from magnetar.pipelines._runtime.rows import ReceivedRows, by_batch
@@ -46,7 +53,7 @@ class TopicScan:
     def __init__(self, client: sync.Client, rows: TopicRows, start: Start, progress: Progress) -> None:
         """Infers the first columns. Raises TopicNotFound or InvalidArgument."""
         self.rows, self._topic, self._progress = rows, rows.of.topic, progress
-        self._client, self._portal = client._inner, client._portal()
+        self._client, self._portal = asyncio_client_of(client), portal_of(client)
         self._schemas = TopicSchemas(self._client)
         described = client.admin.topics.describe(self._topic)
         shards, self.has_partitions = described.shards, bool(described.partitions)
@@ -83,7 +90,7 @@ class TopicScan:
         async def enter() -> Reader[Any]:
             if self.rows.of.by_key:
                 self._view = self._client.table(self._topic, schema=Schema.any())
-                return await self._view._new_reader().__aenter__()
+                return await table_reader(self._view).__aenter__()
             return await self._reader(follows=follows).__aenter__()
 
         reader = self._run(enter())
@@ -127,7 +134,7 @@ class TopicScan:
                     break
             # Compaction may remove a value before it is read, because a message that was published after the scan began
             # replaces it.
-            elif await self._view._has_caught_up(reader):
+            elif await has_caught_up(self._view, reader):
                 table_fetcher_of(reader).gaps.check_all()
                 table_fetcher_of(reader).report_assumption(self._topic)
                 break
@@ -172,7 +179,7 @@ class TopicScan:
         if self._schemas.changed(messages):
             self.rows.use_schema(self._run(self._schemas.newest(self._topic)))
         is_ordered = self.has_partitions and self.rows.of.by_key
-        times_us = [one.batch._first_published_us for one in messages] if is_ordered else ()
+        times_us = [first_published_us(one.batch) for one in messages] if is_ordered else ()
         return self.rows.convert(_group_of(messages), times_us)
 
 

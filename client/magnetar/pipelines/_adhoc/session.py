@@ -23,7 +23,7 @@ import duckdb
 import pyarrow as pa
 
 from magnetar.client import EARLIEST, InvalidArgument, MagnetarError, TopicNotFound, sync
-from magnetar.client._core.names import full_topic
+from magnetar.client._tooling.values import full_topic
 from magnetar.client.positions import Start, parsed_position
 from magnetar.pipelines._adhoc.scan import Progress, TopicScan
 from magnetar.pipelines._adhoc.statement import Statement

@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, suppress
 import psycopg
 
 from magnetar.client import MagnetarError
-from magnetar.client._schema.registry import VALUE_SUFFIX
+from magnetar.client._tooling.schemas import VALUE_SUFFIX
 from magnetar.pipelines._mirror.database import Database
 from magnetar.pipelines._mirror.run import MirrorRun
 from magnetar.pipelines.sinks.messages import one_line

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from magnetar.client import Client, NotAuthorized
+from magnetar.client._tooling.schemas import newest_schema
 from magnetar.pipelines._mirror.database import FoundTable
 from magnetar.pipelines._mirror.run import MirrorRun
 from magnetar.pipelines._mirror.tables import Table
@@ -33,7 +34,7 @@ async def mark_left_topics(run: MirrorRun, former: Mapping[str, Table], current:
 async def mark_ended(client: Client, topic: str, reason: str) -> None:
     """Marks a topic, unless it is marked already or has never had a mirrored table."""
     with suppress(NotAuthorized):  # The grants may have been withdrawn together with the table.
-        newest = await client.admin.schemas._newest_of(topic)
+        newest = await newest_schema(client, topic)
         schema = json.loads(newest[0].text) if newest is not None and newest[0].type == "JSON" else None
         if isinstance(schema, dict) and schema.get("sourceType") == TABLE and ENDED not in schema:
             await register_newest(client, topic, json.dumps({**schema, ENDED: reason}))

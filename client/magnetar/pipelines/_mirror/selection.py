@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from magnetar.client import InvalidArgument
-from magnetar.client._core.names import full_topic
+from magnetar.client._tooling.values import full_topic
 from magnetar.pipelines._mirror.database import Database, FoundTable, NoSuchTable, TableRefused
 from magnetar.pipelines._mirror.exclusions import ANY_TABLE, Exclusion, excluded_numbers, followed
 from magnetar.pipelines._mirror.similar_names import is_similar, typed_parts

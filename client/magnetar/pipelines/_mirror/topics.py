@@ -26,8 +26,9 @@ from magnetar.client import (
     Schema,
     TopicNotFound,
 )
-from magnetar.client._producer.batching import TOMBSTONE
-from magnetar.client._schema.registry import VALUE_SUFFIX
+from magnetar.client._tooling.producers import next_sequence
+from magnetar.client._tooling.schemas import VALUE_SUFFIX
+from magnetar.client._tooling.values import TOMBSTONE
 from magnetar.client.positions import Start
 from magnetar.client.schema import PREFIX_BYTES, prefix_of
 from magnetar.pipelines._mirror.keys import loose_form
@@ -96,7 +97,7 @@ class OwnTopic:
             )
         producer = self._client.producer(self.name, name=PRODUCER, create=False, compression="lz4")
         self._producer = await stack.enter_async_context(producer)
-        self._sequence = self._producer._router.next_sequence
+        self._sequence = next_sequence(self._producer)
         await self._find_end()
 
     async def _find_end(self) -> None:

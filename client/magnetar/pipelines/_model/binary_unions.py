@@ -12,7 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from magnetar.client._schema.codecs import as_json
+from magnetar.client._tooling.schemas import as_json
 from magnetar.pipelines._model.columns import TopicColumns
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.row_group import RowGroup

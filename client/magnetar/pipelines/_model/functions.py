@@ -14,9 +14,8 @@ from decimal import Decimal
 from typing import Any, NamedTuple, Protocol, TypeAlias
 from uuid import UUID
 
-from magnetar.client._producer.batching import properties_size
-from magnetar.client._producer.validation import MESSAGE_BYTES_MAX
-from magnetar.client._schema.codecs import as_json
+from magnetar.client._tooling.schemas import as_json
+from magnetar.client._tooling.values import MESSAGE_BYTES_MAX, properties_size
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.schema import PREFIX_BYTES
 from magnetar.pipelines._model.deletions import Deletion

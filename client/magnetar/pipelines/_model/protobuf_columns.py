@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 from google.protobuf.descriptor import FieldDescriptor
 
-from magnetar.client._schema.protobuf_values import WRAPPERS, descriptor_of, is_map, is_nullable
+from magnetar.client._tooling.schemas import WRAPPERS, descriptor_of, is_map, is_nullable
 from magnetar.client.schema import Schema
 from magnetar.pipelines._model.topic_schema import NO_RULES, NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import (

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from magnetar.client._schema.avro_duration import read_duration
+from magnetar.client._tooling.schemas import read_duration
 from magnetar.client.schema import DECIMAL_TITLE, Schema
 from magnetar.pipelines._model.evolution.mirrored import ENDED, TABLE
 from magnetar.pipelines._model.protobuf_columns import ProtobufTypes

@@ -18,8 +18,7 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from magnetar.client._schema.avro_duration import MonthDuration
-from magnetar.client._schema.nanoseconds import parse_timestamp
+from magnetar.client._tooling.schemas import MonthDuration, parse_timestamp
 from magnetar.pipelines._model.json_values import limited, shown
 
 TAGGED = b"\x01"

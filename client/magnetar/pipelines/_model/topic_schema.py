@@ -14,7 +14,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from magnetar.client._schema.nanoseconds import parse_timestamp
+from magnetar.client._tooling.schemas import parse_timestamp
 from magnetar.pipelines._model.json_values import DECIMAL_TEXT, DecimalFromText
 
 if TYPE_CHECKING:

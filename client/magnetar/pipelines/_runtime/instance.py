@@ -22,7 +22,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import TypeVar
 
 from magnetar.client import EARLIEST, Client, Message, RetriableError
-from magnetar.client.consumer import core_of
+from magnetar.client._tooling.consumers import core_of
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime.compacted_topics import compacted, create_targets
 from magnetar.pipelines._runtime.edits.edit import Edit

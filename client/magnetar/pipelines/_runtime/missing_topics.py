@@ -11,6 +11,8 @@ import json
 from contextlib import suppress
 
 from magnetar.client import EARLIEST, AlreadyExists, Client, SubscriptionNotFound, TopicNotFound
+from magnetar.client._tooling.admin import create_local_subscription
+from magnetar.client._tooling.schemas import newest_schema
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import COLUMNS, PIPELINE, PipelineState, names_in, topics_in
 from magnetar.pipelines.pipeline import Pipeline
@@ -30,11 +32,11 @@ async def find_missing_topics(client: Client, pipeline: Pipeline, state: Pipelin
         try:
             with suppress(AlreadyExists, SubscriptionNotFound):
                 if topic in awaited:
-                    await client.admin.subscriptions._create(topic, subscription, "stream", EARLIEST, is_local=True)
+                    await create_local_subscription(client, topic, subscription, EARLIEST)
                 elif topic in unknown:
                     await client.admin.subscriptions.describe(topic, subscription)
         except TopicNotFound:
-            if topic in unknown and await client.admin.schemas._newest_of(topic) is None:
+            if topic in unknown and await newest_schema(client, topic) is None:
                 missing.append(topic)
     if missing != awaited:
         state.put(PIPELINE, AWAITED, StateRow(json.dumps(missing).encode()) if missing else None)

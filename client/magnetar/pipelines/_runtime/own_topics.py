@@ -10,6 +10,7 @@ import json
 from contextlib import suppress
 
 from magnetar.client import LATEST, AlreadyExists, Client, SubscriptionNotFound, TopicNotFound
+from magnetar.client._tooling.admin import create_local_subscription
 from magnetar.pipelines._runtime.publishing import Publishing
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import PIPELINE, RESET_FROM, PipelineState, generation_in, names_in
@@ -33,7 +34,7 @@ async def skip_former_results(client: Client, pipeline: Pipeline, state: Pipelin
         for topic in (one for one in pipeline._own_topics if one not in pipeline.tables):
             subscription = names_in(state, pipeline.name)[1]
             with suppress(TopicNotFound, AlreadyExists):  # The step that reads the topic may be new.
-                await client.admin.subscriptions._create(topic, subscription, "stream", LATEST, is_local=True)
+                await create_local_subscription(client, topic, subscription, LATEST)
             with suppress(TopicNotFound, SubscriptionNotFound):
                 await client.admin.subscriptions.seek(topic, subscription, LATEST)
     state.put(PIPELINE, READS_RESULTS, current)

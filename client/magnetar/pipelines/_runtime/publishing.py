@@ -13,7 +13,8 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 from magnetar.client import Client, InvalidArgument, OrderRefused, Producer, Receipt
-from magnetar.client._producer.batching import TOMBSTONE
+from magnetar.client._tooling.producers import require_tombstones
+from magnetar.client._tooling.values import TOMBSTONE
 from magnetar.client.message import from_microseconds
 from magnetar.pipelines._model.functions import StepResult
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
@@ -251,7 +252,7 @@ def _is_deletion(row: StateRow) -> bool:
 async def _deletion_payload(producer: Producer) -> bytes:
     """Returns what is sent for a deletion: a tombstone, or an empty payload if the cluster has no tombstones yet."""
     try:
-        await producer._deletions.require()
+        await require_tombstones(producer)
     except OrderRefused:
         return b""
     return TOMBSTONE

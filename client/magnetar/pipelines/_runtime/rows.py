@@ -8,7 +8,8 @@ from contextlib import suppress
 from itertools import repeat
 
 from magnetar.client import EARLIEST, LATEST, Client, Message, Schema, SchemaMismatch
-from magnetar.client._schema.codecs import value_as_json
+from magnetar.client._tooling.consumers import first_published_us
+from magnetar.client._tooling.schemas import value_as_json
 from magnetar.client.schema import PREFIX_BYTES, schema_id_of
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.row_group import RowGroup
@@ -70,7 +71,7 @@ class ReceivedRows(RowGroup):
     def _row(self, index: int) -> InputRow:
         message = self._messages[index]
         row = row_of(message, is_new=self.is_new[index])
-        return row._replace(first_published_us=message.batch._first_published_us) if self._orders_partitions else row
+        return row._replace(first_published_us=first_published_us(message.batch)) if self._orders_partitions else row
 
 
 def of_one_batch(messages: Sequence[Message], start: int) -> Sequence[Message]:

@@ -8,7 +8,7 @@ from functools import cache
 from typing import NamedTuple
 
 from magnetar.client import Client, MagnetarError, Schema, SchemaMismatch, TopicNotFound
-from magnetar.client._schema.codecs import JsonValues
+from magnetar.client._tooling.schemas import JsonValues, newest_schema
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.schema_columns import columns_in
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
@@ -44,7 +44,7 @@ async def sample_if_exists(client: Client, topic: str) -> TopicSample:
 
 async def registered_columns(client: Client, topic: str) -> TopicSchema:
     """Returns the columns of the topic's newest schema."""
-    newest = await client.admin.schemas._newest_of(topic)
+    newest = await newest_schema(client, topic)
     if newest is None:
         return NO_SCHEMA
     found = columns_in(*newest)

@@ -21,7 +21,7 @@ from typing import TypeVar
 
 import pyarrow as pa
 
-from magnetar.client._core.dead_letters import REASON, REASON_CHARACTERS_MAX, TIME
+from magnetar.client._tooling.values import REASON, REASON_CHARACTERS_MAX, TIME
 from magnetar.pipelines._model.functions import StepResult
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._model.value_types import NULL, type_name

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 
 from magnetar.client import (
     Client,
+    CursorDescription,
     MagnetarError,
     Message,
     MessageId,
@@ -17,11 +18,15 @@ from magnetar.client import (
     Schema,
     StreamConsumer,
 )
-from magnetar.client._admin.results import CursorDescription
-from magnetar.client._consumer.topic_consumer import TopicConsumer
-from magnetar.client.consumer import core_of
+from magnetar.client._tooling.consumers import (
+    LOAD_POLL_S,
+    TopicConsumer,
+    core_of,
+    has_caught_up,
+    table_fetcher_of,
+    table_reader,
+)
 from magnetar.client.positions import ReceivedShard
-from magnetar.client.table import LOAD_POLL_S, table_fetcher_of
 from magnetar.pipelines._runtime.end_offsets import KnownEnds, TopicShard
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.steps import StepsOfRun
@@ -189,14 +194,14 @@ class PipelineSources:
             return
         view = self._client.table(topic)
         with self._waiting.on(f"the last values in {topic} are checked"):
-            async with view._new_reader() as reader:
+            async with table_reader(view) as reader:
                 fetcher = table_fetcher_of(reader)
                 gaps = fetcher.gaps
                 gaps.partitions.can_leave_out = False
                 while not is_stopping() and (
                     gaps.affect_values or gaps.partitions.affect_values or not fetcher.has_begun
                 ):
-                    if await view._has_caught_up(reader):
+                    if await has_caught_up(view, reader):
                         gaps.check_all()
                         fetcher.report_assumption(topic)
                         return

@@ -11,8 +11,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from magnetar.client import Message, MessageId
-from magnetar.client._core.dead_letters import REASON
-from magnetar.client._fetcher.ancestors import ancestors_of
+from magnetar.client._tooling.consumers import ancestors_of
+from magnetar.client._tooling.values import REASON
 from magnetar.client.positions import ReceivedShard
 from magnetar.pipelines._model.event_time import SECOND_US, closed_at
 from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call

@@ -14,7 +14,7 @@ import duckdb
 import pyarrow as pa
 from duckdb.sqltypes import DuckDBPyType
 
-from magnetar.client._schema.nanoseconds import with_nanoseconds
+from magnetar.client._tooling.schemas import with_nanoseconds
 from magnetar.pipelines._model.functions import StepResult, step_result
 from magnetar.pipelines._model.json_values import check_distinct, from_json, key_text, to_json
 from magnetar.pipelines._model.steps import SqlStep

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
-from magnetar.client import LATEST, Client, ClusterUnavailable, SubscriptionNotFound, TopicNotFound
-from magnetar.client._admin.results import SubscriptionDescription
+from magnetar.client import (
+    LATEST,
+    Client,
+    ClusterUnavailable,
+    SubscriptionDescription,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
 
 
 async def describe_all_shards(client: Client, topic: str, subscription: str) -> SubscriptionDescription:

@@ -8,9 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from magnetar.client._core.dead_letters import copied_properties
-from magnetar.client._producer.batching import properties_size
-from magnetar.client._producer.validation import MESSAGE_BYTES_MAX
+from magnetar.client._tooling.values import MESSAGE_BYTES_MAX, copied_properties, properties_size
 from magnetar.client.message_id import MessageId
 from magnetar.pipelines._model.functions import InputRow, StepResult, size_with_key
 from magnetar.pipelines._state.checkpoint import StateRow

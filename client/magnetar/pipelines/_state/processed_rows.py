@@ -6,8 +6,7 @@ import json
 from collections.abc import Mapping
 from enum import Enum
 
-from magnetar.client import Client, TopicNotFound
-from magnetar.client._admin.results import ShardDescription
+from magnetar.client import Client, ShardDescription, TopicNotFound
 from magnetar.pipelines._state.store import FORGOTTEN_SHARDS, PIPELINE, POSITIONS, PipelineState, generation_in
 
 

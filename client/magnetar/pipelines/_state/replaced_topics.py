@@ -12,8 +12,7 @@ import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from magnetar.client import LATEST, Client, InvalidArgument, NotAuthorized, TopicNotFound
-from magnetar.client._admin.results import ShardDescription
+from magnetar.client import LATEST, Client, InvalidArgument, NotAuthorized, ShardDescription, TopicNotFound
 from magnetar.pipelines._state.store import POSITIONS, SOURCE_KEYS, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
 

@@ -23,7 +23,8 @@ from magnetar.client import (
     SubscriptionNotFound,
     TopicNotFound,
 )
-from magnetar.client._core.names import checked_name
+from magnetar.client._tooling.admin import create_local_subscription
+from magnetar.client._tooling.values import checked_name
 from magnetar.pipelines._model.event_time import closed_at
 from magnetar.pipelines._state.changelog import NAMESPACE, RUN, is_running, state_topic
 from magnetar.pipelines._state.changelog_tail import NewestCommit, newest_commit
@@ -245,7 +246,7 @@ async def _lag(client: Client, name: str, state: PipelineState) -> tuple[int, tu
 async def _place(client: Client, topic: str, subscription: str, start: Position) -> None:
     """Creates a subscription at this position, or seeks it there if an interrupted reset already created it."""
     try:
-        await client.admin.subscriptions._create(topic, subscription, "stream", start, is_local=True)
+        await create_local_subscription(client, topic, subscription, start)
     except AlreadyExists:
         await client.admin.subscriptions.seek(topic, subscription, start)
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from magnetar.client import Client, InvalidArgument, Schema
-from magnetar.client._core.names import full_topic
-from magnetar.client._schema.registry import VALUE_SUFFIX
+from magnetar.client._tooling.schemas import VALUE_SUFFIX, schemas_by_id
+from magnetar.client._tooling.values import full_topic
 from magnetar.client.schema import schema_id_of
 from magnetar.pipelines._model.columns import TopicColumns
 from magnetar.pipelines._model.functions import InputRow
@@ -44,7 +44,7 @@ async def describe_topic(client: Client, topic: str, declared: Mapping[str, str]
     rows = [row for row in first if row.payload not in DELETIONS]
     used = {schema_id_of(row.sent) for row in rows if row.sent is not None}
     ids = [*sorted(used - {*registered}), *registered] if used or not rows else []
-    found = await client.admin.schemas._by_id(ids)
+    found = await schemas_by_id(client, ids)
     schemas = {id: found[id] for id in ids if id in found}
     newest = columns_in(*[*schemas.values()][-1]) if schemas else NO_SCHEMA
     return EngineTopic(topic.rpartition("/")[2], columns_of(topic, rows, newest, declared), rows, schemas)

@@ -14,8 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from magnetar.client import InvalidArgument, Schema
-from magnetar.client._schema.avro_parsing import parse_avro
-from magnetar.client._schema.codecs import _library
+from magnetar.client._tooling.schemas import parse_avro, schema_library
 from magnetar.pipelines._model.value_types import DIGITS_MAX, NESTING_MAX
 from magnetar.pipelines._tools.engine_columns import quoted
 from magnetar.pipelines._tools.flink_json import event_time, in_utc
@@ -46,7 +45,7 @@ class AvroColumns:
     def __init__(self, schema: Schema, named: Mapping[str, Schema]) -> None:
         self._named: dict[str, Any] = {}
         for one in (*named.values(), schema):
-            self._schema = parse_avro(_library("fastavro"), json.loads(one.text), self._named)
+            self._schema = parse_avro(schema_library("fastavro"), json.loads(one.text), self._named)
         self._defined: dict[str, str] = {}
         """The column type for each named type that the reader's schema has defined so far."""
 

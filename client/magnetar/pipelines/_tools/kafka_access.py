@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from magnetar.client._transport.contexts import PathLike, client_context
+from magnetar.client._tooling.connections import PathLike, client_context
 
 LOGIN = "org.apache.kafka.common.security.scram.ScramLoginModule"
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 import pyarrow as pa
 
 from magnetar.client import Schema, SchemaMismatch
-from magnetar.client._schema.codecs import AnyValues, WriterSchema, as_json
+from magnetar.client._tooling.schemas import AnyValues, WriterSchema, as_json
 from magnetar.client.schema import PREFIX_BYTES, schema_id_of
 from magnetar.pipelines._model.binary_unions import with_tags
 from magnetar.pipelines._model.columns import INDEX, to_rows

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import pyarrow as pa
 
-from magnetar.client._core.names import checked_name
+from magnetar.client._tooling.values import checked_name
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key, key_columns
 from magnetar.pipelines.sinks.column_types import Column, matching_names, may_lose_values, needed_columns, wider_columns

@@ -24,7 +24,7 @@ from uuid import UUID
 
 import pyarrow as pa
 
-from magnetar.client._schema.avro_duration import split_months
+from magnetar.client._tooling.schemas import split_months
 from magnetar.pipelines.sinks.column_types import is_json, is_list, matching_names
 
 Converter = Callable[[Any], Any]
