@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
+from contextlib import contextmanager
 
 import pytest
 
@@ -71,6 +72,44 @@ def test_a_standalone_server_is_rebuilt_from_its_directory(tmp_path):
             assert read(json.loads(server.stdout.readline())["server"]) == [b"kept"]
         finally:
             server.kill()
+
+
+def test_a_standalone_server_moves_to_another_store_once_its_archives_have_moved(tmp_path):
+    data = tmp_path / "data"
+    command = ("standalone", "--data-dir", data, "--port", 0, "--http-port", 0, "--output", "json")
+
+    @contextmanager
+    def standalone():
+        with ForkedServer(command, **PIPES) as server:
+            try:
+                with connect(json.loads(server.stdout.readline())["server"]) as client:
+                    yield client.admin
+            finally:
+                server.terminate()
+
+    with standalone() as admin:
+        admin.topics.create("orders")
+        admin.topics.policy("orders", offload_after=0)
+    settings = "--set=listen=127.0.0.1:0", f"--set=data_dir={tmp_path / 'metadata'}"
+    with ForkedServer(["metadata", *settings, "--output", "json"], **PIPES) as store:
+        try:
+            url = f"etcd://{json.loads(store.stdout.readline())['address']}"
+            move = "cluster", "restore", "--from-bookies", data, "--metadata", url
+            assert "cannot read the archives" in run(*move)[2]
+            with standalone() as admin:
+                admin.tier.pause()
+                admin.tier.set(shutil.copytree(data / "tier", tmp_path / "shared").as_uri())
+            assert run(*move, "--dry-run")[0] == 0
+            assert (data / "metadata.sqlite").exists()
+            code, _, err = run(*move)
+            assert (code, "cluster=standalone" in err, "tier resume" in err) == (0, True, True), err
+            assert "already contains a cluster" in run(*move)[2]
+        finally:
+            store.kill()
+    assert "has moved to a cluster's store" in run(*command)[2]
+    assert run(*move[:4])[0] == 0  # No other bookie has joined, so the server can go back.
+    with standalone() as admin:
+        assert admin.topics.describe("orders")
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from magnetar.roles.metadata_backup import operator_tls, run_with_store, transla
 from magnetar.rpc.channel import open_channel
 from magnetar.runtime.clock import wall_clock_us
 
-__all__ = ["Options", "Rebuilt", "cancel", "rebuild", "rebuild_standalone"]
+__all__ = ["Options", "Rebuilt", "cancel", "move_standalone", "rebuild", "rebuild_standalone"]
 
 
 def rebuild(
@@ -56,6 +56,31 @@ def rebuild_standalone(data_dir: Path, options: Options, progress: Progress) -> 
 
     with translating_errors(), TemporaryDirectory(prefix="magnetar-rebuild-") as folder:
         return asyncio.run(run(Path(folder)))
+
+
+def move_standalone(
+    data_dir: Path, url: str, tls_dir: str, user: EtcdUser | None, options: Options, progress: Progress
+) -> Rebuilt:
+    """Moves the metadata of a standalone server that is not running into the store at `url`. Raises BackupFailed."""
+
+    async def work(store: EtcdMetadata) -> Rebuilt:
+        async with _in_directory(data_dir) as sources:
+            leaving = replace(options, leaves_standalone=True)
+            rebuilt = await rebuilding.rebuild(store, sources, leaving, now_us=wall_clock_us(), progress=progress)
+            if not options.dry_run:
+                _set_aside(data_dir)
+            return rebuilt
+
+    return run_with_store(url, tls_dir, user, work)
+
+
+def _set_aside(data_dir: Path) -> None:
+    """Moves the server's own store away. If a supervisor started it again, two clusters would share its bookies."""
+    from magnetar.roles.standalone import MOVED_FOLDER  # It is slow to import.
+
+    for file in sorted(data_dir.glob("metadata.sqlite*")):
+        (data_dir / MOVED_FOLDER).mkdir(mode=0o700, exist_ok=True)
+        file.replace(data_dir / MOVED_FOLDER / file.name)
 
 
 def cancel(bookies: Sequence[str] | Path, tls_dir: str) -> dict[str, str]:

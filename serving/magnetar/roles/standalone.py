@@ -55,6 +55,8 @@ from magnetar.runtime.supervisor import Supervisor
 
 CLUSTER = "standalone"
 SECURITY_FOLDER = "security"
+MOVED_FOLDER = "metadata-moved"
+"""Has the former `metadata.sqlite` of a server that has grown into a cluster."""
 ENSEMBLE_MAX = 3
 BOOKIES_MAX = 9
 STANDALONE_LEASE_S = 5.0
@@ -196,6 +198,11 @@ def keep_private(data_dir: Path) -> None:
 
 async def _open_store(data_dir: Path, parts: lifecycle.Stack) -> SqliteStore:
     data_dir.mkdir(parents=True, exist_ok=True)  # noqa: ASYNC240  # before anything else runs
+    if (data_dir / MOVED_FOLDER).exists() and not (data_dir / "metadata.sqlite").exists():
+        raise StandaloneError(
+            f"the metadata of {data_dir} has moved to a cluster's store: run `magnetar bookie` on each of its bookies' "
+            "directories, or choose another --data-dir"
+        )
     # The lock on the metadata file keeps a second process out. Any stored lease must therefore belong to a process that
     # has exited, and can be dropped.
     store = await SqliteStore.open(data_dir / "metadata.sqlite", drop_leases=True)

@@ -31,13 +31,14 @@ from magnetar.metadata.cluster import backup_task, restore_watch
 from magnetar.metadata.cluster.backup import BackupHeader, Record, end_line, header_line, record_line
 from magnetar.metadata.cluster.backup_task import Backup, BackupError
 from magnetar.metadata.forwarding import ForwardingStore
-from magnetar.metadata.model.codec import decode_counter, decode_ledger, encode_restored, encode_text
+from magnetar.metadata.model.codec import decode_counter, decode_ledger, encode_restored, encode_text, parse_record
 from magnetar.metadata.model.keyspace import KeyKind, Keyspace, UnknownKey
 from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.model.records import Restored
 from magnetar.metadata.store import Compare, Delete, MetadataStore, Operation, Put, TxnResult, unchanged
 from magnetar.rpc.version import VERSION
 from magnetar.v1.bookie_pb2 import CopiedBookie, CopyStatus
+from magnetar.v1.tier_pb2 import TierRecord
 
 SERVERS_EXIT_S = 90.0
 """How long running servers get to exit, or their sessions to expire."""
@@ -69,6 +70,7 @@ class Options:
     Attributes:
         at_us: The time whose records are restored, or 0 for the newest. Access records are always the newest.
         has_servers: Whether servers can be running against the target store.
+        leaves_standalone: Whether the records move from a standalone server to a cluster with other machines.
     """
 
     at_us: int = 0
@@ -76,6 +78,7 @@ class Options:
     accept_loss: bool = False
     skip_archives: bool = False
     has_servers: bool = True
+    leaves_standalone: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +127,8 @@ async def rebuild(
             "bookies still use a metadata store that has this cluster: stop that store first if you want to replace it "
             f"(bookies=`{', '.join(following)}`)"
         )
+    if options.leaves_standalone and not options.skip_archives:
+        await _check_archives_are_shared(bookies.calls[bookies.newest().bookie_id], keyspace)
     with TemporaryDirectory(prefix="magnetar-rebuild-") as folder:
         file = Path(folder, "metadata.backup")
         if not options.dry_run:
@@ -190,6 +195,16 @@ async def _find(sources: Sources) -> _Bookies:
         named = [one for copy in bookies.copies.values() for one in copy.bookies if one.bookie_id not in bookies.calls]
         waiting = {at: one.bookie_id for one in named if (at := sources.address_of(one)) and at not in asked}
     return bookies
+
+
+async def _check_archives_are_shared(copy: CopyRpc, keyspace: Keyspace) -> None:
+    """Raises BackupError if archived messages are in the server's own folder, which would be retired with it."""
+    async for key, value in _records(copy, keyspace, keyspace.tier()):
+        if key == keyspace.tier() and parse_record(TierRecord, value).is_default:
+            raise BackupError(
+                "other machines cannot read the archives in the folder `tier`: start the standalone server, run "
+                "`magnetar tier pause`, copy the folder to a shared store, and run `magnetar tier set` with its URL"
+            )
 
 
 async def _freeze(bookies: _Bookies, *, frozen: bool) -> None:

@@ -61,6 +61,14 @@ PlainBookiesOption = Annotated[
 ]
 CancelOption = Annotated[bool, typer.Option("--cancel", help="Give up an unfinished rebuild, and keep the old store.")]
 DEFAULT_METADATA = "etcd://127.0.0.1:2379"
+TargetOption = Annotated[
+    str,
+    typer.Option(
+        "--metadata",
+        metavar="URL",
+        help=f"URL of the metadata store to fill. Default: {DEFAULT_METADATA}, or a standalone directory's own store.",
+    ),
+]
 
 
 def backup(
@@ -100,7 +108,7 @@ def backup(
 
 def restore(
     file: Annotated[Path | None, typer.Argument(metavar="[FILE]", help="The compressed backup file.")] = None,
-    metadata: MetadataOption = DEFAULT_METADATA,
+    metadata: TargetOption = "",
     joined: Annotated[
         str,
         typer.Option(
@@ -143,7 +151,7 @@ def restore(
         fail("--region, --endpoint and --allow-http describe a store: give its URL with --tier", EXIT_USAGE)
     with needs_server():
         from magnetar.roles import metadata_backup as copies
-    store = _Store(metadata, tls_dir, _etcd_user(user, password_file))
+    store = _Store(metadata or DEFAULT_METADATA, tls_dir, _etcd_user(user, password_file), is_named=bool(metadata))
     choices = _Choices(dry_run=dry_run, accept_loss=accept_loss, skip_archives=skip_archives)
     try:
         if file is not None:
@@ -160,6 +168,7 @@ class _Store(NamedTuple):
     url: str
     tls_dir: str
     user: EtcdUser | None
+    is_named: bool
 
 
 class _Choices(TypedDict):
@@ -203,14 +212,22 @@ def _rebuild(bookies: str, bookies_tls_dir: str, store: _Store, choices: _Choice
 
     sources, progress = rebuild.bookies_in(bookies), rebuild.ProgressNotes()
     options = metadata_rebuild.Options(at_us=rebuild.time_us_in(at), **choices)
+    target = store.url, store.tls_dir, store.user
+    next_step = "start the servers that have exited, unless a supervisor does that"
     with listening(WaitNotes()):
-        if isinstance(sources, Path):
-            rebuilt = metadata_rebuild.rebuild_standalone(sources, options, progress)
+        if not isinstance(sources, Path):
+            rebuilt = metadata_rebuild.rebuild(sources, bookies_tls_dir, *target, options, progress)
+        elif store.is_named:
+            rebuilt = metadata_rebuild.move_standalone(sources, *target, options, progress)
+            next_step = (
+                f"start a bookie on each bookie's directory in {sources}, and then the other servers, all with the "
+                f"setting cluster={rebuilt.backup.header.cluster}"
+            )
         else:
-            rebuilt = metadata_rebuild.rebuild(sources, bookies_tls_dir, *store, options, progress)
+            rebuilt = metadata_rebuild.rebuild_standalone(sources, options, progress)
     rebuild.show(rebuilt, output, dry_run=options.dry_run)
     if not options.dry_run:
-        note("magnetar: start the servers that have exited, unless a supervisor does that")
+        note(f"magnetar: {next_step}")
         _warn_of_tiering(rebuilt.backup)
     if not rebuilt.is_exact:
         _warn_of_archives(rebuilt.backup)
