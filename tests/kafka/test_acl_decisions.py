@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 import pytest
+from structlog.testing import capture_logs
 
 from magnetar.client import EARLIEST, ClusterDefinitions, InvalidArgument, KafkaAcl, NotAuthorized, connect
 from magnetar.kafka.protocol.apis import ApiKey
@@ -33,6 +34,7 @@ from testing.kafka_acls import (
     AclClient,
     acl,
     group_requests,
+    selecting,
     topic_requests,
     transaction_requests,
 )
@@ -159,7 +161,9 @@ async def test_a_monitor_sees_only_the_commits_that_it_may_describe(allow, log_i
     ann = await log_in("ann")
     assert await ann.allowed(topic_requests(VIEW)) == set()
     await allow(READ, TOPIC, VIEW)
-    assert await ViewReader(ann).read() == []
+    with capture_logs() as logged:
+        assert await ViewReader(ann).read() == await ViewReader(ann).read() == []
+    assert [one["principal"] for one in logged if "does not get the commits" in one["event"]] == ["token:ann"]
     await allow(DESCRIBE, GROUP, "*")
     assert await ViewReader(ann).read() == [("billing", "refunds", 0, 2)]
     assert await ann.committed("refunds") == 2
@@ -223,3 +227,22 @@ async def test_native_clients_manage_only_the_acls_that_kafkas_tools_could(allow
         await acls.create(KafkaAcl("token:ann", "delete", "topic", "*"))
         await ann.admin.access.revoke("token:ann")
         assert await root.admin.access.kafka_acls.list("token:ann") == []
+
+
+async def test_many_filters_share_one_reading_and_report_each_acl_once(allow, root, broker, monkeypatch):
+    for name in "abc":
+        await allow(DESCRIBE, TOPIC, name)
+    readings, read = [], broker.access_admin.acls.manageable
+    monkeypatch.setattr(broker.access_admin.acls, "manageable", lambda *a, **k: readings.append(1) or read(*a, **k))
+    filters = [
+        selecting(resource_name_filter="a"),
+        selecting(principal_filter="User:ann"),
+        selecting(operation=DESCRIBE),
+    ]
+    results = (await root.ask(ApiKey.DELETE_ACLS, filters=filters))["filter_results"]
+    assert [sorted(one["resource_name"] for one in result["matching_acls"]) for result in results] == [
+        ["a"],
+        ["b", "c"],
+        [],
+    ]
+    assert len(readings) == 1

@@ -14,9 +14,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
+from weakref import WeakSet
+
+import structlog
 
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.partitions import partition_shards
@@ -59,6 +62,8 @@ TRANSLATE_S = 1.0
 REWRITTEN_AFTER_US = 1_000_000
 """A commit that is this much older than its change was written again, or has waited for its transaction."""
 
+log = structlog.get_logger("magnetar.kafka")
+
 
 @dataclass(frozen=True, slots=True)
 class ViewSources:
@@ -68,6 +73,8 @@ class ViewSources:
     coordinator: Coordinator
     failover: GroupFailover
     records: ClusterRecords
+    filtered: WeakSet[KafkaConnection] = field(default_factory=WeakSet)
+    """The connections for which the log already says that they do not get all commits."""
 
 
 class _Change(NamedTuple):
@@ -193,6 +200,8 @@ class _Translation:
     async def _shows(self, group: str, topic: str) -> bool:
         if (group, topic) not in self._shown:
             is_shown = self._connection.shows_group(group, topic, AclOperation.DESCRIBE)
+            if not is_shown:
+                self._report_hidden(group, topic)
             try:
                 if is_shown:
                     await self._sources.failover.admit(self._groups, group, [topic.rpartition("/")[2]])
@@ -200,3 +209,16 @@ class _Translation:
                 is_shown = False
             self._shown[group, topic] = is_shown
         return self._shown[group, topic]
+
+    def _report_hidden(self, group: str, topic: str) -> None:
+        """Logs once for each connection that commits are left out. In Kafka, READ on the topic would show them."""
+        if self._connection not in self._sources.filtered:
+            self._sources.filtered.add(self._connection)
+            log.warning(
+                "a reader of __consumer_offsets does not get the commits of some groups: allow it DESCRIBE on the "
+                "groups and on their topics",
+                principal=self._connection.caller.principal,
+                client=self._connection.peer,
+                group=group[:255],
+                topic=topic,
+            )

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 
 from magnetar.auth.acl_records import may_create
 from magnetar.auth.acl_validation import UnsupportedAcl
@@ -28,6 +29,7 @@ from magnetar.v1 import access_pb2
 from magnetar.wire.names import InvalidName
 
 Records = list[GrantRecord | AclRecord]
+ByUser = dict[str, dict[Acl, Records]]
 
 
 class AclRequests:
@@ -45,23 +47,22 @@ class AclRequests:
             ApiKey.DELETE_ACLS: self._delete_acls,
         }
 
-    async def _matching(self, acl_filter: Message, context: Context, *, to_revoke: bool = False) -> dict[Acl, Records]:
-        """Returns the matching ACLs that the caller may manage, each with its stored ACLs or single-action grants."""
-        found: dict[Acl, Records] = defaultdict(list)
+    async def _manageable(self, context: Context, *, to_revoke: bool = False) -> ByUser:
+        """Reads the ACLs that the caller may manage, each with its stored ACLs or single-action grants."""
+        found: ByUser = defaultdict(lambda: defaultdict(list))
         grants = await self._broker.admin.grants.manageable_grants(context, to_revoke=to_revoke)
         async for grant in in_slices(grants, 200):
             for acl, action in acls_of(grant, self._namespace):
-                if matches(acl_filter, acl):
-                    found[acl].append(replace(grant, actions=frozenset({action})))
+                found[acl.principal][acl].append(replace(grant, actions=frozenset({action})))
         async for record in in_slices(await self._acls.manageable(context, to_revoke=to_revoke), 200):
-            if (stored := acl_of(record, self._namespace)) is not None and matches(acl_filter, stored):
-                found[stored].append(record)
+            if (stored := acl_of(record, self._namespace)) is not None:
+                found[stored.principal][stored].append(record)
         return found
 
     async def _describe_acls(self, request: KafkaRequest) -> Response:
         async def describe(context: Context) -> Message:
             by_resource = defaultdict(list)
-            for acl in await self._matching(request.body, context):
+            for acl in await _matching(request.body, await self._manageable(context)):
                 by_resource[acl.resource_type, acl.resource_name, acl.pattern_type].append(acl.message())
             return {"resources": [acls[0] | {"acls": acls} for acls in by_resource.values()]}
 
@@ -116,17 +117,20 @@ class AclRequests:
 
     async def _delete_acls(self, request: KafkaRequest) -> Response:
         calls, results = NativeCalls(request, self._broker.authorizer), []
+        outcome = await calls.outcome(self._read_to_revoke)
+        known: ByUser = outcome.pop("known", {})
         async for acl_filter in in_slices(request.body["filters"]):
-            outcome = await calls.outcome(partial(self._find, acl_filter))
-            deleted = [
-                acl.message() | await calls.outcome(partial(self._delete, request, acl, records))
-                async for acl, records in in_slices(outcome.pop("found", {}).items())
-            ]
+            deleted = []
+            async for acl in in_slices(await _matching(acl_filter, known)):
+                result = await calls.outcome(partial(self._delete, request, acl, known[acl.principal][acl]))
+                if "error_code" not in result:
+                    del known[acl.principal][acl]
+                deleted.append(acl.message() | result)
             results.append(outcome | {"matching_acls": deleted})
         return {"filter_results": results}
 
-    async def _find(self, acl_filter: Message, context: Context) -> Message:
-        return {"found": await self._matching(acl_filter, context, to_revoke=True)}
+    async def _read_to_revoke(self, context: Context) -> Message:
+        return {"known": await self._manageable(context, to_revoke=True)}
 
     async def _delete(self, request: KafkaRequest, acl: Acl, records: Records, context: Context) -> None:
         """Deletes the records of an ACL, except grants that also apply to topics that Kafka clients cannot see."""
@@ -150,3 +154,9 @@ class AclRequests:
     async def _change(self, grant: GrantRecord, context: Context, *, revoke: bool) -> None:
         change = access_pb2.ChangeGrantRequest(grant=grant_to_message(grant), revoke=revoke)
         await self._broker.admin.grants.change_grant(change, context)
+
+
+async def _matching(acl_filter: Message, known: ByUser) -> list[Acl]:
+    user = acl_filter["principal_filter"]
+    candidates = chain.from_iterable(known.values()) if user is None else known.get(user, ())
+    return [acl async for acl in in_slices(candidates, 1_000) if matches(acl_filter, acl)]
