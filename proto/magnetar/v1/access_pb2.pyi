@@ -14,6 +14,12 @@ class AccessMode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ACCESS_MODE_OBSERVE: _ClassVar[AccessMode]
     ACCESS_MODE_ENFORCE: _ClassVar[AccessMode]
 
+class GroupAcls(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    GROUP_ACLS_UNSPECIFIED: _ClassVar[GroupAcls]
+    GROUP_ACLS_OPTIONAL: _ClassVar[GroupAcls]
+    GROUP_ACLS_REQUIRED: _ClassVar[GroupAcls]
+
 class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     ACTION_UNSPECIFIED: _ClassVar[Action]
@@ -27,6 +33,9 @@ ACCESS_MODE_UNSPECIFIED: AccessMode
 ACCESS_MODE_OFF: AccessMode
 ACCESS_MODE_OBSERVE: AccessMode
 ACCESS_MODE_ENFORCE: AccessMode
+GROUP_ACLS_UNSPECIFIED: GroupAcls
+GROUP_ACLS_OPTIONAL: GroupAcls
+GROUP_ACLS_REQUIRED: GroupAcls
 ACTION_UNSPECIFIED: Action
 ACTION_PRODUCE: Action
 ACTION_CONSUME: Action
@@ -100,10 +109,12 @@ class ScramKeys(_message.Message):
     def __init__(self, salt: _Optional[bytes] = ..., rounds: _Optional[int] = ..., stored_key: _Optional[bytes] = ..., server_key: _Optional[bytes] = ...) -> None: ...
 
 class AccessSettings(_message.Message):
-    __slots__ = ("mode",)
+    __slots__ = ("mode", "group_acls")
     MODE_FIELD_NUMBER: _ClassVar[int]
+    GROUP_ACLS_FIELD_NUMBER: _ClassVar[int]
     mode: AccessMode
-    def __init__(self, mode: _Optional[_Union[AccessMode, str]] = ...) -> None: ...
+    group_acls: GroupAcls
+    def __init__(self, mode: _Optional[_Union[AccessMode, str]] = ..., group_acls: _Optional[_Union[GroupAcls, str]] = ...) -> None: ...
 
 class ChangeGrantRequest(_message.Message):
     __slots__ = ("grant", "revoke", "dry_run")
@@ -168,24 +179,34 @@ class ListGrantsResponse(_message.Message):
     def __init__(self, grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., more: bool = ..., last: _Optional[str] = ..., kafka_acls: _Optional[_Iterable[_Union[KafkaAcl, _Mapping]]] = ...) -> None: ...
 
 class CheckAccessRequest(_message.Message):
-    __slots__ = ("principal", "action", "topic", "subscription")
+    __slots__ = ("principal", "action", "topic", "subscription", "is_kafka_group")
     PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    IS_KAFKA_GROUP_FIELD_NUMBER: _ClassVar[int]
     principal: str
     action: Action
     topic: str
     subscription: str
-    def __init__(self, principal: _Optional[str] = ..., action: _Optional[_Union[Action, str]] = ..., topic: _Optional[str] = ..., subscription: _Optional[str] = ...) -> None: ...
+    is_kafka_group: bool
+    def __init__(self, principal: _Optional[str] = ..., action: _Optional[_Union[Action, str]] = ..., topic: _Optional[str] = ..., subscription: _Optional[str] = ..., is_kafka_group: bool = ...) -> None: ...
 
 class CheckAccessResponse(_message.Message):
-    __slots__ = ("allowed", "grant")
+    __slots__ = ("allowed", "grant", "kafka_acl", "reason", "kafka_reason", "is_kafka_group")
     ALLOWED_FIELD_NUMBER: _ClassVar[int]
     GRANT_FIELD_NUMBER: _ClassVar[int]
+    KAFKA_ACL_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    KAFKA_REASON_FIELD_NUMBER: _ClassVar[int]
+    IS_KAFKA_GROUP_FIELD_NUMBER: _ClassVar[int]
     allowed: bool
     grant: Grant
-    def __init__(self, allowed: bool = ..., grant: _Optional[_Union[Grant, _Mapping]] = ...) -> None: ...
+    kafka_acl: KafkaAcl
+    reason: str
+    kafka_reason: str
+    is_kafka_group: bool
+    def __init__(self, allowed: bool = ..., grant: _Optional[_Union[Grant, _Mapping]] = ..., kafka_acl: _Optional[_Union[KafkaAcl, _Mapping]] = ..., reason: _Optional[str] = ..., kafka_reason: _Optional[str] = ..., is_kafka_group: bool = ...) -> None: ...
 
 class ConfigureAccessRequest(_message.Message):
     __slots__ = ("mode", "dry_run")
@@ -204,6 +225,53 @@ class ConfigureAccessResponse(_message.Message):
     obstacles: _containers.RepeatedScalarFieldContainer[str]
     warning: str
     def __init__(self, mode: _Optional[_Union[AccessMode, str]] = ..., obstacles: _Optional[_Iterable[str]] = ..., warning: _Optional[str] = ...) -> None: ...
+
+class ConfigureGroupAclsRequest(_message.Message):
+    __slots__ = ("group_acls", "dry_run")
+    GROUP_ACLS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    group_acls: GroupAcls
+    dry_run: bool
+    def __init__(self, group_acls: _Optional[_Union[GroupAcls, str]] = ..., dry_run: bool = ...) -> None: ...
+
+class ConfigureGroupAclsResponse(_message.Message):
+    __slots__ = ("group_acls", "obstacles", "losses", "omitted_losses", "silent_brokers", "warning")
+    GROUP_ACLS_FIELD_NUMBER: _ClassVar[int]
+    OBSTACLES_FIELD_NUMBER: _ClassVar[int]
+    LOSSES_FIELD_NUMBER: _ClassVar[int]
+    OMITTED_LOSSES_FIELD_NUMBER: _ClassVar[int]
+    SILENT_BROKERS_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
+    group_acls: GroupAcls
+    obstacles: _containers.RepeatedScalarFieldContainer[str]
+    losses: _containers.RepeatedCompositeFieldContainer[AccessLoss]
+    omitted_losses: int
+    silent_brokers: _containers.RepeatedScalarFieldContainer[str]
+    warning: str
+    def __init__(self, group_acls: _Optional[_Union[GroupAcls, str]] = ..., obstacles: _Optional[_Iterable[str]] = ..., losses: _Optional[_Iterable[_Union[AccessLoss, _Mapping]]] = ..., omitted_losses: _Optional[int] = ..., silent_brokers: _Optional[_Iterable[str]] = ..., warning: _Optional[str] = ...) -> None: ...
+
+class AccessLoss(_message.Message):
+    __slots__ = ("principal", "topics", "kept", "lost", "lost_count")
+    class Name(_message.Message):
+        __slots__ = ("topic", "name", "is_group")
+        TOPIC_FIELD_NUMBER: _ClassVar[int]
+        NAME_FIELD_NUMBER: _ClassVar[int]
+        IS_GROUP_FIELD_NUMBER: _ClassVar[int]
+        topic: str
+        name: str
+        is_group: bool
+        def __init__(self, topic: _Optional[str] = ..., name: _Optional[str] = ..., is_group: bool = ...) -> None: ...
+    PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    KEPT_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    LOST_COUNT_FIELD_NUMBER: _ClassVar[int]
+    principal: str
+    topics: str
+    kept: _containers.RepeatedScalarFieldContainer[str]
+    lost: _containers.RepeatedCompositeFieldContainer[AccessLoss.Name]
+    lost_count: int
+    def __init__(self, principal: _Optional[str] = ..., topics: _Optional[str] = ..., kept: _Optional[_Iterable[str]] = ..., lost: _Optional[_Iterable[_Union[AccessLoss.Name, _Mapping]]] = ..., lost_count: _Optional[int] = ...) -> None: ...
 
 class CreateTokenRequest(_message.Message):
     __slots__ = ("name", "expires_us", "dry_run")
@@ -254,13 +322,17 @@ class WhoAmIRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class WhoAmIResponse(_message.Message):
-    __slots__ = ("principal", "mode", "grants", "expires_us")
+    __slots__ = ("principal", "mode", "grants", "expires_us", "kafka_acls", "group_acls")
     PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_US_FIELD_NUMBER: _ClassVar[int]
+    KAFKA_ACLS_FIELD_NUMBER: _ClassVar[int]
+    GROUP_ACLS_FIELD_NUMBER: _ClassVar[int]
     principal: str
     mode: AccessMode
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
     expires_us: int
-    def __init__(self, principal: _Optional[str] = ..., mode: _Optional[_Union[AccessMode, str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., expires_us: _Optional[int] = ...) -> None: ...
+    kafka_acls: _containers.RepeatedCompositeFieldContainer[KafkaAcl]
+    group_acls: GroupAcls
+    def __init__(self, principal: _Optional[str] = ..., mode: _Optional[_Union[AccessMode, str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., expires_us: _Optional[int] = ..., kafka_acls: _Optional[_Iterable[_Union[KafkaAcl, _Mapping]]] = ..., group_acls: _Optional[_Union[GroupAcls, str]] = ...) -> None: ...

@@ -4,7 +4,8 @@ While the store is unavailable, the broker continues with the records that it ha
 off alone misses revocations, so it stops serving clients once its last complete listing is older than `max_age_s`. A
 silent watch proves nothing and does not count. A record that cannot be decoded grants no access.
 
-No command deletes the record of the mode. If it disappears, the metadata was lost, and the broker keeps its mode.
+No command deletes the record of the mode. If it disappears, the metadata was lost, and the broker keeps its mode
+and its rule for group ACLs.
 """
 
 from __future__ import annotations
@@ -19,12 +20,20 @@ from urllib.parse import unquote
 
 import structlog
 
-from magnetar.auth.acls import PrincipalAcls, is_allowed, marker_of, missing_acl_message
-from magnetar.auth.grants import allowing, common_namespace, denial_message
+from magnetar.auth.acls import marker_of
+from magnetar.auth.grants import common_namespace
+from magnetar.auth.permissions import Permissions
 from magnetar.auth.static_tokens import presented
 from magnetar.catalog.errors import RETRY_AFTER_MS
-from magnetar.metadata.model.access_codec import decode_acl, decode_known_permissions, decode_mode, decode_token
-from magnetar.metadata.model.access_records import AccessMode, AclRecord, GrantRecord, TokenRecord
+from magnetar.metadata.model.access_codec import decode_acl, decode_known_permissions, decode_settings, decode_token
+from magnetar.metadata.model.access_records import (
+    AccessMode,
+    AccessSettings,
+    AclRecord,
+    GrantRecord,
+    GroupAcls,
+    TokenRecord,
+)
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore
@@ -56,7 +65,7 @@ LOOKUPS_PER_S = 20
 be newer than this broker's view. The limit keeps an attacker from causing a store read with every invented token.
 """
 
-Record = GrantRecord | AclRecord | TokenRecord | AccessMode | None
+Record = GrantRecord | AclRecord | TokenRecord | AccessSettings | None
 
 STREAMS_CHECKED_S = 1.0
 EXPIRED = "the token has expired: use a new one"
@@ -65,8 +74,7 @@ OUTDATED = (
     "another broker, or check that the store is running"
 )
 LISTINGS_PER_MAX_AGE = 4
-
-_NO_ACLS = PrincipalAcls()
+CALLERS_CACHED_MAX = 10_000
 
 log = structlog.get_logger("magnetar.access")
 
@@ -89,11 +97,12 @@ class AccessView:
         self._loop = asyncio.get_running_loop()
         self.anonymous_streams = 0
         self.mode = AccessMode.OFF
+        self.group_acls = GroupAcls.UNDECIDED
         self._records: dict[str, Record] = {}
         self._grants: dict[str, list[GrantRecord]] = {}
         self._acls: dict[str, list[AclRecord]] = {}
-        self._indexed_acls: dict[str, PrincipalAcls] = {}
-        """The ACLs of the principals that have needed them since the last change."""
+        self._permissions: dict[str, Permissions] = {}
+        """The permissions of the callers that have needed them since the last change."""
         self._tokens: dict[str, TokenRecord] = {}
         self._store = store
         self._keyspace = keyspace
@@ -118,7 +127,7 @@ class AccessView:
             self._decided,
             self._administered,
             check_current=self._check_current,
-            has_acl=lambda caller, resource: self._acls_of(caller.principal).allow(resource),
+            has_acl=lambda caller, resource: bool(self.permissions_of(caller).indexed_acls.allowing(resource)),
         )
         self.identity_provider: Authenticate | None = None
         """Authenticates tokens that this cluster did not issue. Raises TokenProblem for an invalid token."""
@@ -172,6 +181,10 @@ class AccessView:
     def is_enforced(self) -> bool:
         return self.mode is AccessMode.ENFORCE
 
+    @property
+    def requires_group_acls(self) -> bool:
+        return self.group_acls is GroupAcls.REQUIRED
+
     # --- authorization ---
 
     def authorize(self, caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
@@ -207,7 +220,7 @@ class AccessView:
         """
         if not self.is_enforced or caller.port is PortKind.SERVERS:
             return ""
-        return common_namespace(self.grants_of(caller.principal))
+        return common_namespace(self.permissions_of(caller).grants)
 
     def grants_of(self, principal: str) -> Sequence[GrantRecord]:
         return self._grants.get(principal, ())
@@ -219,25 +232,23 @@ class AccessView:
     def known_acls(self) -> list[AclRecord]:
         return [acl for acls in self._acls.values() for acl in acls]
 
-    def _acls_of(self, principal: str) -> PrincipalAcls:
-        if principal in self._acls and principal not in self._indexed_acls:
-            self._indexed_acls[principal] = PrincipalAcls(self._acls[principal])
-        return self._indexed_acls.get(principal, _NO_ACLS)
+    def acls_of(self, principal: str) -> Sequence[AclRecord]:
+        return self._acls.get(principal, ())
+
+    def permissions_of(self, caller: Caller) -> Permissions:
+        if (found := self._permissions.get(caller.principal)) is None:
+            if len(self._permissions) >= CALLERS_CACHED_MAX:
+                self._permissions.clear()
+            grants, acls = self.grants_of(caller.principal), self.acls_of(caller.principal)
+            found = Permissions(caller.principal, grants, acls, requires_group_acls=self.requires_group_acls)
+            self._permissions[caller.principal] = found
+        return found
 
     def known_tokens(self) -> list[TokenRecord]:
         return sorted(self._tokens.values(), key=lambda token: (token.name, token.created_us, token.token_id))
 
     def _granted(self, caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
-        grants = self.grants_of(caller.principal)
-        if resource is not None and resource.operation:
-            acls = self._acls_of(caller.principal)
-            if is_allowed(grants, acls, rule, resource):
-                return None
-            if acls.is_restricted and (resource.subscription or resource.transactional_id) and not acls.allow(resource):
-                return missing_acl_message(caller.principal, resource)
-        elif allowing(grants, rule, resource) is not None:
-            return None
-        return denial_message(caller.principal, rule, resource)
+        return self.permissions_of(caller).problem(rule, resource)
 
     # --- authentication ---
 
@@ -325,17 +336,16 @@ class AccessView:
             elif caller.token_id and caller.token_id not in self._tokens:
                 stream.end("the token was revoked: use another one")
 
-    def _check_streams(self, before: Mapping[str, Sequence[GrantRecord]], *, all_callers: bool) -> None:
+    def _check_streams(self, principals: set[str] | None) -> None:
         """Rechecks open streams after a change and closes whatever their callers are no longer permitted to use.
 
-        Only callers whose grants changed are checked, unless `all_callers` is set.
+        `principals` are those whose permissions have changed, or None if the change affects all callers.
         """
         streams = list(self.authorizer.streams)
         if self.mode is AccessMode.ENFORCE:
             self._end_unproven(streams)
         for stream in streams:
-            principal = stream.caller.principal
-            if all_callers or before.get(principal, ()) != self._grants.get(principal, ()):
+            if principals is None or stream.caller.principal in principals:
                 stream.check_permissions()
 
     # --- following the store ---
@@ -359,7 +369,7 @@ class AccessView:
         is_mode, acls_prefix = item.key == self._keyspace.access_mode(), self._keyspace.acls_prefix()
         try:
             if is_mode:
-                return decode_mode(item.value)
+                return decode_settings(item.value)
             if item.key.startswith(self._keyspace.tokens_prefix()):
                 return decode_token(item.value)
             if item.key.startswith(acls_prefix):
@@ -371,12 +381,12 @@ class AccessView:
             )
             if item.key.startswith(acls_prefix):  # The ACL may have restricted its principal.
                 return marker_of(unquote(item.key.removeprefix(acls_prefix).partition("/")[0]))
-            return AccessMode.ENFORCE if is_mode else None
+            return AccessSettings(AccessMode.ENFORCE, GroupAcls.REQUIRED) if is_mode else None
 
     def _apply(self, revision: int) -> None:
-        mode, grants = self.mode, self._grants
+        settings, grants, acls = (self.mode, self.group_acls), self._grants, self._acls
         self._tokens, self._grants = {}, defaultdict(list)
-        self._acls, self._indexed_acls = defaultdict(list), {}
+        self._acls, self._permissions = defaultdict(list), {}
         for record in self._records.values():
             if isinstance(record, GrantRecord):
                 self._grants[record.principal].append(record)
@@ -385,10 +395,15 @@ class AccessView:
             elif isinstance(record, TokenRecord):
                 self._tokens[record.token_id] = record
             elif record is not None:
-                self.mode = record
+                self.mode, self.group_acls = record.mode, record.group_acls
         self._revision = max(self._revision, revision)
         self._applied.set()
-        self._check_streams(grants, all_callers=mode is not self.mode)
+        is_for_all = settings != (self.mode, self.group_acls)
+        self._check_streams(None if is_for_all else _differing(grants, self._grants) | _differing(acls, self._acls))
+
+
+def _differing(before: Mapping[str, object], after: Mapping[str, object]) -> set[str]:
+    return {principal for principal in before.keys() | after.keys() if before.get(principal) != after.get(principal)}
 
 
 def _not_authenticated(message: str) -> RpcError:

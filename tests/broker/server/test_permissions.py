@@ -72,6 +72,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         DecommissionBookie PlanRebalance ApplyRebalance RollBackRebalance ChangeRebalance ForgetDisk
         DescribeLedger VerifyLedger RecoverLedger OffloadTopic VerifyArchive RestoreTopic
         ConfigureAccess CreateToken ListTokens RevokeToken ImportSchema AbortTransaction AddPeer RemovePeer
+        ConfigureGroupAcls
         """,
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
     frozenset({BROKER}): """

@@ -132,12 +132,13 @@ def test_a_grant_is_given_checked_listed_and_taken_back(cli: Any) -> None:
     allowed = cli.call(*asked, "eve-1", "--output", "json")
     assert (allowed.code, json.loads(allowed.out)["grant"]["topics"]) == (0, "a/b/in-*")
     denied = cli.call(*asked, "bob")
-    assert (denied.code, denied.out, denied.err) == (1, "", "no grant allows token:eve to consume a/b/in-1\n")
+    assert (denied.code, denied.out) == (1, "")
+    assert denied.err.startswith("no grant allows token:eve to consume a/b/in-1\n")
     assert cli.call("access", "revoke", "token:eve", "produce", "--dry-run").err == "after this change:\n"
     [left] = json.loads(cli.call("access", "revoke", "token:eve", "produce", "--output", "json").out)["grants"]
     assert left["actions"] == ["consume"]
     assert json.loads(cli.call("access", "list", "token:eve", "--topic", "a/b/in-1", "--output", "json").out) == [left]
-    assert cli.call("access", "revoke", "token:eve").err == "token:eve has no grant\n"
+    assert cli.call("access", "revoke", "token:eve").err.startswith("token:eve has no grant\n")
 
 
 def test_a_token_is_printed_once(cli: Any) -> None:
@@ -192,3 +193,22 @@ def test_kafka_acls_are_listed_apart_from_the_grants(cli: Any, tmp_path: Path) -
     assert (json.loads(grants.out), "--kafka-acls" in grants.err) == ([], True)
     [listed] = json.loads(cli.call(*listing, "--kafka-acls", "--output", "json").out)
     assert listed == acl | {"prefixed": False, "namespace": "public/default"}
+
+
+def test_the_preview_of_required_group_acls_and_the_check_name_what_is_lost(cli, folder):
+    bob = person(cli, folder, "bob")
+    cli.call("access", "grant", "token:bob", "consume", "c/x/*")
+    cli.call("topics", "create", "c/x/t")
+    cli.call("subscriptions", "create", "c/x/t", "billing")
+    planned = cli.call("access", "group-acls", "required", "--dry-run").out.splitlines()
+    assert "token:bob c/x/* no name billing on c/x/t" in [" ".join(line.split()) for line in planned]
+    assert cli.call("access", "group-acls").out == "undecided\n"
+    checking = "access", "check", "token:bob", "consume", "c/x/t", "--kafka-group", "billing"
+    assert cli.call(*checking).code == 0
+    try:
+        cli.call("access", "group-acls", "required")
+        assert (cli.call(*checking).code, bob.call("subscriptions", "describe", "c/x/t", "billing").code) == (1, 1)
+        assert "only the subscriptions and groups" in bob.call("access", "whoami").err
+    finally:
+        cli.call("access", "group-acls", "optional")
+    assert "subscriptions list" in cli.call("access", "revoke", "token:bob").err

@@ -27,15 +27,18 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import emit_json, emit_table, note, plain, printable
 from magnetar.cli.framework.quantities import parse_period
+from magnetar.text.access import naming_rule
 
 if TYPE_CHECKING:
     from magnetar.client import (
         AccessDecision,
         AccessGrant,
         AccessIdentity,
+        AccessLoss,
         AccessStatus,
         AccessToken,
         Client,
+        GroupAclStatus,
         KafkaAcl,
         NewToken,
     )
@@ -53,6 +56,11 @@ class AccessModeOption(enum.StrEnum):
     off = "off"
     observe = "observe"
     enforce = "enforce"
+
+
+class GroupAclsOption(enum.StrEnum):
+    required = "required"
+    optional = "optional"
 
 
 def _actions(text: str) -> list[str]:
@@ -121,6 +129,8 @@ def revoke(
 
     with showing_warnings():
         _show_grants(run_with_client(server, timeout, body), principal, dry_run, output)
+    if output is Output.table and {"consume", "admin"} & set(actions or ACTIONS):
+        note("its subscriptions stay and retain messages: find unused ones with `magnetar subscriptions list TOPIC`")
 
 
 @contextmanager
@@ -213,14 +223,23 @@ def check(
     subscription: Annotated[
         str | None, typer.Option("--subscription", help="The subscription to check, for the consume action.")
     ] = None,
+    kafka_group: Annotated[
+        str | None, typer.Option("--kafka-group", help="The consumer group to check, for a Kafka client.")
+    ] = None,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows the grant that allows an action. Exits with 1 if no grant allows it."""
+    """Shows the grant or ACL that allows an action. Exits with 1 if none allows it."""
 
     async def body(client: Client) -> AccessDecision:
-        return await client.admin.access.check(principal, action, topic, subscription=subscription)  # type: ignore[arg-type]  # The client checks it.
+        return await client.admin.access.check(
+            principal,
+            action,  # type: ignore[arg-type]  # The client checks it.
+            topic,
+            subscription=subscription,
+            kafka_group=kafka_group,
+        )
 
     decision = run_with_client(server, timeout, body)
     with ending_with(0 if decision.allowed else EXIT_ERROR):
@@ -228,8 +247,16 @@ def check(
             emit_json(plain(decision))
         elif decision.grant is not None:
             emit_table(COLUMNS, [_row(decision.grant)])
+        elif decision.kafka_acl is not None:
+            emit_table(ACL_COLUMNS, [_acl_row(decision.kafka_acl)])
+        elif decision.allowed:
+            note(f"the certificate of {principal} allows this")
         else:
             note(f"no grant allows {principal} to {action}" + (f" {topic}" if topic else ""))
+            if decision.reason and (subscription or kafka_group):
+                note(decision.reason)
+        if decision.kafka_reason:
+            note(f"Kafka clients cannot use the group of this name: {decision.kafka_reason}")
 
 
 @app.command()
@@ -238,7 +265,7 @@ def whoami(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows the principal of your token and its grants."""
+    """Shows the principal of your token, with its grants and Kafka ACLs."""
 
     async def body(client: Client) -> AccessIdentity:
         return await client.admin.access.whoami()
@@ -254,6 +281,11 @@ def whoami(
         note(f"grants are not enforced, because the access mode is {found.mode}")
     if found.grants:
         emit_table(COLUMNS, [_row(one) for one in found.grants])
+    if found.kafka_acls:
+        print()
+        emit_table(ACL_COLUMNS, [_acl_row(one) for one in found.kafka_acls], title="Kafka ACLs")
+    if rule := naming_rule(found):
+        note(rule)
 
 
 @app.command()
@@ -282,6 +314,49 @@ def mode(
     print(status.mode)
     for blocker in status.obstacles:
         note(f"not possible yet: {blocker}")
+
+
+@app.command("group-acls")
+def group_acls(
+    rule: Annotated[GroupAclsOption | None, typer.Argument(help="The new rule. Omit it to show the rule.")] = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows or sets whether group ACLs are required, and lists who loses access by that.
+
+    If they are required, a principal can use only the subscriptions and consumer groups that its ACLs or grants name.
+    """
+
+    async def body(client: Client) -> GroupAclStatus:
+        return await client.admin.access.group_acls(None if rule is None else rule.value, dry_run=dry_run)
+
+    with showing_warnings():
+        status = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**plain(status), "dry_run": dry_run})
+        return
+    print(status.rule)
+    if status.losses:
+        columns = ["principal", "topics", "keeps only", "would lose" if dry_run else "has lost"]
+        emit_table(columns, [_loss_row(one) for one in status.losses])
+    elif rule is GroupAclsOption.required:
+        note("no principal loses access")
+    if status.omitted_losses:
+        note(f"{status.omitted_losses:,} more grants are affected")
+    for broker in status.silent_brokers:
+        note(f"the consumer groups of broker {broker} are not listed, because it did not respond")
+    for blocker in status.obstacles:
+        note(f"not possible yet: {blocker}")
+
+
+def _loss_row(loss: AccessLoss) -> tuple[object, ...]:
+    lost = [f"{name} on {topic}" for topic, name in loss.subscriptions]
+    lost += [f"group {printable(name)} on {topic}" for topic, name in loss.groups]
+    more = f" and {loss.count - len(lost):,} more" if loss.count > len(lost) else ""
+    kept = printable(", ".join(loss.kept)) or "no name"
+    return loss.principal, loss.topics, kept, ", ".join(lost) + more or "none that exists"
 
 
 @tokens.command()

@@ -16,12 +16,13 @@ from magnetar.client._core.names import checked_name, checked_namespace, full_to
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.rpc import ACCESS_SERVICE
-from magnetar.client.errors import InvalidArgument
+from magnetar.client.errors import InvalidArgument, OrderRefused
 from magnetar.client.message import from_microseconds, to_microseconds
 from magnetar.v1 import access_pb2
 
 AccessAction: TypeAlias = Literal["produce", "consume", "admin", "view", "operate", "replicate"]
 AccessModeName: TypeAlias = Literal["off", "observe", "enforce"]
+GroupAclsName: TypeAlias = Literal["optional", "required"]
 
 PAGE_SIZE = 1000
 
@@ -37,6 +38,11 @@ _MODES: Mapping[str, access_pb2.AccessMode] = {
     "off": access_pb2.ACCESS_MODE_OFF,
     "observe": access_pb2.ACCESS_MODE_OBSERVE,
     "enforce": access_pb2.ACCESS_MODE_ENFORCE,
+}
+_GROUP_ACLS: Mapping[str, access_pb2.GroupAcls] = {
+    "undecided": access_pb2.GROUP_ACLS_UNSPECIFIED,
+    "optional": access_pb2.GROUP_ACLS_OPTIONAL,
+    "required": access_pb2.GROUP_ACLS_REQUIRED,
 }
 ACL_RESOURCES: Mapping[str, int] = {"topic": 2, "group": 3, "cluster": 4, "transactional-id": 5}
 ACL_OPERATIONS: Mapping[str, int] = {
@@ -67,7 +73,7 @@ class AccessGrant:
 
 @dataclass(frozen=True, slots=True)
 class KafkaAcl:
-    """One of Kafka's ACLs that is not a grant. It applies only to Kafka's protocol.
+    """One of Kafka's ACLs that is not a grant. It applies only to Kafka's protocol, unless group ACLs are required.
 
     Attributes:
         principal: "token:NAME", "user:SUBJECT" or "anonymous".
@@ -89,10 +95,58 @@ class KafkaAcl:
 
 @dataclass(frozen=True, slots=True)
 class AccessDecision:
-    """The result of an access check: whether the action is allowed, and a grant that allows it."""
+    """The result of an access check.
+
+    Attributes:
+        grant: A grant that allows the action.
+        kafka_acl: The ACL that allows the subscription or group, if no grant does.
+        reason: Why the action is not allowed, with the remedy.
+        kafka_reason: Why Kafka's port refuses the consumer group that has the name of the allowed subscription.
+    """
 
     allowed: bool
     grant: AccessGrant | None
+    kafka_acl: KafkaAcl | None = None
+    reason: str = field(default="", compare=False)
+    kafka_reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class AccessLoss:
+    """What a principal loses on the topics of one of its grants when group ACLs become required.
+
+    Attributes:
+        topics: The topic pattern of the grant.
+        kept: The patterns of the names that the principal can still use, up to 10.
+        subscriptions: Existing subscriptions that it can no longer use, as pairs of topic and name.
+        groups: Likewise, consumer groups of Kafka clients. The two lists have at most 10 items together.
+        count: The number of existing subscriptions and groups that it can no longer use.
+    """
+
+    principal: str
+    topics: str
+    kept: tuple[str, ...]
+    subscriptions: tuple[tuple[str, str], ...]
+    groups: tuple[tuple[str, str], ...]
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class GroupAclStatus:
+    """The cluster's rule for group ACLs, and the effects of changing it.
+
+    Attributes:
+        rule: "required", "optional", or "undecided", which has the effect of "optional".
+        losses: Who loses what by the change, for up to 1,000 grants. `omitted_losses` counts the others.
+        obstacles: The problems that prevent the change, each with its remedy.
+        silent_brokers: The brokers whose consumer groups are missing from `losses`.
+    """
+
+    rule: str
+    losses: tuple[AccessLoss, ...]
+    omitted_losses: int
+    obstacles: tuple[str, ...]
+    silent_brokers: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,12 +170,15 @@ class AccessIdentity:
         principal: "token:NAME", "user:SUBJECT", "operator:NAME", or "anonymous" for a client without a token.
         mode: The cluster's access mode. Unless it is "enforce", every client may do everything.
         expires: When the client's token expires. None if the client has no expiring token.
+        group_acls: The cluster's rule, as in `GroupAclStatus`.
     """
 
     principal: str
     mode: str
     grants: tuple[AccessGrant, ...]
     expires: datetime | None
+    kafka_acls: tuple[KafkaAcl, ...] = ()
+    group_acls: str = "undecided"
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,23 +382,48 @@ class AccessControl(AdminCalls):
             request.after = page.last
 
     async def check(
-        self, principal: str, action: AccessAction, topic: str | None = None, *, subscription: str | None = None
+        self,
+        principal: str,
+        action: AccessAction,
+        topic: str | None = None,
+        *,
+        subscription: str | None = None,
+        kafka_group: str | None = None,
     ) -> AccessDecision:
-        """Checks whether the grants allow a principal to perform an action, regardless of the access mode.
+        """Checks whether the grants and ACLs allow a principal to perform an action, regardless of the access mode.
 
-        Without a topic, checks whether the action is allowed on any topic.
+        Args:
+            principal: The principal.
+            action: The action.
+            topic: The topic. Without one, checks whether the action is allowed on any topic.
+            subscription: The subscription to consume with.
+            kafka_group: The consumer group in which a Kafka client consumes, instead of a subscription.
+
+        Raises:
+            OrderRefused: The broker is too old for this check.
         """
+        if subscription and kafka_group:
+            raise InvalidArgument("check either a subscription or a consumer group, not both")
         request = access_pb2.CheckAccessRequest(
             principal=principal,
             action=_action(action),
             topic="" if topic is None else full_topic(topic),
-            subscription=subscription or "",
+            subscription=subscription or kafka_group or "",
+            is_kafka_group=bool(kafka_group),
         )
         response = await self._ask("CheckAccess", request, access_pb2.CheckAccessResponse)
-        return AccessDecision(response.allowed, _grant(response.grant) if response.HasField("grant") else None)
+        if request.is_kafka_group and not response.is_kafka_group:
+            raise OrderRefused("the broker cannot check consumer groups: upgrade it")
+        return AccessDecision(
+            response.allowed,
+            _grant(response.grant) if response.HasField("grant") else None,
+            _acl(response.kafka_acl) if response.HasField("kafka_acl") else None,
+            response.reason,
+            response.kafka_reason,
+        )
 
     async def whoami(self) -> AccessIdentity:
-        """Returns this client's identity and grants. No permission is required.
+        """Returns this client's identity, grants and ACLs. No permission is required.
 
         Raises:
             NotAuthenticated: The token is invalid and the cluster enforces access control.
@@ -352,6 +434,8 @@ class AccessControl(AdminCalls):
             _name_of(_MODES, response.mode),
             tuple(map(_grant, response.grants)),
             from_microseconds(response.expires_us) if response.expires_us else None,
+            tuple(map(_acl, response.kafka_acls)),
+            _name_of(_GROUP_ACLS, response.group_acls),
         )
 
     async def mode(self, mode: AccessModeName | None = None, *, dry_run: bool = False) -> AccessStatus:
@@ -373,6 +457,34 @@ class AccessControl(AdminCalls):
         response = await self._call("ConfigureAccess", request, access_pb2.ConfigureAccessResponse)
         _warn(response.warning)
         return AccessStatus(_name_of(_MODES, response.mode), tuple(response.obstacles))
+
+    async def group_acls(self, rule: GroupAclsName | None = None, *, dry_run: bool = False) -> GroupAclStatus:
+        """Reads or changes the rule for group ACLs. This requires the `operate` permission.
+
+        Args:
+            rule: With "required", a principal may use only the subscriptions and consumer groups that one of its group
+                ACLs or grants names, in every protocol. With "optional", group ACLs limit only the Kafka clients of
+                principals that have one. None keeps the current rule.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            The resulting rule, and who loses access by the change.
+
+        Raises:
+            OrderRefused: The cluster's feature level is too low.
+        """
+        if rule is not None and rule not in get_args(GroupAclsName):
+            raise InvalidArgument(f"rule must be optional or required (rule=`{rule}`)")
+        request = access_pb2.ConfigureGroupAclsRequest(group_acls=_GROUP_ACLS[rule or "undecided"], dry_run=dry_run)
+        response = await self._call("ConfigureGroupAcls", request, access_pb2.ConfigureGroupAclsResponse)
+        _warn(response.warning)
+        return GroupAclStatus(
+            _name_of(_GROUP_ACLS, response.group_acls),
+            tuple(map(_loss, response.losses)),
+            response.omitted_losses,
+            tuple(response.obstacles),
+            tuple(response.silent_brokers),
+        )
 
 
 _WARNINGS: ContextVar[list[str] | None] = ContextVar("access_warnings", default=None)
@@ -417,6 +529,12 @@ def _grant(grant: access_pb2.Grant) -> AccessGrant:
         grant.granted_by,
         from_microseconds(grant.granted_us),
     )
+
+
+def _loss(loss: access_pb2.AccessLoss) -> AccessLoss:
+    subscriptions = tuple((one.topic, one.name) for one in loss.lost if not one.is_group)
+    groups = tuple((one.topic, one.name) for one in loss.lost if one.is_group)
+    return AccessLoss(loss.principal, loss.topics, tuple(loss.kept), subscriptions, groups, loss.lost_count)
 
 
 def check_acl(acl: KafkaAcl) -> None:

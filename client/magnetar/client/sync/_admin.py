@@ -136,6 +136,7 @@ class AccessControl(Facade[aio_access.AccessControl]):
     check = blocking(aio_access.AccessControl.check)
     whoami = blocking(aio_access.AccessControl.whoami)
     mode = blocking(aio_access.AccessControl.mode)
+    group_acls = blocking(aio_access.AccessControl.group_acls)
 
     def __init__(self, portal: Callable[[], Portal], inner: aio_access.AccessControl) -> None:
         super().__init__(portal, inner)

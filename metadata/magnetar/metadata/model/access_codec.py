@@ -6,10 +6,12 @@ from dataclasses import asdict
 
 from magnetar.metadata.model.access_records import (
     AccessMode,
+    AccessSettings,
     AclOperation,
     AclRecord,
     Action,
     GrantRecord,
+    GroupAcls,
     ResourceType,
     ScramKeys,
     TokenRecord,
@@ -21,6 +23,12 @@ _ACTIONS: dict[Action, pb.Action] = {action: getattr(pb, f"ACTION_{action.name}"
 _ACTION_OF: dict[int, Action] = {number: action for action, number in _ACTIONS.items()}
 _MODES: dict[AccessMode, pb.AccessMode] = {mode: getattr(pb, f"ACCESS_MODE_{mode.name}") for mode in AccessMode}
 _MODE_OF: dict[int, AccessMode] = {number: mode for mode, number in _MODES.items()}
+_GROUP_ACLS: dict[GroupAcls, pb.GroupAcls] = {
+    GroupAcls.UNDECIDED: pb.GROUP_ACLS_UNSPECIFIED,
+    GroupAcls.OPTIONAL: pb.GROUP_ACLS_OPTIONAL,
+    GroupAcls.REQUIRED: pb.GROUP_ACLS_REQUIRED,
+}
+_GROUP_ACLS_OF: dict[int, GroupAcls] = {number: rule for rule, number in _GROUP_ACLS.items()}
 
 
 def action_from_message(number: int) -> Action:
@@ -149,3 +157,25 @@ def encode_mode(mode: AccessMode) -> bytes:
 def decode_mode(data: bytes) -> AccessMode:
     """Decodes the stored access mode. Raises DamagedRecord."""
     return mode_from_message(parse_record(pb.AccessSettings, data).mode)
+
+
+def group_acls_to_message(rule: GroupAcls) -> pb.GroupAcls:
+    return _GROUP_ACLS[rule]
+
+
+def group_acls_from_message(number: int) -> GroupAcls:
+    """Converts a protobuf enum value to a rule for group ACLs. Raises DamagedRecord if the value is unknown."""
+    if number not in _GROUP_ACLS_OF:
+        raise DamagedRecord(f"this server does not know the rule for group ACLs: upgrade this server (rule=`{number}`)")
+    return _GROUP_ACLS_OF[number]
+
+
+def encode_settings(settings: AccessSettings) -> bytes:
+    mode, group_acls = mode_to_message(settings.mode), group_acls_to_message(settings.group_acls)
+    return pb.AccessSettings(mode=mode, group_acls=group_acls).SerializeToString()
+
+
+def decode_settings(data: bytes) -> AccessSettings:
+    """Decodes the whole record of which `decode_mode` reads the mode. Raises DamagedRecord."""
+    message = parse_record(pb.AccessSettings, data)
+    return AccessSettings(mode_from_message(message.mode), group_acls_from_message(message.group_acls))

@@ -36,6 +36,23 @@ class AccessMode(Enum):
     """Calls that no grant allows are rejected."""
 
 
+class GroupAcls(Enum):
+    """Whether each subscription and consumer group needs a permission for its name (`auth/permissions.py`)."""
+
+    UNDECIDED = "undecided"
+    """Like OPTIONAL, but health reports the principals that can bypass group ACLs."""
+    OPTIONAL = "optional"
+    REQUIRED = "required"
+
+
+@dataclass(frozen=True, slots=True)
+class AccessSettings:
+    """The settings of access control that apply to the whole cluster."""
+
+    mode: AccessMode
+    group_acls: GroupAcls = GroupAcls.UNDECIDED
+
+
 @dataclass(frozen=True, slots=True)
 class GrantRecord:
     """A principal's permissions on a set of topics, identified by principal, topics and subscriptions.
@@ -83,7 +100,7 @@ class AclOperation(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class AclRecord:
-    """One of Kafka's ACLs that no grant expresses. `auth/acls.py` has the rules.
+    """One of Kafka's ACLs that no grant expresses. `auth/permissions.py` has the rules.
 
     Attributes:
         namespace: The "tenant/namespace" of the topics to which the ACL applies.

@@ -19,7 +19,6 @@ from magnetar.auth.acls import marker_of
 from magnetar.auth.authorizer import AccessView
 from magnetar.auth.grants import (
     ALL_TOPICS,
-    allowing,
     checked_principal,
     checked_subscriptions,
     checked_topics,
@@ -27,6 +26,7 @@ from magnetar.auth.grants import (
     topics_cover,
 )
 from magnetar.auth.static_tokens import PREFIX, new_token
+from magnetar.auth.stored_settings import change_settings
 from magnetar.broker.health.plaintext import read_plain_links
 from magnetar.broker.server.limits import page_size
 from magnetar.catalog.errors import checked_name, operation_refused, too_many_changes, topic_name
@@ -37,12 +37,10 @@ from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.access_codec import (
-    action_from_message,
     decode_grant,
     decode_known_permissions,
     decode_token,
     encode_grant,
-    encode_mode,
     encode_token,
     grant_from_message,
     grant_to_message,
@@ -80,15 +78,6 @@ from magnetar.node.rpc import Context, invalid_argument
 from magnetar.node.settings import BrokerSettings
 from magnetar.v1 import access_pb2 as pb
 from magnetar.wire.names import InvalidName, TopicName
-
-_RULE_OF = {
-    Action.PRODUCE: Rule.PRODUCE,
-    Action.CONSUME: Rule.CONSUME,
-    Action.ADMIN: Rule.ADMIN,
-    Action.OPERATE: Rule.OPERATE,
-    Action.VIEW: Rule.VIEW,
-    Action.REPLICATE: Rule.REPLICATE,
-}
 
 _FEATURE_OF = {Action.VIEW: VIEW, Action.REPLICATE: GEO}
 """The actions that older brokers do not know, and the feature that each of them needs."""
@@ -221,39 +210,10 @@ class AccessAdmin:
         warning = await access_warning(self._store) if request.revoke and not request.dry_run else ""
         return pb.ChangeKafkaAclResponse(warning=warning)
 
-    @rpc("CheckAccess", needs=Rule.GRANTS, changes=Changes.NOTHING)
-    async def check(self, request: pb.CheckAccessRequest, context: Context) -> pb.CheckAccessResponse:
-        """Checks a principal's access against the grants, even if they are not enforced, so that an operator can test
-        them.
-        """
-        principal = request.principal or context.caller.principal
-        try:
-            rule = _RULE_OF[action_from_message(request.action)]
-        except DamagedRecord as error:
-            raise invalid_argument(str(error)) from None
-        resource = Resource(topic_name(request.topic) if request.topic else "", request.subscription)
-        if principal != context.caller.principal:
-            context.check(Rule.GRANTS, Resource(resource.topic or ALL_TOPICS))
-        grant = allowing(self._view.grants_of(principal), rule, resource)
-        return pb.CheckAccessResponse(
-            allowed=grant is not None, grant=None if grant is None else grant_to_message(grant)
-        )
-
-    @rpc("WhoAmI", needs=Rule.ANYONE, changes=Changes.NOTHING)
-    async def who_am_i(self, _request: pb.WhoAmIRequest, context: Context) -> pb.WhoAmIResponse:
-        caller = context.caller
-        return pb.WhoAmIResponse(
-            principal=caller.principal,
-            mode=mode_to_message(self._view.mode),
-            grants=map(grant_to_message, self._view.grants_of(caller.principal)),
-            expires_us=caller.ends_us,
-        )
-
     # --- the mode ---
 
     @rpc("ConfigureAccess", needs=Rule.OPERATE, changes=lambda request: request.mode)
     async def configure(self, request: pb.ConfigureAccessRequest, _context: Context) -> pb.ConfigureAccessResponse:
-        key = self._keyspace.access_mode()
         mode, blockers, warning = self._view.mode, list[str](), ""
         if request.mode != pb.ACCESS_MODE_UNSPECIFIED:
             try:
@@ -264,8 +224,7 @@ class AccessAdmin:
             if blockers and not request.dry_run:
                 raise operation_refused(f"the access mode cannot be changed yet: {'; '.join(blockers)}")
             if not request.dry_run:
-                written = await self._store.txn([], [Put(key, encode_mode(mode))])
-                await self._view.applied(written.revision)
+                await change_settings(self._store, self._keyspace, self._view, lambda one: replace(one, mode=mode))
                 warning = await access_warning(self._store) if mode is AccessMode.ENFORCE else ""
         return pb.ConfigureAccessResponse(mode=mode_to_message(mode), obstacles=blockers, warning=warning)
 

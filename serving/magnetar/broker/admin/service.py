@@ -11,6 +11,8 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from magnetar.auth.authorizer import AccessView
+from magnetar.auth.checking import AccessChecks
+from magnetar.auth.group_acl_admin import GroupAclAdmin
 from magnetar.broker.admin.bookies import BookieAdmin
 from magnetar.broker.admin.brokers import BrokerAdmin
 from magnetar.broker.admin.compaction import CompactionAdmin
@@ -136,6 +138,8 @@ def admin_parts(
     tier = TierAdmin(broker.tier, topics, store, keyspace, reports, now_us, rng)
     unused, namespace_seen = UnusedTopics(topics, records, owners, reshards.execute), broker.access.seen_namespace
     return (
+        GroupAclAdmin(store, keyspace, broker.access, groups.names),
+        AccessChecks(broker.access, settings.kafka_namespace),
         owners,
         tier,
         open_ledgers,

@@ -18,11 +18,13 @@ from magnetar.console.widgets.page import (
     command,
 )
 from magnetar.console.widgets.paging import Paging
+from magnetar.text.access import naming_rule
 
 if TYPE_CHECKING:
     from magnetar.client import AccessGrant, AccessIdentity, AccessToken, KafkaAcl
     from magnetar.console.data.query_cache import Seen
 
+_ACL_COLUMNS = "principal", "operation", "resource", "name", "pattern"
 _MODES = {
     "off": "Access control is off, so every client may do everything",
     "observe": "Access control is in observe mode: requests without a grant are logged, but allowed",
@@ -53,6 +55,8 @@ def access_page(
     if user is None:
         return Page("Access", empty(identity, ""), missing([identity]))
     sections = [Section("Your grants", GRANT_COLUMNS, [grant_cells(one) for one in user.grants])] if user.grants else []
+    if user.kafka_acls:
+        sections.append(Section("Your Kafka ACLs", _ACL_COLUMNS, [_acl(one) for one in user.kafka_acls]))
     total, action = 0, ["action"] * may_change
     if grants is not None:
         granted = [one for one in grants.value or () if paging.matches(one.principal, one.topics)]
@@ -63,8 +67,7 @@ def access_page(
         total = len(granted)
     if acls is not None and acls.value:
         stored = [one for one in acls.value if paging.matches(one.principal, one.name)]
-        columns = "principal", "operation", "resource", "name", "pattern"
-        sections.append(Section("Kafka ACLs", columns, [_acl(one) for one in paging.of(stored)], "No ACLs found."))
+        sections.append(Section("Kafka ACLs", _ACL_COLUMNS, [_acl(one) for one in paging.of(stored)], "No ACLs found."))
         total = max(total, len(stored))
     if tokens is not None:
         issued = [one for one in tokens.value or () if paging.matches(f"token:{one.name}")]
@@ -72,9 +75,10 @@ def access_page(
         none = empty(tokens, "No tokens found. Create one with: magnetar access token create")
         sections.append(Section("Tokens", ("principal", "id", "expires (UTC)", "created by", *action), rows, none))
         total = max(total, len(issued))
+    rule = naming_rule(user)
     return Page(
         "Access",
-        f"{_MODES.get(user.mode, user.mode)}. You are connected as {user.principal}",
+        f"{_MODES.get(user.mode, user.mode)}. You are connected as {user.principal}" + (f"; {rule}" if rule else ""),
         remarks=missing(one for one in (identity, grants, tokens, acls) if one is not None),
         actions=[("Grant permissions", change_path("/access", "grant"))] if may_change and grants else [],
         form=paging.form("principal or topic") if grants else None,

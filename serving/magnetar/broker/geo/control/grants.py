@@ -16,13 +16,21 @@ GRANTS_MAX = 5_000
 DIFFERENCES_MAX = 50
 
 
-def permissions_in(namespace: str, grants: Iterable[GrantRecord], acls: Collection[AclRecord] = ()) -> list[str]:
+def permissions_in(
+    namespace: str,
+    grants: Iterable[GrantRecord],
+    acls: Collection[AclRecord] = (),
+    *,
+    requires_group_acls: bool = False,
+) -> list[str]:
     """Describes each permission that applications have on topics of the namespace, in sorted order."""
     found = {
         f"{acl.principal} has the ACL {acl.operation.name} on {acl.resource_type.name} {acl.pattern!a}"
         for acl in acls
         if acl.namespace == namespace
     }
+    if requires_group_acls:
+        found.add("group ACLs are required")
     restricted = {acl.principal for acl in acls if acl.restricts}
     for grant in grants:
         if all(map(part_covers, grant.topics.split("/"), namespace.split("/"))):

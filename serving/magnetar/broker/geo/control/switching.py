@@ -212,7 +212,10 @@ class Switching:
 
     def _permissions(self, namespace: str) -> list[str]:
         access = self._parts.access
-        return grants.permissions_in(namespace, (grant for _, grant in access.known_grants()), access.known_acls())
+        known = (grant for _, grant in access.known_grants())
+        return grants.permissions_in(
+            namespace, known, access.known_acls(), requires_group_acls=access.requires_group_acls
+        )
 
     async def _replicated(self, namespace: str) -> list[TopicRecord]:
         """Returns the topics that are or will be linked. The listing is never stale."""

@@ -1,0 +1,118 @@
+"""Decides what a caller may do, from the grants and the stored ACLs of its principal and of its groups.
+
+1. READ, WRITE and ALL on topics are grants. The other ACLs are stored, and allow only Kafka's requests.
+2. A principal without ACLs for groups or transactional ids may use those as far as its grants on topics allow.
+3. Its first such ACL makes the principal *restricted*. It then needs an ACL for each transactional id, and for each
+   consumer group that no grant names as its subscription. The deletion of such an ACL leaves a marker, which keeps the
+   principal restricted, so a deletion never widens access.
+4. If group ACLs are *required*, a subscription counts as the consumer group of the same name, and `consume` for all
+   subscriptions allows neither. Only `admin` of an unrestricted principal still allows every name on its topics,
+   because that principal can grant itself any of them.
+5. A user has the grants and ACLs of its groups at the identity provider too. A restricted group limits only its own
+   grants, so joining a group never narrows access, and leaving one never widens it.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TypeAlias
+from urllib.parse import unquote
+
+from magnetar.auth.acls import EVERY, PrincipalAcls, missing_acl_message
+from magnetar.auth.grants import allowing, denial_message
+from magnetar.metadata.model.access_records import AclOperation, AclRecord, Action, GrantRecord
+from magnetar.node.authorization import ANONYMOUS, Resource, Rule
+from magnetar.wire.names import LINK, NON_DURABLE, SCHEDULE_SUFFIX
+
+Allowance: TypeAlias = GrantRecord | AclRecord
+"""The record that allows a request."""
+
+
+class Permissions:
+    """The permissions of one caller. The records of `principal` itself must come first, so that they are preferred."""
+
+    def __init__(
+        self, principal: str, grants: Sequence[GrantRecord], acls: Sequence[AclRecord], *, requires_group_acls: bool
+    ) -> None:
+        self.principal, self.grants, self.acls = principal, grants, acls
+        self.indexed_acls = PrincipalAcls(acls)
+        self._requires_group_acls = requires_group_acls
+        restricted = {acl.principal for acl in acls if acl.restricts}
+        self._is_restricted = bool(restricted)
+        self._unrestricted = [one for one in grants if restricted.isdisjoint((principal, one.principal))]
+        self._of_groups = [
+            *(_only(Action.CONSUME, one) for one in grants if one.subscriptions != EVERY),
+            *(_only(Action.ADMIN, one) if requires_group_acls else one for one in self._unrestricted),
+        ]
+        """The parts of the grants that allow a consumer group without an ACL."""
+        self._of_groups.sort(key=lambda one: one.principal != principal)
+
+    def allowance(self, rule: Rule, resource: Resource | None) -> Allowance | None:
+        """Returns a record that allows the request, or None."""
+        if resource is None:
+            return allowing(self.grants, rule, None)
+        if resource.transactional_id:
+            return self._of_transactional_id(rule, resource)
+        if self._is_group(rule, resource):
+            return allowing(self._of_groups, rule, resource) or self._by_group_acl(resource)
+        grant = allowing(self.grants, rule, resource)
+        return grant or (self.indexed_acls.allowing(resource) if resource.operation else None)
+
+    def problem(self, rule: Rule, resource: Resource | None) -> str | None:
+        """Returns None if the request is allowed, and otherwise the reason and the remedy."""
+        if self.allowance(rule, resource) is not None:
+            return None
+        if resource is None:
+            return denial_message(self.principal, rule, resource)
+        is_group = self._is_group(rule, resource)
+        if is_group and self._requires_group_acls and allowing(self.grants, rule, resource):
+            return _missing_name_message(self.principal, resource)
+        needs_acl = self._is_restricted and resource.operation and (is_group or resource.transactional_id)
+        if needs_acl and self.indexed_acls.allowing(resource) is None:
+            return missing_acl_message(self.principal, resource)
+        return denial_message(self.principal, rule, resource)
+
+    def _is_group(self, rule: Rule, resource: Resource) -> bool:
+        """Returns whether the request names a consumer group, or a subscription that counts as one."""
+        if resource.operation:
+            return bool(resource.subscription)
+        # The handler for the subscription of geo-replication checks `admin`.
+        return self._requires_group_acls and rule is Rule.CONSUME and resource.subscription not in ("", LINK)
+
+    def _by_group_acl(self, resource: Resource) -> AclRecord | None:
+        """Returns the ACL for a consumer group, provided that the caller may also use the topic of the request."""
+        if not resource.operation:
+            group = unquote(resource.subscription.removesuffix(NON_DURABLE))
+            resource = Resource(resource.topic, group, operation=AclOperation.READ)
+        acl = self.indexed_acls.allowing(resource)
+        if acl is None or not resource.topic:
+            return acl
+        if resource.operation is AclOperation.DESCRIBE:
+            return acl if self.allowance(Rule.TOPIC, Resource(resource.topic, operation=resource.operation)) else None
+        return acl if allowing(self.grants, Rule.CONSUME, Resource(resource.topic)) else None
+
+    def _of_transactional_id(self, rule: Rule, resource: Resource) -> Allowance | None:
+        of_all_ids = Rule.VIEW if resource.operation is AclOperation.DESCRIBE else Rule.OPERATE
+        return (
+            self.indexed_acls.allowing(resource)
+            or allowing(self._unrestricted, rule, None)
+            or allowing(self.grants, of_all_ids, None)
+        )
+
+
+def _only(action: Action, grant: GrantRecord) -> GrantRecord:
+    return replace(grant, actions=grant.actions & {action})
+
+
+def _missing_name_message(principal: str, resource: Resource) -> str:
+    name = ascii(resource.subscription.removesuffix(NON_DURABLE)[:255])[1:-1]
+    topic = resource.topic.removesuffix(SCHEDULE_SUFFIX) or "TOPIC"
+    who = "a client without a token" if principal == ANONYMOUS else principal
+    return (
+        f"{who} has no permission for this subscription or group, and the cluster requires group ACLs: an "
+        f"administrator can allow READ on the group with kafka-acls, or run `magnetar access grant {principal} consume "
+        f"{topic} --subscription NAME` (subscription=`{name}`)"
+    )
