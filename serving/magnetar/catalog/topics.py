@@ -26,7 +26,7 @@ from magnetar.catalog.errors import (
 )
 from magnetar.catalog.exclusivity import ExclusivityRecords
 from magnetar.catalog.geo_records import GeoRecords, namespace_of
-from magnetar.catalog.internal_topics import TABLE_SUBSCRIPTION, as_internal, is_internal
+from magnetar.catalog.internal_topics import OFFSETS_VIEW, TABLE_SUBSCRIPTION, as_internal, is_internal
 from magnetar.catalog.layout import SHARDS_MAX, shard_of
 from magnetar.catalog.limit_records import LimitRecords
 from magnetar.catalog.partitions import CannotPartition, Partitions, used_by_kafka, with_partitions
@@ -321,6 +321,11 @@ class TopicCatalog:
 
         Returns None if another broker created the topic first, or if the source of a schedule topic changed.
         """
+        if topic.rpartition("/")[2] == OFFSETS_VIEW:
+            raise operation_refused(
+                f"{OFFSETS_VIEW} is a view for Kafka's lag monitors, which a topic of this name would hide: read it "
+                f"with a Kafka client, or see `magnetar subscriptions list TOPIC` (topic=`{topic}`)"
+            )
         if role is None:
             return await self._try_create(topic, 1, by_use=True, caller=caller)
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):

@@ -8,8 +8,11 @@ from contextlib import suppress
 from itertools import islice
 from typing import TypeVar
 
+from magnetar.auth.authorizer import AccessView
+from magnetar.auth.group_acl_admin import exposure_notices
 from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port, without_pulsar_port
+from magnetar.broker.health.client_addresses import shared_addresses
 from magnetar.broker.health.down_servers import down_servers
 from magnetar.broker.health.held_shards import HeldShards, SealedShards
 from magnetar.broker.health.incidents import Incident, incidents_of
@@ -57,7 +60,6 @@ class HealthAdmin:
     Args:
         replicas: The quorums that apply if no policy sets any.
         unattended: Returns this broker's own report of subscriptions without a consumer.
-        is_enforced: Returns whether access control is enforced.
         add_geo: Adds the findings about geo-replication.
     """
 
@@ -73,7 +75,7 @@ class HealthAdmin:
         unattended: Callable[[], Awaitable[pb.ReportUnattendedResponse]],
         storage: StorageReports,
         held_shards: HeldShards,
-        is_enforced: Callable[[], bool],
+        access: AccessView,
         tier: TierAdmin,
         add_geo: Callable[[Findings], Awaitable[None]],
         overview: Overview,
@@ -95,7 +97,7 @@ class HealthAdmin:
         self._unattended = unattended
         self._storage = storage
         self._held_shards = held_shards
-        self._is_enforced = is_enforced
+        self._access = access
 
     @rpc("ClusterHealth", needs=Rule.VIEW, changes=Changes.NOTHING)
     async def cluster_health(self, request: pb.ClusterHealthRequest, _context: Context) -> pb.ClusterHealthResponse:
@@ -170,9 +172,9 @@ class HealthAdmin:
         # A cluster without TLS is not reported, but a partly encrypted cluster is.
         if any(one.internal_address for one in brokers.values()) or any(b.internal_address for b in bookies.values()):
             findings.plain_links = plain_links(brokers.values(), bookies.values())
-            if self._is_enforced():
+            if self._access.is_enforced:
                 findings.plain_links += plain_ports(brokers.values(), bookies.values())
-        if self._is_enforced():
+        if self._access.is_enforced:
             findings.plain_metadata = await plain_metadata_ports(self._store)
         restored = await self._store.get(self._keyspace.restored())
         findings.restored = None if restored is None else decode_restored(restored.value)
@@ -187,7 +189,8 @@ class HealthAdmin:
         if not versions.obstacle(UNDO) and await self._store.get(self._keyspace.undo()) is None:
             findings.of_bookies.append(NOT_CHOSEN)
         findings.of_brokers += without_kafka_port(brokers.values()) + without_pulsar_port(brokers.values())
-        findings.of_brokers += unfinished_restores(summaries.topics)
+        findings.of_brokers += unfinished_restores(summaries.topics) + await exposure_notices(self._access)
+        findings.link_problems += shared_addresses(brokers.values())
         sealed = SealedShards()
         async for shards in _in_slices(summaries.shards):
             for shard in shards:

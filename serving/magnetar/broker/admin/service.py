@@ -57,7 +57,6 @@ from magnetar.ledger.pacing.traffic_reports import TrafficReports
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import EnabledFeatures
-from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import Replicas
 from magnetar.metadata.store import MetadataStore
@@ -176,7 +175,7 @@ def admin_parts(
             broker.lag_task.unattended,
             storage,
             HeldShards(topics, store, keyspace, now_us),
-            lambda: broker.access.mode is AccessMode.ENFORCE,
+            broker.access,
             tier,
             lambda findings: broker.geo.status.add_to(findings),
             Overview(reports, own_loads, OperationRecords(store, keyspace)),
