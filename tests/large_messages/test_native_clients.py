@@ -42,7 +42,7 @@ async def test_an_open_producer_follows_the_policy_and_stored_messages_outlive_i
 @pytest.mark.slow
 async def test_a_producer_that_waits_for_its_turn_holds_up_no_other_producer_of_its_client(world, payload):
     turns = world.broker.api.publishing.turns
-    turns.request(other := Turn(TURN_BYTES_MAX, lambda: None))
+    turns.request(other := Turn(TURN_BYTES_MAX, lambda: None, principal="anonymous"))
     turns.arrived(other)
     sending = asyncio.create_task(send(world.client, payload))
     await eventually(lambda: turns.waiting)

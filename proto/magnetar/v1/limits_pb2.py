@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18magnetar/v1/limits.proto\x12\x0bmagnetar.v1\"\x9f\x02\n\x0bLimitPolicy\x12\x1a\n\rpublish_bytes\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x1d\n\x10publish_messages\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x1b\n\x0e\x64\x65livery_bytes\x18\x03 \x01(\x04H\x02\x88\x01\x01\x12\x1e\n\x11\x64\x65livery_messages\x18\x04 \x01(\x04H\x03\x88\x01\x01\x12\x18\n\x0b\x63onnections\x18\x05 \x01(\x04H\x04\x88\x01\x01\x12\x13\n\x06topics\x18\x06 \x01(\x04H\x05\x88\x01\x01\x42\x10\n\x0e_publish_bytesB\x13\n\x11_publish_messagesB\x11\n\x0f_delivery_bytesB\x14\n\x12_delivery_messagesB\x0e\n\x0c_connectionsB\t\n\x07_topics\"\xc4\x01\n\x0f\x45\x66\x66\x65\x63tiveLimits\x12\r\n\x05scope\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12(\n\x06limits\x18\x03 \x01(\x0b\x32\x18.magnetar.v1.LimitPolicy\x12:\n\x07sources\x18\x04 \x03(\x0b\x32).magnetar.v1.EffectiveLimits.SourcesEntry\x1a.\n\x0cSourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x88\x01\n\x16\x43onfigureLimitsRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x11\n\tprincipal\x18\x02 \x01(\t\x12(\n\x06limits\x18\x03 \x01(\x0b\x32\x18.magnetar.v1.LimitPolicy\x12\r\n\x05unset\x18\x04 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\"G\n\x17\x43onfigureLimitsResponse\x12,\n\x06limits\x18\x01 \x01(\x0b\x32\x1c.magnetar.v1.EffectiveLimits\"\x13\n\x11ListLimitsRequest\"B\n\x12ListLimitsResponse\x12,\n\x06limits\x18\x01 \x03(\x0b\x32\x1c.magnetar.v1.EffectiveLimits\"\x15\n\x13ReportDemandRequest\"@\n\x14ReportDemandResponse\x12(\n\x07\x64\x65mands\x18\x01 \x03(\x0b\x32\x17.magnetar.v1.RateDemand\"L\n\nRateDemand\x12\r\n\x05scope\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05limit\x18\x03 \x01(\t\x12\x12\n\nper_second\x18\x04 \x01(\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18magnetar/v1/limits.proto\x12\x0bmagnetar.v1\"\xd6\x02\n\x0bLimitPolicy\x12\x1a\n\rpublish_bytes\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x1d\n\x10publish_messages\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x1b\n\x0e\x64\x65livery_bytes\x18\x03 \x01(\x04H\x02\x88\x01\x01\x12\x1e\n\x11\x64\x65livery_messages\x18\x04 \x01(\x04H\x03\x88\x01\x01\x12\x18\n\x0b\x63onnections\x18\x05 \x01(\x04H\x04\x88\x01\x01\x12\x13\n\x06topics\x18\x06 \x01(\x04H\x05\x88\x01\x01\x12\x1f\n\x11max_message_bytes\x18\xb0\x04 \x01(\x04H\x06\x88\x01\x01\x42\x10\n\x0e_publish_bytesB\x13\n\x11_publish_messagesB\x11\n\x0f_delivery_bytesB\x14\n\x12_delivery_messagesB\x0e\n\x0c_connectionsB\t\n\x07_topicsB\x14\n\x12_max_message_bytes\"\xc4\x01\n\x0f\x45\x66\x66\x65\x63tiveLimits\x12\r\n\x05scope\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12(\n\x06limits\x18\x03 \x01(\x0b\x32\x18.magnetar.v1.LimitPolicy\x12:\n\x07sources\x18\x04 \x03(\x0b\x32).magnetar.v1.EffectiveLimits.SourcesEntry\x1a.\n\x0cSourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x88\x01\n\x16\x43onfigureLimitsRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x11\n\tprincipal\x18\x02 \x01(\t\x12(\n\x06limits\x18\x03 \x01(\x0b\x32\x18.magnetar.v1.LimitPolicy\x12\r\n\x05unset\x18\x04 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\"G\n\x17\x43onfigureLimitsResponse\x12,\n\x06limits\x18\x01 \x01(\x0b\x32\x1c.magnetar.v1.EffectiveLimits\"\x13\n\x11ListLimitsRequest\"B\n\x12ListLimitsResponse\x12,\n\x06limits\x18\x01 \x03(\x0b\x32\x1c.magnetar.v1.EffectiveLimits\"\x15\n\x13ReportDemandRequest\"@\n\x14ReportDemandResponse\x12(\n\x07\x64\x65mands\x18\x01 \x03(\x0b\x32\x17.magnetar.v1.RateDemand\"L\n\nRateDemand\x12\r\n\x05scope\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05limit\x18\x03 \x01(\t\x12\x12\n\nper_second\x18\x04 \x01(\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,23 +34,23 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EFFECTIVELIMITS_SOURCESENTRY']._loaded_options = None
   _globals['_EFFECTIVELIMITS_SOURCESENTRY']._serialized_options = b'8\001'
   _globals['_LIMITPOLICY']._serialized_start=42
-  _globals['_LIMITPOLICY']._serialized_end=329
-  _globals['_EFFECTIVELIMITS']._serialized_start=332
-  _globals['_EFFECTIVELIMITS']._serialized_end=528
-  _globals['_EFFECTIVELIMITS_SOURCESENTRY']._serialized_start=482
-  _globals['_EFFECTIVELIMITS_SOURCESENTRY']._serialized_end=528
-  _globals['_CONFIGURELIMITSREQUEST']._serialized_start=531
-  _globals['_CONFIGURELIMITSREQUEST']._serialized_end=667
-  _globals['_CONFIGURELIMITSRESPONSE']._serialized_start=669
-  _globals['_CONFIGURELIMITSRESPONSE']._serialized_end=740
-  _globals['_LISTLIMITSREQUEST']._serialized_start=742
-  _globals['_LISTLIMITSREQUEST']._serialized_end=761
-  _globals['_LISTLIMITSRESPONSE']._serialized_start=763
-  _globals['_LISTLIMITSRESPONSE']._serialized_end=829
-  _globals['_REPORTDEMANDREQUEST']._serialized_start=831
-  _globals['_REPORTDEMANDREQUEST']._serialized_end=852
-  _globals['_REPORTDEMANDRESPONSE']._serialized_start=854
-  _globals['_REPORTDEMANDRESPONSE']._serialized_end=918
-  _globals['_RATEDEMAND']._serialized_start=920
-  _globals['_RATEDEMAND']._serialized_end=996
+  _globals['_LIMITPOLICY']._serialized_end=384
+  _globals['_EFFECTIVELIMITS']._serialized_start=387
+  _globals['_EFFECTIVELIMITS']._serialized_end=583
+  _globals['_EFFECTIVELIMITS_SOURCESENTRY']._serialized_start=537
+  _globals['_EFFECTIVELIMITS_SOURCESENTRY']._serialized_end=583
+  _globals['_CONFIGURELIMITSREQUEST']._serialized_start=586
+  _globals['_CONFIGURELIMITSREQUEST']._serialized_end=722
+  _globals['_CONFIGURELIMITSRESPONSE']._serialized_start=724
+  _globals['_CONFIGURELIMITSRESPONSE']._serialized_end=795
+  _globals['_LISTLIMITSREQUEST']._serialized_start=797
+  _globals['_LISTLIMITSREQUEST']._serialized_end=816
+  _globals['_LISTLIMITSRESPONSE']._serialized_start=818
+  _globals['_LISTLIMITSRESPONSE']._serialized_end=884
+  _globals['_REPORTDEMANDREQUEST']._serialized_start=886
+  _globals['_REPORTDEMANDREQUEST']._serialized_end=907
+  _globals['_REPORTDEMANDRESPONSE']._serialized_start=909
+  _globals['_REPORTDEMANDRESPONSE']._serialized_end=973
+  _globals['_RATEDEMAND']._serialized_start=975
+  _globals['_RATEDEMAND']._serialized_end=1051
 # @@protoc_insertion_point(module_scope)

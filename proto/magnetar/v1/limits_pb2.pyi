@@ -7,20 +7,22 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class LimitPolicy(_message.Message):
-    __slots__ = ("publish_bytes", "publish_messages", "delivery_bytes", "delivery_messages", "connections", "topics")
+    __slots__ = ("publish_bytes", "publish_messages", "delivery_bytes", "delivery_messages", "connections", "topics", "max_message_bytes")
     PUBLISH_BYTES_FIELD_NUMBER: _ClassVar[int]
     PUBLISH_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     DELIVERY_BYTES_FIELD_NUMBER: _ClassVar[int]
     DELIVERY_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
+    MAX_MESSAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
     publish_bytes: int
     publish_messages: int
     delivery_bytes: int
     delivery_messages: int
     connections: int
     topics: int
-    def __init__(self, publish_bytes: _Optional[int] = ..., publish_messages: _Optional[int] = ..., delivery_bytes: _Optional[int] = ..., delivery_messages: _Optional[int] = ..., connections: _Optional[int] = ..., topics: _Optional[int] = ...) -> None: ...
+    max_message_bytes: int
+    def __init__(self, publish_bytes: _Optional[int] = ..., publish_messages: _Optional[int] = ..., delivery_bytes: _Optional[int] = ..., delivery_messages: _Optional[int] = ..., connections: _Optional[int] = ..., topics: _Optional[int] = ..., max_message_bytes: _Optional[int] = ...) -> None: ...
 
 class EffectiveLimits(_message.Message):
     __slots__ = ("scope", "name", "limits", "sources")

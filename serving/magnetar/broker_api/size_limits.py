@@ -3,6 +3,7 @@
 1. The limit is the brokers' setting, or the policy `max_message_bytes` if that is higher.
 2. A schedule has the limit of its topic.
 3. Large dead letters and due messages were accepted once, so a policy that was lowered since does not apply to them.
+4. An operator's *ceiling* for the namespace caps the policy. It also caps dead letters, because clients publish those.
 """
 
 from __future__ import annotations
@@ -10,14 +11,16 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Container
 from contextlib import suppress
 
+from magnetar.catalog.limit_records import effective_limits
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.levels import LARGE_MESSAGES
+from magnetar.metadata.model.limits import NAMESPACE, Scope
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
-from magnetar.rpc.message_sizes import DEFAULT_MESSAGE_BYTES, LARGEST_COPY_BYTES
+from magnetar.rpc.message_sizes import DEFAULT_MESSAGE_BYTES, LARGEST_COPY_BYTES, LARGEST_MESSAGE_BYTES
 
 
 class SizeLimits:
@@ -43,15 +46,30 @@ class SizeLimits:
             record = self._topics.known_layout(record.source)
         if record is None or LARGE_MESSAGES not in self._features:
             return self.default_bytes
-        return max(self.default_bytes, policy_of(record, self._topics.policies.known).keeping.max_message_bytes or 0)
+        wanted = policy_of(record, self._topics.policies.known).keeping.max_message_bytes or 0
+        return (
+            min(wanted, self.ceiling(record.topic.rpartition("/")[0]))
+            if wanted > self.default_bytes
+            else self.default_bytes
+        )
+
+    def ceiling(self, namespace: str) -> int:
+        """Returns the highest limit that the policies of the namespace and its topics can set."""
+        chosen = effective_limits(self._topics.limits.known, Scope(NAMESPACE, namespace)).get("max_message_bytes")
+        return max(self.default_bytes, min(chosen or LARGEST_MESSAGE_BYTES, LARGEST_MESSAGE_BYTES))
 
     def accepted(self, topic: str, size_bytes: int, *, is_scheduler: bool) -> int:
         """Returns the limit that applies to a native batch of this size."""
         record = self._topics.known_layout(topic)
         source = record.source if record is not None and record.purpose is TopicPurpose.DEAD_LETTERS else ""
         if (is_scheduler or source) and size_bytes > DEFAULT_MESSAGE_BYTES and LARGE_MESSAGES in self._features:
-            return LARGEST_COPY_BYTES
-        return max(self.of(record), self.of(self._topics.known_layout(source)) if source else 0)
+            ceiling = LARGEST_MESSAGE_BYTES if is_scheduler else self.ceiling(topic.rpartition("/")[0])
+            return ceiling + LARGEST_COPY_BYTES - LARGEST_MESSAGE_BYTES
+        if not source:
+            return self.of(record)
+        return max(
+            self.of(record), min(self.of(self._topics.known_layout(source)), self.ceiling(topic.rpartition("/")[0]))
+        )
 
     async def load_source(self, record: TopicRecord | None) -> None:
         """Caches the record of the topic that a schedule or a dead-letter topic serves."""

@@ -117,6 +117,7 @@ class OpenProducer:
         resent: The first sequence, last sequence and size of each batch that was received again while in flight, in
             order.
         held: The responses that a rate limit delays, or None if no rate limit has applied to this handle.
+        prepaid: The bytes of each large batch in flight that were charged with its turn, by its first sequence.
         repeats: The messages of the rejected batch whose idempotency keys belong to durable messages.
     """
 
@@ -131,6 +132,7 @@ class OpenProducer:
         "knows_refused_repeats",
         "opening",
         "outstanding_bytes",
+        "prepaid",
         "producer_id",
         "repeats",
         "resent",
@@ -164,6 +166,7 @@ class OpenProducer:
         self.throttle = UNLIMITED
         self.held: HeldResponses | None = None
         self.turn: Turn | None = None
+        self.prepaid: dict[int, int] = {}
 
     # --- called by the shard ---
 
@@ -179,9 +182,11 @@ class OpenProducer:
             self.session.report_opened(self, stored)
 
     def stored(self, first_sequence: int, last_sequence: int, first_offset: int, size_bytes: int) -> None:
+        paid_bytes = self.prepaid.pop(first_sequence, 0) if self.prepaid else 0
         if self.state is _CLOSED:
             messages = last_sequence - first_sequence + 1  # A closed producer's batch still counts toward rate limits.
-            Charge(self.throttle.publish, messages, size_bytes, asyncio.get_running_loop().time(), DEBT_S_MAX).abandon()
+            now_s = asyncio.get_running_loop().time()
+            Charge(self.throttle.publish, messages, size_bytes - paid_bytes, now_s, DEBT_S_MAX).abandon()
             return
         self.in_flight -= 1
         if self.held is None and not self.throttle.publish:
@@ -189,7 +194,7 @@ class OpenProducer:
             self.session.report_stored(self.handle, first_sequence, last_sequence, first_offset)
         else:
             response = StoredResponse(first_sequence, last_sequence, first_offset, size_bytes)
-            self._hold_responses(self.window_bytes).add(response)
+            self._hold_responses(self.window_bytes).add(response, paid_bytes=paid_bytes)
         if self.resent:
             self._respond_to_resent(last_sequence)
         if self.failure is not None:
@@ -456,6 +461,7 @@ class ProduceSession:
             producer.outstanding_bytes += len(data)
             shard.push(producer, header, data, tag, share, fingerprints)
             if producer.turn is not None and producer.turn in publishing.turns.granted:
+                producer.prepaid[header.first_sequence] = producer.turn.settle(len(data))
                 publishing.hold_turn(producer.turn, shard, len(data))
                 producer.turn = None
             elif shard.pending.exhausted:
@@ -511,6 +517,8 @@ class ProduceSession:
                 partial(self._report_turn, producer.handle, is_granted=True),
                 lambda: producer.fail(unavailable("a large batch arrived too slowly while other producers waited")),
                 partial(self._report_turn, producer.handle, is_granted=False),
+                self._stream.caller.principal,
+                producer.throttle,
             )
             self._publishing.turns.request(producer.turn)
 

@@ -19,7 +19,7 @@ from magnetar.cli.framework.command import (
     run_with_client,
 )
 from magnetar.cli.framework.output import emit_json, emit_table, note, plain
-from magnetar.cli.framework.quantities import human_size, parse_byte_limit, parse_message_limit
+from magnetar.cli.framework.quantities import human_size, parse_byte_limit, parse_message_limit, parse_size
 
 if TYPE_CHECKING:
     from magnetar.client import LimitsDescription
@@ -34,6 +34,7 @@ class Limit(StrEnum):
     delivery_messages = "delivery-messages"
     connections = "connections"
     topics = "topics"
+    max_message_bytes = "max-message-bytes"
 
 
 def _byte_rate(text: str) -> Any:
@@ -54,6 +55,14 @@ def _add_command(scope: str, text: str) -> None:
         delivery_messages: Annotated[int | None, _message_rate("Maximum delivery rate in messages")] = None,
         connections: Annotated[int | None, typer.Option(min=0, help="Maximum connections per broker.")] = None,
         topics: Annotated[int | None, typer.Option(min=0, help="Maximum number of topics.")] = None,
+        max_message_bytes: Annotated[
+            int | None,
+            typer.Option(
+                parser=parse_size,
+                metavar="SIZE",
+                help="The largest message that the policies of a namespace can allow, from 5MiB to 64MiB.",
+            ),
+        ] = None,
         unset: Annotated[
             list[Limit] | None, typer.Option(help="Remove this limit, so that it is inherited. Repeatable.")
         ] = None,
@@ -73,6 +82,7 @@ def _add_command(scope: str, text: str) -> None:
                 delivery_messages=delivery_messages,
                 connections=connections,
                 topics=topics,
+                max_message_bytes=max_message_bytes,
                 unset=[limit.name for limit in unset or ()],
                 dry_run=dry_run,
             ),
@@ -82,7 +92,8 @@ def _add_command(scope: str, text: str) -> None:
             return
         if dry_run:
             note("after this change:")
-        rows = [(limit.value, _shown(limits, limit), limits.sources[limit.name]) for limit in Limit]
+        shown = [limit for limit in Limit if scope == "namespace" or limit is not Limit.max_message_bytes]
+        rows = [(limit.value, _shown(limits, limit), limits.sources[limit.name]) for limit in shown]
         emit_table(["limit", "value", "from"], rows)
 
 
@@ -90,6 +101,8 @@ def _shown(limits: LimitsDescription, limit: Limit) -> str:
     value = getattr(limits, limit.name)
     if not value:
         return "no limit"
+    if limit is Limit.max_message_bytes:
+        return human_size(value)
     if limit.endswith("bytes"):
         return f"{human_size(value)}/s"
     return f"{value}/s" if limit.endswith("messages") else str(value)

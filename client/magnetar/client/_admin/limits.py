@@ -10,8 +10,8 @@ from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import checked_namespace
 from magnetar.client._core.text_forms import quantity_of
 from magnetar.client._transport.admin_calls import AdminCalls
-from magnetar.client.errors import InvalidArgument
-from magnetar.runtime.sizes import parse_byte_limit, parse_message_limit
+from magnetar.client.errors import InvalidArgument, OrderRefused
+from magnetar.runtime.sizes import parse_byte_limit, parse_message_limit, parse_size
 from magnetar.v1 import limits_pb2
 
 LIMIT_MAX = 1 << 60
@@ -26,6 +26,7 @@ class LimitValues(TypedDict, total=False):
     delivery_messages: int | str | None
     connections: int | None
     topics: int | None
+    max_message_bytes: int | str | None
 
 
 _NAMES = tuple(LimitValues.__annotations__)
@@ -45,6 +46,7 @@ class LimitsDescription:
         connections: The number of connections that may publish or consume, per broker.
         topics: The number of topics that the namespace may contain, or that the principal may create.
         sources: The origin of each limit, by name: the scope, `cluster` if it is inherited from `*`, or `default`.
+        max_message_bytes: The highest value that the policy of this name can have in the namespace.
     """
 
     scope: str
@@ -56,10 +58,11 @@ class LimitsDescription:
     connections: int
     topics: int
     sources: Mapping[str, str]
+    max_message_bytes: int = 0
 
 
 class Limits(AdminCalls):
-    """Manages the rate, connection and topic limits of namespaces and principals."""
+    """Manages the rate, connection, topic and size limits of namespaces and principals."""
 
     async def namespace(
         self, namespace: str, *, unset: Iterable[str] = (), dry_run: bool = False, **values: Unpack[LimitValues]
@@ -113,19 +116,24 @@ class Limits(AdminCalls):
         for name, value in values.items():
             if value is None:
                 continue
-            if name.endswith(("_bytes", "_messages")):
+            if name == "max_message_bytes":
+                value = quantity_of(name, value, parse_size)
+            elif name.endswith(("_bytes", "_messages")):
                 value = quantity_of(name, value, parse_byte_limit if name.endswith("_bytes") else parse_message_limit)
             if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= LIMIT_MAX:
                 raise InvalidArgument(f"{name} must be a whole number from 0 (no limit) to 2**60 ({name}=`{value}`)")
             setattr(request.limits, name, value)
-        return _description((await self._call("ConfigureLimits", request, limits_pb2.ConfigureLimitsResponse)).limits)
+        limits = (await self._call("ConfigureLimits", request, limits_pb2.ConfigureLimitsResponse)).limits
+        if request.limits.HasField("max_message_bytes") and "max_message_bytes" not in limits.sources:
+            raise OrderRefused("the broker is too old for max_message_bytes, and set only the other limits: upgrade it")
+        return _description(limits)
 
 
 def _description(message: limits_pb2.EffectiveLimits) -> LimitsDescription:
     return LimitsDescription(
         scope=message.scope,
         name=message.name,
-        sources={name: message.sources[name] for name in _NAMES},
+        sources={name: message.sources.get(name, "default") for name in _NAMES},
         **{name: getattr(message.limits, name) for name in _NAMES},
     )
 

@@ -10,7 +10,7 @@ from magnetar.catalog.errors import namespace_name, operation_refused
 from magnetar.catalog.limit_records import LimitRecords, effective_limits
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import LIMITS
+from magnetar.metadata.model.levels import LIMITS, SIZE_CEILINGS
 from magnetar.metadata.model.limits import (
     EACH,
     LIMIT_NAMES,
@@ -24,6 +24,7 @@ from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument
+from magnetar.rpc.message_sizes import DEFAULT_MESSAGE_BYTES, LARGEST_MESSAGE_BYTES
 from magnetar.v1 import limits_pb2 as pb
 from magnetar.wire.names import InvalidName
 
@@ -53,6 +54,8 @@ class LimitAdmin:
             raise invalid_argument(f"the request both sets and unsets {min(both)}: do only one of these")
         if values and (blocker := await feature_blocker(self._store, self._keyspace, LIMITS)):
             raise operation_refused(f"limits cannot be set yet: {blocker}")
+        if "max_message_bytes" in values:
+            await self._check_ceiling(scope, values["max_message_bytes"])
 
         def change(policy: LimitPolicy) -> LimitPolicy:
             return {name: value for name, value in {**policy, **values}.items() if name not in unset}
@@ -69,6 +72,17 @@ class LimitAdmin:
     async def list_limits(self, _request: pb.ListLimitsRequest, _context: Context) -> pb.ListLimitsResponse:
         policies = await self._records.all()
         return pb.ListLimitsResponse(limits=[_described(policies, one) for one in sorted(policies)])
+
+    async def _check_ceiling(self, scope: Scope, size_bytes: int) -> None:
+        if scope.kind != NAMESPACE:
+            raise invalid_argument("only a namespace can have max_message_bytes: set it for the principal's namespaces")
+        if size_bytes and not DEFAULT_MESSAGE_BYTES <= size_bytes <= LARGEST_MESSAGE_BYTES:
+            raise invalid_argument(
+                "max_message_bytes caps the policies that raise the default size: choose 5MiB to 64MiB, or 0 for no "
+                f"limit (bytes=`{size_bytes}`)"
+            )
+        if blocker := await feature_blocker(self._store, self._keyspace, SIZE_CEILINGS):
+            raise operation_refused(f"max_message_bytes cannot be limited yet: {blocker}")
 
     async def _applied(self, scope: Scope, policy: LimitPolicy) -> None:
         """Waits briefly until this broker enforces the policy, so that it applies to the caller's next request."""

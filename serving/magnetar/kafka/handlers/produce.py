@@ -173,7 +173,8 @@ class ProduceRequests:
             if share is not None and share.is_full:
                 await _wait_for_share(connection, share, due_s)
             if has_capacity and LARGE_BATCH_BYTES < batch_bytes <= size_bytes_max:
-                is_current = await self._take_in_turn(connection, producer, batch, share, size_bytes_max, due_s)
+                is_current, paid = await self._take_in_turn(connection, producer, batch, share, size_bytes_max, due_s)
+                batch_bytes -= paid
             else:
                 is_current = self._take(connection, producer, batch, has_capacity, share, size_bytes_max)
             if not is_current:
@@ -370,10 +371,14 @@ class ProduceRequests:
         share: TenantShare | None,
         size_bytes_max: int,
         due_s: float,
-    ) -> bool:
-        """Like `_take`, for a large batch. Without a turn by `due_s`, the client is told to retry."""
+    ) -> tuple[bool, int]:
+        """Like `_take`, for a large batch. Without a turn by `due_s`, the client is told to retry.
+
+        Also returns how many of the batch's bytes were charged with its turn.
+        """
         granted, turns, appended_bytes = asyncio.Event(), self._publishing.turns, 0
-        turns.request(turn := Turn(len(batch.records), granted.set))
+        size_bytes, throttle = len(batch.records), self.quotas.throttle_of(connection)
+        turns.request(turn := Turn(size_bytes, granted.set, principal=connection.caller.principal, throttle=throttle))
         try:
             with connection.flow.paused(), suppress(TimeoutError):
                 async with asyncio.timeout_at(due_s):
@@ -382,8 +387,10 @@ class ProduceRequests:
             before_bytes = 0 if shard is None else shard.pending.used_bytes
             is_current = self._take(connection, producer, batch, turn in turns.granted, share, size_bytes_max)
             if shard is not None and (appended_bytes := shard.pending.used_bytes - before_bytes) > 0:
+                paid_bytes = turn.settle(size_bytes)
                 self._publishing.hold_turn(turn, shard, appended_bytes)
-            return is_current
+                return is_current, paid_bytes
+            return is_current, 0
         finally:
             if appended_bytes <= 0:
                 turns.end(turn)

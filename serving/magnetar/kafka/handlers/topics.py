@@ -19,6 +19,7 @@ from magnetar.catalog.policy import TIME_MAX_US, InvalidPolicy, policy_of, rules
 from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.partitions.configs import (
     MESSAGE_BYTES,
+    RECORDS_OVERHEAD_BYTES,
     RETENTION_BYTES,
     RETENTION_MS,
     TIERING_SETTINGS,
@@ -262,9 +263,15 @@ class TopicRequests:
     async def _raised_limit(self, record: TopicRecord, settings: Mapping[str, str]) -> int:
         """Returns the policy `max_message_bytes` for a newly set `max.message.bytes`, or 0 if the policy stays.
 
-        The setting never lowers the policy, on which other clients may rely. It is accepted even if it has no effect.
+        The setting never lowers the policy, on which other clients may rely. It is accepted even if it has no effect,
+        unless it is above the namespace's ceiling.
         """
-        sizes, wanted = self._broker.publishing.sizes, min(int(settings.get(MESSAGE_BYTES, 0)), LARGEST_MESSAGE_BYTES)
+        sizes, asked = self._broker.publishing.sizes, int(settings.get(MESSAGE_BYTES, 0))
+        ceiling = sizes.ceiling(self._settings.kafka_namespace)
+        if ceiling < LARGEST_MESSAGE_BYTES and asked > ceiling + RECORDS_OVERHEAD_BYTES:
+            problem = f"{MESSAGE_BYTES} is above the limit that an operator has set: use at most {ceiling}"
+            raise TopicProblem(ErrorCode.POLICY_VIOLATION, problem)
+        wanted = min(asked, ceiling)
         if LARGE_MESSAGES not in self._broker.features or wanted <= sizes.of(record):
             return 0
         return 0 if await sizes.obstacle(self._settings.kafka_namespace, record) else wanted

@@ -146,7 +146,9 @@ class ConnectionProtocol(ClientConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports are not subclasses of Transport
         peer, local = (address_of(transport.get_extra_info(name)) for name in ("peername", "sockname"))
-        self._request_queue = RequestQueue(self._transport, self._memory, self.disconnect, _host(peer), self._is_slow)
+        self._request_queue = RequestQueue(
+            self._transport, self._memory, self.disconnect, _host(peer), self._is_slow, lambda: self.caller.principal
+        )
         self._flow = ConnectionFlow(self._request_queue, self._send_completed)
         self._connection = KafkaConnection(
             peer, local, self.disconnect, self._authorizer, self._port, self._flow, self._listener

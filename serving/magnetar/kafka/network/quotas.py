@@ -13,7 +13,7 @@ import math
 from magnetar.kafka.network.pipelined_requests import PipelinedRequests, sends_ahead
 from magnetar.kafka.protocol.apis import ApiKey, Handler, KafkaConnection, KafkaRequest, Response
 from magnetar.node.rpc import RpcError
-from magnetar.shard.limits.accounts import DEBT_S_MAX, Accounts
+from magnetar.shard.limits.accounts import DEBT_S_MAX, UNLIMITED, Accounts, Throttle
 from magnetar.shard.limits.pacer import Reservations
 from magnetar.shard.limits.rates import Charge
 
@@ -58,6 +58,10 @@ class ClientQuotas:
                 return None
             self._principals[connection] = connection.caller.principal
         return self._admitted[connection]
+
+    def throttle_of(self, connection: KafkaConnection) -> Throttle:
+        admitted = self._admitted.get(connection)
+        return UNLIMITED if admitted is None else admitted.throttle
 
     def limits_publishing(self, connection: KafkaConnection) -> bool:
         admitted = self._admitted.get(connection)

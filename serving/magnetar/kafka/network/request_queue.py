@@ -34,6 +34,7 @@ class RequestQueue:
         disconnect: Closes the connection.
         host: The client's host.
         is_slow: Returns whether the client itself is preventing its requests from being handled.
+        principal: Returns the client's principal, which can change when it logs in.
     """
 
     def __init__(
@@ -43,6 +44,7 @@ class RequestQueue:
         disconnect: Disconnect,
         host: str,
         is_slow: Callable[[], bool],
+        principal: Callable[[], str] = str,
     ) -> None:
         self.frames = Frames()
         self.waiting: deque[Frame] = deque()
@@ -52,6 +54,7 @@ class RequestQueue:
         self._disconnect = disconnect
         self._host = host
         self._is_slow = is_slow
+        self._principal = principal
         self._loop = asyncio.get_running_loop()
         self._taken_bytes = 0
         """The bytes reserved for the request that is arriving, until that request is considered slow."""
@@ -100,7 +103,8 @@ class RequestQueue:
         elif self.frames.arrived_bytes + missing - 4 > HUGE_BYTES:
             if self._next_turn is None and not self._closed:
                 lost = partial(self._disconnect, "a large request took too long while other clients waited")
-                self._next_turn = Turn(self.frames.arrived_bytes + missing, self._read_or_pause, lost)
+                size_bytes = self.frames.arrived_bytes + missing
+                self._next_turn = Turn(size_bytes, self._read_or_pause, lost, principal=self._principal())
                 self._memory.turns.request(self._next_turn)
         elif missing > SMALL_BYTES and self._capacity is None and not self._closed:
             if not self._memory.prompt.admits(self._host, missing):

@@ -5,7 +5,7 @@ publish or consume. That call enforces the connection limits and returns a `Thro
 the client:
 
 - A published batch is stored at once, and its producer then waits (`held_responses.py`). A rate limit never rejects or
-  queues a batch, so it cannot lose or reorder messages.
+  queues a batch, so it cannot lose or reorder messages. Only a large batch waits before it is sent (`prepayment.py`).
 - A delivery waits until the token buckets have earned enough tokens for it (`pacer.py`).
 """
 
@@ -46,7 +46,7 @@ class Account:
 
     @property
     def is_limited(self) -> bool:
-        return any(value for name, value in self.limits.items() if name != "topics")
+        return any(value for name, value in self.limits.items() if name not in ("topics", "max_message_bytes"))
 
     def buckets(self) -> Iterator[tuple[str, Bucket]]:
         """Yields each bucket with the name of its limit."""

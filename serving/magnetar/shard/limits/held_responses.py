@@ -64,12 +64,13 @@ class HeldResponses:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def add(self, response: StoredResponse, *, is_duplicate: bool = False) -> None:
+    def add(self, response: StoredResponse, *, is_duplicate: bool = False, paid_bytes: int = 0) -> None:
         """Charges for the batch unless it is a duplicate, and responds as soon as the rates allow."""
         now_s = self._loop.time()
         meters = () if is_duplicate else self._producer.throttle.publish
         messages = response.last_sequence - response.first_sequence + 1
-        self._waiting.append((response, Charge(meters, messages, response.size_bytes, now_s, self._debt_s_max)))
+        charge = Charge(meters, messages, response.size_bytes - paid_bytes, now_s, self._debt_s_max)
+        self._waiting.append((response, charge))
         if self._timer is not None:
             return
         self._progress_s = now_s

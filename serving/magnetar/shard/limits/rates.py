@@ -27,13 +27,15 @@ class Bucket:
         rate: This broker's share of the limit.
         demand: The tokens per second that clients asked for in the last interval, or infinity if they had to wait.
         abandoned: The value of `charged` after the last charge whose client stopped waiting for it.
+        prepaid: The value of `charged` after the last charge for a large batch (`prepayment.py`).
     """
 
-    __slots__ = ("_had_debt", "_measured", "abandoned", "charged", "demand", "earned", "limit", "rate")
+    __slots__ = ("_had_debt", "_measured", "abandoned", "charged", "demand", "earned", "limit", "prepaid", "rate")
 
     def __init__(self) -> None:
         self.limit = 0
         self.rate = self.charged = self.abandoned = self.earned = self.demand = self._measured = 0.0
+        self.prepaid = 0.0
         self._had_debt = False
 
     @property
@@ -140,11 +142,11 @@ class Charge:
         for _, bucket, _, total in self._totals:
             bucket.abandoned = max(bucket.abandoned, total)
 
-    def refund(self, now_s: float) -> None:
-        """Gives the tokens back to the meters, because they were not used."""
+    def refund(self, now_s: float, fraction: float = 1.0) -> None:
+        """Gives this fraction of the tokens back to the meters, because they were not used."""
         for meter, bucket, tokens, _ in self._totals:
             meter.advance(now_s)
-            bucket.earn(tokens)
+            bucket.earn(tokens * fraction)
 
 
 def broker_share(limit: float, other_demands: Iterable[float]) -> float:
