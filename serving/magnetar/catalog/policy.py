@@ -1,9 +1,11 @@
 """The effective policy of a topic: when its shards split and merge automatically, and what it retains for how long.
 
 Each field is resolved separately. The value comes from the first of these that sets it: the topic's policy, the
-namespace's policy, the cluster's policy, DEFAULT. To define a new policy field, add it to `ScalingPolicy` or
-`RetentionPolicy` and its codec, to DEFAULT, to the features in `broker/admin/policies.py`, and to the table in
-`runtime/policies.py`.
+namespace's policy, the cluster's policy, DEFAULT. The exception is that a topic which is only compacted inherits no
+TTL, because its consumers would keep outdated values.
+
+To define a new policy field, add it to `ScalingPolicy` or `RetentionPolicy` and its codec, to DEFAULT, to the features
+in `broker/admin/policies.py`, and to the table in `runtime/policies.py`.
 
 Pure: this module does no I/O.
 """
@@ -105,6 +107,8 @@ def resolved(policies: Mapping[str, Policy], default: Policy = DEFAULT) -> tuple
     """
     scopes = {**policies, "default": default}
     sources = {name: next((s for s, policy in scopes.items() if _has(policy, name)), "default") for name in FIELDS}
+    if scopes[sources["cleanup"]].keeping.cleanup is Cleanup.COMPACT and sources["ttl"] != sources["cleanup"]:
+        sources["ttl"] = "default"
     return _with(_UNSET, {name: _value(scopes[source], name) for name, source in sources.items()}), sources
 
 
