@@ -77,6 +77,12 @@ def _escape(character: str) -> str:
     return "".join(f"%{byte:02X}" for byte in character.encode(errors="replace"))
 
 
+def pipeline_of(subscription: str) -> str | None:
+    """Returns the pipeline that has made up this name for its subscription, or None for any other name."""
+    found = re.fullmatch(r"(.+)\.[0-9a-f]{8}\.[0-9]+", subscription)
+    return None if found is None else found[1]
+
+
 def is_hidden(subscription: str) -> bool:
     """Returns whether brokers keep the subscription for their own use. Clients can neither see nor name it."""
     return subscription.startswith("~")

@@ -3,8 +3,9 @@
 1. A deleted subscription is created again. It starts at its former position if the topic still has its whole backlog,
    and otherwise at the end of the topic, so that no message falls between the topic and the copy of step 3.
 2. The owner of each shard adds the former acknowledgements to the cursor. That also undoes a seek backwards.
-3. The history shows which messages the subscription still lacks (see `backlog.py`). If there are any, they are copied
-   to a topic that no pattern matches.
+3. The history shows which messages the subscription still lacks (see `backlog.py`). If the topic has them, and moving
+   the cursor back repeats nothing, the cursor is moved. Otherwise they are copied to a topic that no pattern matches.
+   A pipeline recognises the rows that it has processed, so for its subscription a move never repeats anything.
 
 Step 3 follows the creation of the cursors, so it also finds the messages that were trimmed during step 1. Every step
 can be repeated. A subscription that somebody else has created with the same name is never changed.
@@ -32,6 +33,7 @@ from magnetar.broker.undo.restore_task import TopicRestoreAt
 from magnetar.broker.undo.scope import FilterChange, Scope
 from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted
 from magnetar.catalog.errors import operation_refused
+from magnetar.catalog.policy import policy_of
 from magnetar.managed_log.cursors.codec import encode_part, replay_entry
 from magnetar.managed_log.cursors.cursor import RANGES_PER_CHANGE, Cursor, CursorReplay, CursorTable
 from magnetar.metadata.model.records import AtOffsets, SubscriptionRecord
@@ -43,7 +45,7 @@ from magnetar.shard.shard import ServedShard
 from magnetar.v1 import undo_pb2 as pb
 from magnetar.v1.archive_pb2 import ArchiveReport
 from magnetar.wire.filters import covers, filter_text
-from magnetar.wire.names import restored_name
+from magnetar.wire.names import pipeline_of, restored_name
 
 
 class SubscriptionRestore:
@@ -102,7 +104,9 @@ class SubscriptionRestore:
                 f"{self._name} keeps its present filter in {self._topic}: change it with `magnetar subscriptions "
                 f"set-filter` (former=`{former}`)"
             )
-        if any(lost) or old.is_deleted:
+        if any(lost) and now is not None and await self._can_move_back(old, now, lost):
+            await self._move_back(old)
+        elif any(lost) or old.is_deleted:
             await self._copy_lost(old, lost, is_bounded=_has_former_filter(old, now))
         else:
             self._report_in_place(old)
@@ -226,6 +230,33 @@ class SubscriptionRestore:
             )
         return lost
 
+    async def _can_move_back(self, old: OldTopic, now: SubscriptionRecord, lost: list[BitMap64]) -> bool:
+        then, record = old.subscriptions[0], (await self._topics.read(self._topic)).record
+        has_ttl = policy_of(record, await self._topics.policies.over(self._topic)).keeping.ttl_us
+        if has_ttl or now.geo is not None or now.where != then.where or self._request.former_filter:
+            return False
+        if not await self._is_retained(old):
+            return False
+        if pipeline_of(self._name):
+            return True
+        if (now.subscription_id, now.seeks) != (then.subscription_id, then.seeks + 1) or self._request.only:
+            return False
+        for plan, offsets in zip(old.shards, lost, strict=True):
+            cursor, later = plan.cursors.cursors.get(self._name), await plan.source.later_changes()
+            if cursor is not None and not backlog.is_only_skipped(cursor, later, offsets, plan.source.end_offset):
+                return False
+        return True
+
+    async def _move_back(self, old: OldTopic) -> None:
+        if not self._request.dry_run:
+            present = await self._present_shards(old)
+            floors = [(shard.shard_id, one.floor) for shard, one in self._cursors(old) if shard.shard_id in present]
+            start, mark = AtOffsets(tuple(floors)), self._request.job_id or self._mark
+            await self._restore_cursors(
+                old, await self._topics.subscriptions.seek(self._topic, self._name, start, mark)
+            )
+        self._report_in_place(old)
+
     def _with_repeats(self, lost: BitMap64, which: str) -> BitMap64:
         if lost:
             add_notice(
@@ -252,6 +283,8 @@ class SubscriptionRestore:
             plans.append(ShardPlan(shard, cursors, awaits_outcomes=is_bounded))
         rest = "" if old.is_deleted else f"; it gets all other messages from {self._topic}"
         self._report.notices.append(f"{self._name} has to consume its lost messages from {self._request.topic}{rest}")
+        if pipeline_of(self._name):
+            self._report.notices.append(f"a pipeline cannot read the copy: its log says what it lacks of {self._topic}")
         await self._copy.copy([replace(old, shards=plans)])
 
 
