@@ -23,7 +23,7 @@ from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, RetentionRules
 from magnetar.metadata.model.codec import encode_policy
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import AutoScaling, Policy, RetentionPolicy, ScalingPolicy, TopicRecord
+from magnetar.metadata.model.records import AutoScaling, Cleanup, Policy, RetentionPolicy, ScalingPolicy, TopicRecord
 from magnetar.metadata.store import Change, KeyValue
 
 
@@ -117,3 +117,14 @@ def test_a_policy_that_was_set_and_removed_between_two_events_does_not_apply() -
         ]
     )
     assert list(records.known) == [""]
+
+
+@pytest.mark.parametrize(
+    ("cleanup", "own_ttl_us", "expected_us"),
+    [(Cleanup.COMPACT, None, 0), (Cleanup.COMPACT, 3, 3), (Cleanup.COMPACT_DELETE, None, 7), (None, None, 7)],
+)
+def test_a_topic_that_is_only_compacted_inherits_no_ttl(cleanup, own_ttl_us, expected_us):
+    own = Policy(keeping=RetentionPolicy(cleanup=cleanup, ttl_us=own_ttl_us))
+    for scope in ("public/default", ""):
+        record = TopicRecord("public/default/t", 1, (), policy=own)
+        assert rules_of(record, {scope: Policy(keeping=RetentionPolicy(ttl_us=7))}).ttl_us == expected_us

@@ -51,7 +51,7 @@ def undo_options(
     """Returns the argument and the options of `topics restore` that undo a change. A flag has an empty value."""
     options = {"at": time_text(point.at)}
     if is_deleted and point.restores_parts:
-        return topic, {**options, **DELETION_SCOPE}
+        return topic, {**options, **DELETION_SCOPE, **({"merge": ""} if point.merges else {})}
     if is_deleted and not topic.endswith(SCHEDULE_SUFFIX):
         return topic, options
     if not point.restores_parts:
@@ -73,6 +73,8 @@ def policy_advice(topic: str, reset_settings: Mapping[str, str | None]) -> str:
     command = f"magnetar topics policy {topic}"
     for name, value in reset_settings.items():
         command += f" --unset {option_name(name)}" if value is None else f" --{option_name(name)} {value}"
+    if "compact" in (reset_settings.get("cleanup") or ""):
+        command += " --yes"
     action = "give it its former policy" if reset_settings else "change that"
     return f"the topic keeps all messages until you {action} with `{command}`"
 

@@ -52,7 +52,7 @@ class RestoreTopicResponse(_message.Message):
     def __init__(self, report: _Optional[_Union[ArchiveReport, _Mapping]] = ...) -> None: ...
 
 class ArchiveReport(_message.Message):
-    __slots__ = ("topic", "done", "objects", "objects_total", "messages", "size_bytes", "damaged_objects", "replaced_objects", "lost_messages", "problems", "size_bytes_total", "subscriptions", "scheduled_messages", "unsettled_messages", "notices", "waiting", "needed_disk_bytes", "free_disk_bytes", "groups", "in_place", "reset_settings")
+    __slots__ = ("topic", "done", "objects", "objects_total", "messages", "size_bytes", "damaged_objects", "replaced_objects", "lost_messages", "problems", "size_bytes_total", "subscriptions", "scheduled_messages", "unsettled_messages", "notices", "waiting", "needed_disk_bytes", "free_disk_bytes", "groups", "in_place", "reset_settings", "merged_messages", "repeated_messages")
     class ResetSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -81,6 +81,8 @@ class ArchiveReport(_message.Message):
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     IN_PLACE_FIELD_NUMBER: _ClassVar[int]
     RESET_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    MERGED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    REPEATED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     topic: str
     done: bool
     objects: int
@@ -102,4 +104,6 @@ class ArchiveReport(_message.Message):
     groups: _containers.RepeatedScalarFieldContainer[str]
     in_place: bool
     reset_settings: _containers.ScalarMap[str, str]
-    def __init__(self, topic: _Optional[str] = ..., done: bool = ..., objects: _Optional[int] = ..., objects_total: _Optional[int] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., damaged_objects: _Optional[int] = ..., replaced_objects: _Optional[int] = ..., lost_messages: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., size_bytes_total: _Optional[int] = ..., subscriptions: _Optional[_Iterable[str]] = ..., scheduled_messages: _Optional[int] = ..., unsettled_messages: _Optional[int] = ..., notices: _Optional[_Iterable[str]] = ..., waiting: _Optional[str] = ..., needed_disk_bytes: _Optional[int] = ..., free_disk_bytes: _Optional[int] = ..., groups: _Optional[_Iterable[str]] = ..., in_place: bool = ..., reset_settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    merged_messages: int
+    repeated_messages: int
+    def __init__(self, topic: _Optional[str] = ..., done: bool = ..., objects: _Optional[int] = ..., objects_total: _Optional[int] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., damaged_objects: _Optional[int] = ..., replaced_objects: _Optional[int] = ..., lost_messages: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., size_bytes_total: _Optional[int] = ..., subscriptions: _Optional[_Iterable[str]] = ..., scheduled_messages: _Optional[int] = ..., unsettled_messages: _Optional[int] = ..., notices: _Optional[_Iterable[str]] = ..., waiting: _Optional[str] = ..., needed_disk_bytes: _Optional[int] = ..., free_disk_bytes: _Optional[int] = ..., groups: _Optional[_Iterable[str]] = ..., in_place: bool = ..., reset_settings: _Optional[_Mapping[str, str]] = ..., merged_messages: _Optional[int] = ..., repeated_messages: _Optional[int] = ...) -> None: ...

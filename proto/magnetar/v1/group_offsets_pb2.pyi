@@ -97,7 +97,7 @@ class FindPartitionOffsetsResponse(_message.Message):
     def __init__(self, start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., at_timestamp: _Optional[int] = ...) -> None: ...
 
 class RestoreGroupOffsetsRequest(_message.Message):
-    __slots__ = ("topic", "shard_id", "passed_on", "former", "partitions", "dry_run", "removes_members")
+    __slots__ = ("topic", "shard_id", "passed_on", "former", "partitions", "dry_run", "removes_members", "later_shards")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     PASSED_ON_FIELD_NUMBER: _ClassVar[int]
@@ -105,6 +105,7 @@ class RestoreGroupOffsetsRequest(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     REMOVES_MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    LATER_SHARDS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_id: int
     passed_on: bool
@@ -112,19 +113,22 @@ class RestoreGroupOffsetsRequest(_message.Message):
     partitions: _containers.RepeatedCompositeFieldContainer[RestoredPartition]
     dry_run: bool
     removes_members: bool
-    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., former: _Optional[_Union[_metadata_pb2.TopicRecord, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[RestoredPartition, _Mapping]]] = ..., dry_run: bool = ..., removes_members: bool = ...) -> None: ...
+    later_shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., former: _Optional[_Union[_metadata_pb2.TopicRecord, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[RestoredPartition, _Mapping]]] = ..., dry_run: bool = ..., removes_members: bool = ..., later_shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class RestoredPartition(_message.Message):
-    __slots__ = ("former_id", "restored_ends", "shard_id", "end_offset")
+    __slots__ = ("former_id", "restored_ends", "shard_id", "end_offset", "partition")
     FORMER_ID_FIELD_NUMBER: _ClassVar[int]
     RESTORED_ENDS_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
     former_id: int
     restored_ends: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.RestoredEnd]
     shard_id: int
     end_offset: int
-    def __init__(self, former_id: _Optional[int] = ..., restored_ends: _Optional[_Iterable[_Union[_metadata_pb2.RestoredEnd, _Mapping]]] = ..., shard_id: _Optional[int] = ..., end_offset: _Optional[int] = ...) -> None: ...
+    partition: int
+    def __init__(self, former_id: _Optional[int] = ..., restored_ends: _Optional[_Iterable[_Union[_metadata_pb2.RestoredEnd, _Mapping]]] = ..., shard_id: _Optional[int] = ..., end_offset: _Optional[int] = ..., partition: _Optional[int] = ...) -> None: ...
 
 class RestoreGroupOffsetsResponse(_message.Message):
     __slots__ = ("groups",)
@@ -133,7 +137,7 @@ class RestoreGroupOffsetsResponse(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[_Union[RestoredGroup, _Mapping]]] = ...) -> None: ...
 
 class RestoredGroup(_message.Message):
-    __slots__ = ("group", "offsets", "is_unsettled")
+    __slots__ = ("group", "offsets", "is_unsettled", "repeated_messages")
     class OffsetsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -144,7 +148,9 @@ class RestoredGroup(_message.Message):
     GROUP_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     IS_UNSETTLED_FIELD_NUMBER: _ClassVar[int]
+    REPEATED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     group: str
     offsets: _containers.ScalarMap[int, int]
     is_unsettled: bool
-    def __init__(self, group: _Optional[str] = ..., offsets: _Optional[_Mapping[int, int]] = ..., is_unsettled: bool = ...) -> None: ...
+    repeated_messages: int
+    def __init__(self, group: _Optional[str] = ..., offsets: _Optional[_Mapping[int, int]] = ..., is_unsettled: bool = ..., repeated_messages: _Optional[int] = ...) -> None: ...

@@ -1,4 +1,5 @@
 from magnetar.v1 import archive_pb2 as _archive_pb2
+from magnetar.v1 import metadata_pb2 as _metadata_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -58,23 +59,61 @@ class UndoWindow(_message.Message):
     def __init__(self, settings: _Optional[_Union[UndoSettings, _Mapping]] = ..., reach_s: _Optional[float] = ..., kept_bytes: _Optional[int] = ...) -> None: ...
 
 class DescribeUndoRequest(_message.Message):
-    __slots__ = ("topic",)
+    __slots__ = ("topic", "former_shards", "producers")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
+    FORMER_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    PRODUCERS_FIELD_NUMBER: _ClassVar[int]
     topic: str
-    def __init__(self, topic: _Optional[str] = ...) -> None: ...
+    former_shards: _containers.RepeatedScalarFieldContainer[int]
+    producers: bool
+    def __init__(self, topic: _Optional[str] = ..., former_shards: _Optional[_Iterable[int]] = ..., producers: bool = ...) -> None: ...
 
 class DescribeUndoResponse(_message.Message):
-    __slots__ = ("at_us", "restores_parts", "kept_bytes_max")
+    __slots__ = ("at_us", "restores_parts", "kept_bytes_max", "merges", "restored", "deleted", "producers", "producer_names")
     AT_US_FIELD_NUMBER: _ClassVar[int]
     RESTORES_PARTS_FIELD_NUMBER: _ClassVar[int]
     KEPT_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    MERGES_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_FIELD_NUMBER: _ClassVar[int]
+    DELETED_FIELD_NUMBER: _ClassVar[int]
+    PRODUCERS_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_NAMES_FIELD_NUMBER: _ClassVar[int]
     at_us: int
     restores_parts: bool
     kept_bytes_max: int
-    def __init__(self, at_us: _Optional[int] = ..., restores_parts: bool = ..., kept_bytes_max: _Optional[int] = ...) -> None: ...
+    merges: bool
+    restored: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FormerShard]
+    deleted: _containers.RepeatedCompositeFieldContainer[DeletedTopic]
+    producers: int
+    producer_names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, at_us: _Optional[int] = ..., restores_parts: bool = ..., kept_bytes_max: _Optional[int] = ..., merges: bool = ..., restored: _Optional[_Iterable[_Union[_metadata_pb2.FormerShard, _Mapping]]] = ..., deleted: _Optional[_Iterable[_Union[DeletedTopic, _Mapping]]] = ..., producers: _Optional[int] = ..., producer_names: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class DeletedTopic(_message.Message):
+    __slots__ = ("at_us", "starts", "ends")
+    class StartsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    class EndsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    AT_US_FIELD_NUMBER: _ClassVar[int]
+    STARTS_FIELD_NUMBER: _ClassVar[int]
+    ENDS_FIELD_NUMBER: _ClassVar[int]
+    at_us: int
+    starts: _containers.ScalarMap[int, int]
+    ends: _containers.ScalarMap[int, int]
+    def __init__(self, at_us: _Optional[int] = ..., starts: _Optional[_Mapping[int, int]] = ..., ends: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class RestoreTopicAtRequest(_message.Message):
-    __slots__ = ("job_id", "topic", "source_topic", "at_us", "accept_loss", "dry_run", "subscription", "hide_from_patterns", "only", "former_filter", "last_positions")
+    __slots__ = ("job_id", "topic", "source_topic", "at_us", "accept_loss", "dry_run", "subscription", "hide_from_patterns", "only", "former_filter", "last_positions", "merge")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SOURCE_TOPIC_FIELD_NUMBER: _ClassVar[int]
@@ -86,6 +125,7 @@ class RestoreTopicAtRequest(_message.Message):
     ONLY_FIELD_NUMBER: _ClassVar[int]
     FORMER_FILTER_FIELD_NUMBER: _ClassVar[int]
     LAST_POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    MERGE_FIELD_NUMBER: _ClassVar[int]
     job_id: bytes
     topic: str
     source_topic: str
@@ -97,7 +137,8 @@ class RestoreTopicAtRequest(_message.Message):
     only: str
     former_filter: bool
     last_positions: bool
-    def __init__(self, job_id: _Optional[bytes] = ..., topic: _Optional[str] = ..., source_topic: _Optional[str] = ..., at_us: _Optional[int] = ..., accept_loss: bool = ..., dry_run: bool = ..., subscription: _Optional[str] = ..., hide_from_patterns: bool = ..., only: _Optional[str] = ..., former_filter: bool = ..., last_positions: bool = ...) -> None: ...
+    merge: bool
+    def __init__(self, job_id: _Optional[bytes] = ..., topic: _Optional[str] = ..., source_topic: _Optional[str] = ..., at_us: _Optional[int] = ..., accept_loss: bool = ..., dry_run: bool = ..., subscription: _Optional[str] = ..., hide_from_patterns: bool = ..., only: _Optional[str] = ..., former_filter: bool = ..., last_positions: bool = ..., merge: bool = ...) -> None: ...
 
 class RestoreTopicAtResponse(_message.Message):
     __slots__ = ("report",)

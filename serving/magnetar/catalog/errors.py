@@ -94,6 +94,16 @@ def topic_being_restored(topic: str) -> RpcError:
     )
 
 
+def topic_being_merged(topic: str) -> RpcError:
+    """Unlike a missing topic, this makes producers and consumers wait."""
+    return RpcError(
+        common_pb2.ERROR_REASON_UNAVAILABLE,
+        "the deletion of the topic is being undone: wait for the restore, or run its command again if it was "
+        f"interrupted (topic=`{topic}`)",
+        retry_after_ms=RETRY_AFTER_MS,
+    )
+
+
 def subscription_not_found(topic: str, name: str) -> RpcError:
     return NameNotFound(topic, name)
 

@@ -8,11 +8,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from magnetar.catalog.errors import topic_being_deleted, topic_being_restored, topic_not_found
+from magnetar.catalog.errors import topic_being_deleted, topic_being_merged, topic_being_restored, topic_not_found
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import TopicRecord
+from magnetar.metadata.model.undo import is_merging
 from magnetar.metadata.outage import LastKnownRecords, read_or_recall
 from magnetar.metadata.store import Compare, MetadataStore, absent, unchanged
 from magnetar.runtime.shielding import shield
@@ -160,10 +161,12 @@ class TopicCache:
 
 def usable(topic: str, stored: StoredTopic | None) -> StoredTopic:
     """Returns `stored`, or raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist, or is being deleted or
-    restored.
+    restored. During a restore that keeps the topic's messages, the reason is UNAVAILABLE.
     """
     if stored is None:
         raise topic_not_found(topic)
+    if is_merging(stored.record):
+        raise topic_being_merged(topic)
     if stored.record.deleting:
         raise topic_being_deleted(topic)
     if stored.record.restoring:

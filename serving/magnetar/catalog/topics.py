@@ -20,7 +20,6 @@ from magnetar.catalog.errors import (
     check_storable,
     operation_refused,
     too_many_changes,
-    topic_being_restored,
     topic_name,
     topic_not_found,
 )
@@ -57,6 +56,7 @@ from magnetar.metadata.model.records import (
     TopicPurpose,
     TopicRecord,
 )
+from magnetar.metadata.model.undo import is_replaced, reserved_name
 from magnetar.metadata.outage import LastKnownRecords
 from magnetar.metadata.store import (
     COMPARES_MAX,
@@ -288,7 +288,7 @@ class TopicCatalog:
             if stored is None:
                 stored = await self._create_by_use(topic, role, caller)
             if stored is not None and stored.record.restoring and not stored.record.deleting:
-                raise topic_being_restored(topic)
+                return usable(topic, stored).record  # This raises the error for the kind of restore.
             if stored is not None and stored.record.deleting:
                 raise unavailable(
                     f"the topic is being deleted: try again later (topic=`{topic}`)", retry_after_ms=RETRY_AFTER_MS
@@ -699,13 +699,11 @@ class TopicCatalog:
         raise too_many_changes("topic", topic)
 
     def _last_deletions(self, record: TopicRecord) -> list[Operation]:
-        topic = record.topic
-        return [
-            *self.topic_limits.deletions(record),
-            DeletePrefix(self._keyspace.subscriptions_prefix(topic)),
-            DeletePrefix(self._keyspace.producers_prefix(topic)),
-            Delete(self._keyspace.topic(topic)),
-        ]
+        topic, key = record.topic, self._keyspace.topic(record.topic)
+        common = [*self.topic_limits.deletions(record), DeletePrefix(self._keyspace.subscriptions_prefix(topic))]
+        if is_replaced(record):  # Its named producers continue in the restored topic.
+            return [*common, Put(key, encode_topic(reserved_name(topic, record.restoring, self._now_us())))]
+        return [*common, DeletePrefix(self._keyspace.producers_prefix(topic)), Delete(key)]
 
     # --- watching ---
 

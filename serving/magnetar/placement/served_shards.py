@@ -84,6 +84,9 @@ MANY_OPENINGS = 8
 TRIM_DELAY_S_MAX = 60.0
 """How long the first trim of a shard gives way. A takeover closes segments, so most shards have something to delete."""
 
+LAST_RESPONSES_S = 2.0
+"""How long the deletion of a shard waits until the accepted batches are confirmed."""
+
 CLOSE_S = 20.0
 """How long a closing shard may take to store the messages it accepted. After that, its next owner recovers it."""
 
@@ -646,6 +649,11 @@ class ServedShards(ShardTable):
     async def _delete(self, shard_id: int, shard: ServedShard | None) -> None:
         try:
             if shard is not None:
+                # A restore may keep the messages. Producers that got no response would store theirs a second time.
+                shard.pause_producers()
+                with suppress(RpcError, TimeoutError):
+                    async with asyncio.timeout(LAST_RESPONSES_S):
+                        await shard.wait_for_pending()
                 shard.release("the topic is being deleted")
                 await shard.log.ownership.delete()
             else:

@@ -14,6 +14,10 @@ PERIOD_S_MAX = 7 * 24 * 3600
 DISK_SHARE_MAX = 0.5
 NO_UNDO_US = 1 << 62
 """The `undo_from_us` of a bookie whose disk is too full to keep anything."""
+MERGING = "+"
+"""In `TopicRecord.restoring`, marks a restore that includes the topics which have had its name since the deletion."""
+REPLACED = "<"
+"""Follows the mark of such a restore in the record of the topic that it replaces. That topic is being deleted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +67,21 @@ class Fate(Enum):
     """They delete it at once, and remove it from their files."""
 
 
+def is_replaced(topic: TopicRecord) -> bool:
+    """Returns whether the topic is deleted in order to be copied. The deletion hands its name over to the restore."""
+    return topic.restoring.endswith(REPLACED)
+
+
+def is_merging(topic: TopicRecord) -> bool:
+    """Returns whether the topic is hidden only until a restore has added the messages of a deleted topic."""
+    return MERGING in topic.restoring and (is_replaced(topic) or not topic.deleting)
+
+
+def reserved_name(topic: str, mark: str, now_us: int) -> TopicRecord:
+    """Returns the record that keeps clients from creating the topic until a restore knows its shards."""
+    return TopicRecord(topic, 1, (), created_us=now_us, restoring=mark.removesuffix(REPLACED))
+
+
 def fate_of(topic: TopicRecord, inherited: Iterable[Policy]) -> Fate:
     """Returns the fate of a topic's deleted ledgers. `inherited` has the policies of its namespace and the cluster."""
     policies = [policy.keeping for policy in (topic.policy, *inherited)]
@@ -70,7 +89,7 @@ def fate_of(topic: TopicRecord, inherited: Iterable[Policy]) -> Fate:
         return Fate.ERASE
     # The purpose of this lag is that superseded values are deleted in time.
     max_lag_us = next((one.compaction_max_lag_us for one in policies if one.compaction_max_lag_us is not None), 0)
-    is_useless = topic.topic.startswith("~") or bool(topic.restoring)
+    is_useless = topic.topic.startswith("~") or (bool(topic.restoring) and not is_replaced(topic))
     return Fate.DELETE if is_useless or (topic.policy.keeping.compacts and max_lag_us) else Fate.UNDO
 
 

@@ -16,6 +16,7 @@ from magnetar.broker.undo.survey import OldTopic
 from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
+from magnetar.catalog.partitions import partition_shards
 from magnetar.metadata.cluster.linearizable import read_present
 from magnetar.metadata.model.codec import decode_topic, encode_topic
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
@@ -43,7 +44,7 @@ class GroupOffsets:
         """Reports the groups that would be restored, or else their offsets."""
         groups = await self._ask(self._old.record, pb.RestoreGroupOffsetsRequest(dry_run=True))
         if will_restore:
-            self._report.groups[:] = [one.group for one in groups[:NAMED_GROUPS_MAX]]
+            self._note(groups)
             return
         for one in groups[:PROBLEMS_MAX]:
             offsets = ", ".join(f"{partition}:{offset}" for partition, offset in sorted(one.offsets.items()))
@@ -57,13 +58,17 @@ class GroupOffsets:
 
     async def restore(self, new: TopicRecord, *, is_final: bool) -> None:
         groups = await self._ask(new, pb.RestoreGroupOffsetsRequest(removes_members=is_final))
-        self._report.groups[:] = [one.group for one in groups[:NAMED_GROUPS_MAX]]
+        self._note(groups)
         for one in [one for one in groups if one.is_unsettled and is_final][:PROBLEMS_MAX]:
             add_notice(
                 self._report,
                 f"the Kafka group {one.group[:255]} has an open transaction, whose offsets are not restored: if that "
                 "commits, the group receives its messages again",
             )
+
+    def _note(self, groups: list[pb.RestoredGroup]) -> None:
+        self._report.groups[:] = [one.group for one in groups[:NAMED_GROUPS_MAX]]
+        self._report.repeated_messages = self._old.repeated_messages + sum(one.repeated_messages for one in groups)
 
     async def _ask(self, new: TopicRecord, request: pb.RestoreGroupOffsetsRequest) -> list[pb.RestoredGroup]:
         common, old = self._parts.common, self._old.record
@@ -73,11 +78,14 @@ class GroupOffsets:
             return []
         request.topic = KAFKA_GROUPS
         request.former.ParseFromString(encode_topic(old))
+        request.later_shards.extend(one.shard_id for one in self._old.later if old.partitions)
+        numbers = {shard_id: number for number, shard_id in enumerate(partition_shards(old))}
         for plan, shard in zip(self._old.shards, new.shards, strict=True):
             source = plan.source
             added = request.partitions.add(
                 former_id=source.shard_id, shard_id=shard.shard_id, end_offset=source.end_offset
             )
+            added.partition = numbers.get(source.shard_id, 0)
             for end in source.past.last.restored_ends:
                 added.restored_ends.add(skips=end.skips, offset=end.offset)
         shards = decode_topic(found.value).shards

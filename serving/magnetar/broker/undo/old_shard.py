@@ -16,6 +16,7 @@ from magnetar.broker.undo.restore import OffsetRange, ShardPast, Source, offset_
 from magnetar.ledger.client import ReadError
 from magnetar.managed_log.cursors.codec import replay_entry
 from magnetar.managed_log.cursors.cursor import CursorReplay, CursorTable
+from magnetar.managed_log.segments.gaps import stored_entries
 from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.model.records import Segment
 from magnetar.tier.names import TopicFolder
@@ -98,6 +99,26 @@ class OldShard:
                         if info.end_offset >= offset:
                             break
         return offset, offset
+
+    async def end_time_us(self) -> int:
+        """Returns the publish time of the last selected entry, or an earlier time if that entry cannot be read."""
+        with suppress(ReadError):
+            for source in self.ranges[-1].sources[:1] if self.ranges else ():
+                reader = await self._ledgers.reader(self.shard_id, source.segment.ledger_id)
+                if ends := await self._ledgers.ends(reader):
+                    return peek_entry(ends[1]).publish_time_us
+        return max(self.past.last.floor_time_us, self.past.then.archive.end_time_us)
+
+    async def last_batches(self, count: int) -> list[bytes | memoryview]:
+        """Returns about this many batches from the start of the last selected range."""
+        found: list[bytes | memoryview] = []
+        for part in self.ranges[-1:]:
+            async with aclosing(self.entries(part)) as entries:
+                async for one in entries:
+                    found += [batch.batch for entry in stored_entries(one.payload) for batch in entry.batches]
+                    if len(found) >= count:
+                        break
+        return found
 
     def _lose(self, text: str, messages: int) -> None:
         self.losses.append((f"{text} (topic=`{self._folder.topic}` shard=`{self.shard_id}`)", messages))

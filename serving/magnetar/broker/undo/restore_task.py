@@ -7,6 +7,8 @@
 4. Each shard gets its cursors. Under its former name, the topic also gets the offsets of Kafka groups and the state of
    its producers. That state is dropped if any message is missing, because a resend would count as a duplicate.
 5. One transaction makes the topic and its schedule visible.
+
+With `merge`, the restore has first taken the name from the topic that had it (see `reused_names/replacement.py`).
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from magnetar.broker.tier.restored_schemas import RestoredSchemas, with_new_subj
 from magnetar.broker.undo import space
 from magnetar.broker.undo.cursors import encoded_state
 from magnetar.broker.undo.groups import GroupOffsets
+from magnetar.broker.undo.later_topics import can_merge, note_later_topics, with_later_topics
 from magnetar.broker.undo.new_shard import NewShard, Writing
 from magnetar.broker.undo.parts import UndoParts
 from magnetar.broker.undo.producers import restored_producers
@@ -40,9 +43,9 @@ from magnetar.catalog.topic_cache import CAS_ATTEMPTS
 from magnetar.managed_log.errors import UploadBlocked
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.model.codec import decode_subscription, encode_subscription
+from magnetar.metadata.model.codec import decode_producer, decode_subscription, encode_subscription
 from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION
-from magnetar.metadata.model.levels import RESTORED_TOPICS
+from magnetar.metadata.model.levels import MERGED_RESTORES, RESTORED_TOPICS
 from magnetar.metadata.model.records import (
     FormerShard,
     LayoutShard,
@@ -51,6 +54,7 @@ from magnetar.metadata.model.records import (
     TopicPurpose,
     TopicRecord,
 )
+from magnetar.metadata.model.undo import MERGING
 from magnetar.metadata.store import MetadataError, Put, unchanged
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import RpcError
@@ -69,6 +73,14 @@ WITH_GAPS = "!"
 _NO_PRODUCERS = "named producers and idempotency keys start afresh, so a message that is sent again is stored again"
 
 
+def mark_of(request: RestoreTopicAtRequest) -> str:
+    """Returns the value of `restoring` for the new topic. A copy must not continue one that has other messages."""
+    mark = f"{request.source_topic}@{request.at_us}#{request.subscription}".removesuffix("#")
+    if request.only or request.former_filter or request.last_positions:
+        mark += f"#{zlib.crc32(request.only.encode())}"
+    return mark + MERGING * request.merge
+
+
 class TopicRestoreAt:
     """One attempt to restore a topic."""
 
@@ -77,10 +89,7 @@ class TopicRestoreAt:
         self._request = request
         self._caller = caller
         self._report = report
-        self._mark = f"{request.source_topic}@{request.at_us}#{request.subscription}".removesuffix("#")
-        # Such a copy must not continue one that has other messages.
-        if request.only or request.former_filter or request.last_positions:
-            self._mark += f"#{zlib.crc32(request.only.encode())}"
+        self._mark = mark_of(request)
         self._has_former_name = request.topic == request.source_topic
         self._limits = parts.common.topics.topic_limits
         self._hidden = HiddenTopic(parts.common, request.topic)
@@ -92,7 +101,10 @@ class TopicRestoreAt:
         request, report = self._request, self._report
         await self.check_target()
         survey = Survey(self._undo, request.at_us, last_positions=request.last_positions)
-        olds = await survey.topic(request.source_topic, request.topic)
+        olds = await survey.topic(request.source_topic, request.topic, merges=request.merge)
+        if request.merge:
+            olds[0] = await with_later_topics(self._undo, survey, olds[0])
+            note_later_topics(olds[0], report)
         survey.note_repeats(report)
         for old in olds:
             is_schedule = old.record.purpose is TopicPurpose.SCHEDULE
@@ -154,10 +166,12 @@ class TopicRestoreAt:
         if (stored := await self._hidden.find(topic)) is None:
             return []
         if stored.record.deleting or not stored.record.restoring:
+            if self._request.merge and self._request.dry_run:
+                return []
             raise _name_in_use(stored.record, self._request)
         if stored.record.restoring.removesuffix(WITH_GAPS) != self._mark:
             raise _other_attempt(topic)
-        return [stored.record]
+        return [stored.record] if stored.record.shards else []
 
     async def _schemas(self) -> RestoredSchemas:
         """Subjects outlive their topic, so the present ones are copied to the new name."""
@@ -167,13 +181,13 @@ class TopicRestoreAt:
         return RestoredSchemas(SchemaStore(parts.metadata, parts.keyspace), renamed)
 
     def note_losses(self, olds: Sequence[OldTopic]) -> None:
-        for plan in (plan for old in olds for plan in old.shards):
-            for text, messages in plan.source.losses:
+        for source in (source for old in olds for source in old.sources):
+            for text, messages in source.losses:
                 add_loss(self._report, text, messages)
 
     def _note_space(self, olds: Sequence[OldTopic], placement: PlacementPolicy) -> None:
         report, ledgers = self._report, self._undo.ledgers
-        sources = [plan.source for old in olds for plan in old.shards]
+        sources = [source for old in olds for source in old.sources]
         size_bytes = sum(part.size_bytes for source in sources for part in source.ranges)
         bookies, replicas = ledgers.bookies.registered(), ledgers.replication(placement).replicas.write_quorum
         report.size_bytes_total = size_bytes + sum(source.archived_bytes for source in sources)
@@ -252,10 +266,11 @@ class TopicRestoreAt:
         shards = [await self._write_messages(writing, old, new) for old, new in pairs]
         # If the topic were finished first, a later attempt would drop what the schedule has published in between.
         for (old, new), written in reversed(list(zip(pairs, shards, strict=True))):
-            ids = await self._write_subscriptions(old, new)
+            ids, reconnected = await self._write_subscriptions(old, new), await self._reconnected(old)
             for plan, shard in zip(old.shards, written, strict=True):
                 if not shard.is_finished:
-                    state = encoded_state(plan.cursors, ids, await self._producers(plan), shard.end_offset)
+                    producers = await self._producers(plan, reconnected)
+                    state = encoded_state(plan.cursors, ids, producers, shard.end_offset)
                     async with shard:
                         await shard.finish(state)
         return shards
@@ -265,7 +280,7 @@ class TopicRestoreAt:
         for plan, layout in zip(old.shards, new.shards, strict=True):
             async with await NewShard.open(writing, _empty_shard(new, layout, plan)) as shard:
                 if not shard.is_finished:
-                    if not plan.source.start_offset <= shard.end_offset - plan.shift <= plan.source.end_offset:
+                    if not plan.source.start_offset + plan.shift <= shard.end_offset <= plan.end_offset:
                         raise _other_attempt(self._request.topic)
                     await copier.copy(plan, shard, new)
             shards.append(shard)
@@ -305,10 +320,19 @@ class TopicRestoreAt:
             await self._hidden.commit([Put(parts.keyspace.subscription(new.topic, before.name), value)])
         return ids
 
-    async def _producers(self, plan: ShardPlan) -> list[bytes]:
+    async def _reconnected(self, old: OldTopic) -> set[bytes]:
+        """Returns the ids of the named producers of the replaced topic, whose records the new topic takes over."""
+        if not self._request.merge:
+            return set()
+        prefix = self._parts.keyspace.producers_prefix(old.record.topic)
+        items = listing.items(self._parts.metadata, prefix, at_least=self._hidden.revision)
+        return {decode_producer(item.value).producer_id async for item in items}
+
+    async def _producers(self, plan: ShardPlan, reconnected: set[bytes]) -> list[bytes]:
         if not self._has_former_name:
             return []  # The id of a named producer is derived from the name of its topic.
-        chunks = None if self._news[0].restoring.endswith(WITH_GAPS) else await restored_producers(plan)
+        has_gaps = self._news[0].restoring.endswith(WITH_GAPS)
+        chunks = None if has_gaps else await restored_producers(plan, reconnected)
         if chunks is None:
             add_notice(self._report, _NO_PRODUCERS)
         return chunks or []
@@ -319,16 +343,23 @@ class TopicRestoreAt:
         news, last = list(self._news), olds[-1]
         news[0] = replace(news[0], hidden_from_patterns=self._hides_from_patterns(olds[0].record))
         if last.record.purpose is TopicPurpose.SCHEDULE and await self._parts.has_feature(RESTORED_TOPICS):
-            copied = [
-                FormerShard(plan.source.shard_id, shard.end_offset - plan.shift, shard.record.shard_id, plan.shift)
-                for plan, shard in zip(last.shards, shards[-1], strict=True)
-            ]
-            news[-1] = replace(news[-1], former_shards=former_shards(last.record.former_shards, copied))
+            news[-1] = _with_former_shards(news[-1], last)
+        if self._has_former_name and await self._parts.has_feature(MERGED_RESTORES):
+            news[0] = _with_former_shards(news[0], olds[0])
         await self._check_not_erased(olds[0].record)
         await self._hidden.reveal(news)
         for shard in [shard for shard in shards[0] if shard.record.archive][:1]:
             with suppress(UploadBlocked, StoreError, MetadataError):  # The next upload also stores the description.
                 await self._parts.tier.parts.prepare(shard.record)
+
+
+def _with_former_shards(new: TopicRecord, old: OldTopic) -> TopicRecord:
+    copied = [
+        FormerShard(one.source.shard_id, one.source.end_offset, shard.shard_id, one.shift)
+        for plan, shard in zip(old.shards, new.shards, strict=True)
+        for one in (plan, *plan.later)
+    ]
+    return replace(new, former_shards=former_shards(old.record.former_shards, copied))
 
 
 def _empty_shard(topic: TopicRecord, shard: LayoutShard, plan: ShardPlan) -> ShardRecord:
@@ -354,6 +385,8 @@ def _empty_shard(topic: TopicRecord, shard: LayoutShard, plan: ShardPlan) -> Sha
 def _name_in_use(record: TopicRecord, request: RestoreTopicAtRequest) -> RpcError:
     cause = "the topic exists, because an earlier restore has finished or running clients have created it again"
     remedy = f"if it lacks the messages, choose a new name, such as --as {restored_name(record.topic)}"
+    if record.topic == request.source_topic and can_merge(record.topic):
+        remedy += ", or keep the messages of both with --merge"
     if request.subscription:
         cause = "the subscription's lost messages have to be copied, but a topic has the name of the copy"
     elif record.purpose is TopicPurpose.SCHEDULE and record.topic == request.source_topic:

@@ -9,6 +9,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import groupby
@@ -23,13 +24,18 @@ FORMER_SHARDS_MAX = 4096
 def schedule_lives(versions: Sequence[Timed[TopicRecord]], at_us: int, before_us: int | None) -> list[Life]:
     """Returns the schedules between two times. One that was restored stands for those from which it was copied."""
     lives: list[Life] = []
-    # A bookie gives several changes one time, so only their creation times tell the schedules apart.
-    for _, own in groupby(_with_creation(versions), key=itemgetter(0)):
-        life = next_life([version for _, version in own], at_us, before_us)
+    for own in by_creation(versions):
+        life = next_life(own, at_us, before_us)
         if life is not None and life.record.purpose is TopicPurpose.SCHEDULE:
             copied = {one.former_id for one in life.record.former_shards}
             lives = [*(one for one in lives if one.record.shards[-1].shard_id not in copied), life]
     return lives
+
+
+def by_creation(versions: Iterable[Timed[TopicRecord]]) -> Iterator[list[Timed[TopicRecord]]]:
+    """Yields the versions of each topic with one name. Times do not tell them apart, because changes can share one."""
+    for _, own in groupby(_with_creation(versions), key=itemgetter(0)):
+        yield [version for _, version in own]
 
 
 def _with_creation(versions: Iterable[Timed[TopicRecord]]) -> Iterator[tuple[int, Timed[TopicRecord]]]:
@@ -63,11 +69,13 @@ def followed_by(earlier: TopicRecord, later: TopicRecord) -> TopicRecord:
 
 def former_shards(earlier: Iterable[FormerShard], copied: Sequence[FormerShard]) -> tuple[FormerShard, ...]:
     """Returns the copied shards, after those from which an earlier restore had copied them."""
-    by_id = {one.former_id: one for one in copied}
+    by_id = defaultdict[int, list[FormerShard]](list)
+    for one in copied:
+        by_id[one.former_id].append(one)
     kept = [
         FormerShard(one.former_id, min(one.end_offset, to.end_offset - one.shift), to.shard_id, one.shift + to.shift)
         for one in earlier
-        if (to := by_id.get(one.shard_id)) is not None
+        for to in by_id[one.shard_id]
     ]
     return (*kept, *copied)[-FORMER_SHARDS_MAX:]
 

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Awaitable
+
 from magnetar.broker.health.undo_window import undo_window
 from magnetar.broker.tier.jobs import ArchiveJobs
 from magnetar.broker.topics.deletion import TopicDeletions
 from magnetar.broker.undo.backlog_task import SubscriptionRestore, restore_cursor
 from magnetar.broker.undo.cancellations import names_schedule, restore_cancelled
 from magnetar.broker.undo.erasures import Erasures
+from magnetar.broker.undo.later_topics import can_merge
 from magnetar.broker.undo.parts import UndoParts
 from magnetar.broker.undo.restore_task import TopicRestoreAt
+from magnetar.broker.undo.reused_names.former_shards import MARGIN_US, describe_former_shards
+from magnetar.broker.undo.reused_names.replacement import restore_merged
 from magnetar.broker.undo.space import kept_bytes_max
 from magnetar.catalog import layout
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
@@ -22,7 +28,7 @@ from magnetar.managed_log.errors import UploadBlocked
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import DamagedRecord, decode_bookie
-from magnetar.metadata.model.levels import RESTORED_TOPICS, UNDO
+from magnetar.metadata.model.levels import MERGED_RESTORES, RESTORED_TOPICS, UNDO
 from magnetar.metadata.model.records import BookieRegistration, TopicRecord
 from magnetar.metadata.model.undo import (
     DISK_SHARE_MAX,
@@ -33,24 +39,27 @@ from magnetar.metadata.model.undo import (
     UndoSettings,
     decode_undo,
     encode_undo,
+    is_replaced,
 )
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.declarations import Changes, rpc, sets_more_than
 from magnetar.node.rpc import Context, invalid_argument, unavailable
+from magnetar.runtime.bounded import bounded_map
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.schema_registry.errors import SchemaProblem
 from magnetar.shard.producers.snapshot import DamagedProducerTable
 from magnetar.tier.objects import DamagedObject
 from magnetar.tier.store import StoreError
 from magnetar.v1 import undo_pb2 as pb
+from magnetar.v1.admin_pb2 import DescribeShardRequest, DescribeShardResponse
 from magnetar.v1.archive_pb2 import ArchiveReport
 from magnetar.v1.group_offsets_pb2 import RestoreGroupOffsetsRequest, RestoreGroupOffsetsResponse
 from magnetar.wire.entry import MalformedEntry
 
-MARGIN_US = 1_000_000
-"""The time to restore lies this far before a change, because the clocks of brokers and bookies differ a little."""
 FUTURE_US_MAX = 5_000_000
 JOB_ID_BYTES_MAX = 64
+NAMED_PRODUCERS_MAX = 100
+_PRODUCER_ID = re.compile("[0-9a-f]{32}")
 
 
 class UndoAdmin:
@@ -80,6 +89,8 @@ class UndoAdmin:
             raise invalid_argument(
                 "use either --only or --former-filter, and name the subscription with --subscription"
             )
+        if request.merge and (request.subscription or request.topic != request.source_topic):
+            raise invalid_argument("--merge restores a whole topic under its name: leave out --as and --subscription")
         if not 0 < request.at_us <= self._now_us() + FUTURE_US_MAX or len(request.job_id) > JOB_ID_BYTES_MAX:
             raise invalid_argument("the time to restore must be in the recent past: check its time zone")
 
@@ -87,12 +98,16 @@ class UndoAdmin:
             await self._check_level("topics cannot be restored to an earlier time")
             if request.subscription or request.hide_from_patterns:
                 await self._check_level("--subscription and --hide-from-patterns cannot be used", RESTORED_TOPICS)
+            if request.merge:
+                await self._check_level("--merge cannot be used", MERGED_RESTORES)
             context.audit(request)
             with self._parts.common.metrics.measuring(report, dry_run=request.dry_run):
                 if names_schedule(request):
                     await restore_cancelled(self._parts, request, context.caller, report, check_admin)
                 elif request.subscription:
                     await SubscriptionRestore(self._parts, request, context.caller, report, check_admin).run()
+                elif request.merge:
+                    await restore_merged(self._parts, self._deletions, request, context.caller, report)
                 else:
                     await TopicRestoreAt(self._parts, request, context.caller, report).run()
 
@@ -122,6 +137,8 @@ class UndoAdmin:
                 raise operation_refused(f"the topic is not being restored, so nothing was changed (topic=`{topic}`)")
             return record if record.deleting or request.dry_run else layout.deleting(record)
 
+        if not request.dry_run and (marked := await self._topics.marked(topic)) is not None and is_replaced(marked):
+            await self._deletions.finish(topic)  # This leaves the record of the restore.
         await update_topic(self._store, self._keyspace, topic, mark, only_usable=False)
         if not request.dry_run:
             await self._deletions.finish(topic)
@@ -146,6 +163,10 @@ class UndoAdmin:
     @rpc("DescribeUndo", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
     async def describe_undo(self, request: pb.DescribeUndoRequest, _context: Context) -> pb.DescribeUndoResponse:
         """The time is no earlier than the creation of the topic and its subscriptions, which would else be missing."""
+        if request.producers:
+            return await self._describe_producers(topic_name(request.topic))
+        if request.former_shards:
+            return await describe_former_shards(self._parts, topic_name(request.topic), {*request.former_shards})
         bookies, settings = await self._bookies(), await self._records.undo()
         can_keep = any(one.history_from_us and one.undo_from_us != NO_UNDO_US for one in bookies)
         if not can_keep or not settings.period_s:
@@ -161,7 +182,20 @@ class UndoAdmin:
             replicas = self._parts.ledgers.replication(placement).replicas.write_quorum
             size_bytes_max = kept_bytes_max(bookies, settings.disk_share, replicas)
         has_parts = await self._parts.common.has_feature(RESTORED_TOPICS)
-        return pb.DescribeUndoResponse(at_us=max(times), restores_parts=has_parts, kept_bytes_max=size_bytes_max)
+        merges = can_merge(request.topic) and await self._parts.common.has_feature(MERGED_RESTORES)
+        return pb.DescribeUndoResponse(
+            at_us=max(times), restores_parts=has_parts, kept_bytes_max=size_bytes_max, merges=merges
+        )
+
+    async def _describe_producers(self, topic: str) -> pb.DescribeUndoResponse:
+        def describe(shard_id: int) -> Awaitable[DescribeShardResponse | None]:
+            request = DescribeShardRequest(topic=topic, shard_id=shard_id, traffic=True, open_only=True)
+            return self._parts.owners.describe(request)
+
+        shards = await bounded_map(describe, layout.open_shards(await self._topics.get(topic)))
+        found = {name for shard in shards if shard is not None for name in shard.traffic.producers}
+        names = sorted(name for name in found if not _PRODUCER_ID.fullmatch(name))
+        return pb.DescribeUndoResponse(producers=len(found), producer_names=names[:NAMED_PRODUCERS_MAX])
 
     @rpc("ConfigureUndo", needs=Rule.VIEW, changes=sets_more_than(), to_change=Rule.OPERATE)
     async def configure(self, request: pb.ConfigureUndoRequest, _context: Context) -> pb.ConfigureUndoResponse:

@@ -11,7 +11,7 @@ from magnetar.broker.tier.hidden_topic import RestoreParts
 from magnetar.broker.tier.jobs import add_loss
 from magnetar.broker.tier.object_copies import ObjectCopies
 from magnetar.broker.undo.cursors import Outcome
-from magnetar.broker.undo.entries import only_committed, shifted
+from magnetar.broker.undo.entries import only_committed
 from magnetar.broker.undo.new_shard import NewShard
 from magnetar.broker.undo.old_shard import OldShard
 from magnetar.broker.undo.restore import OffsetRange
@@ -46,13 +46,14 @@ class ShardCopier:
         """Continues after the last segment that an interrupted attempt has closed, and closes the last one."""
         if plan.source.archived is not None and not shard.record.archive:
             await self._copy_objects(plan.source, shard, topic)
-        resumed_at = shard.end_offset - plan.shift
-        for part in plan.source.ranges:
-            if part.end <= resumed_at:
-                self._report.size_bytes += part.size_bytes
-            else:
-                await self._copy_range(plan, part._replace(first=max(part.first, resumed_at)), shard)
-                await shard.roll_if_full()
+        resumed_at = shard.end_offset
+        for one in (plan, *plan.later):
+            for part in one.source.ranges:
+                if part.end + one.shift <= resumed_at:
+                    self._report.size_bytes += part.size_bytes
+                else:
+                    await self._copy_range(one, part._replace(first=max(part.first, resumed_at - one.shift)), shard)
+                    await shard.roll_if_full()
         await shard.end_segment()
 
     async def _copy_objects(self, source: OldShard, shard: NewShard, topic: TopicRecord) -> None:
@@ -90,7 +91,7 @@ class ShardCopier:
                 check_accepted(self._request, problem)
             if missing or report.unsettled_messages:
                 await self._before_gap()
-            await shard.append(shifted(payload, plan.shift), is_rewritten=is_rewritten)
+            await shard.append(plan.moved(payload), is_rewritten=is_rewritten)
             report.size_bytes += len(payload)
         if missing > surveyed:
             add_loss(report, problem, missing - surveyed)

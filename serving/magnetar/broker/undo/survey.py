@@ -17,12 +17,14 @@ from pyroaring import BitMap64
 
 from magnetar.broker.tier.jobs import add_notice
 from magnetar.broker.undo.cursors import restored_cursors, shifted_cursors
+from magnetar.broker.undo.entries import shifted
 from magnetar.broker.undo.history import History
 from magnetar.broker.undo.old_ledgers import OldLedgers
 from magnetar.broker.undo.old_shard import OldShard
 from magnetar.broker.undo.parts import UndoParts
 from magnetar.broker.undo.restore import Life
 from magnetar.broker.undo.schedules import followed_by, schedule_lives
+from magnetar.broker.undo.shares import Share
 from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.layout import SEALED_SHARDS_MAX
 from magnetar.managed_log.cursors.cursor import CursorTable
@@ -44,23 +46,49 @@ class ShardPlan:
     Attributes:
         shift: What is added to the offsets of its messages.
         awaits_outcomes: Whether the copy must not leave out the messages of open transactions.
+        later: The shards of later topics with the same name, whose messages follow. See `later_topics.py`.
+        share: For such a shard, which of its messages are copied here, and their earliest publish time.
     """
 
     source: OldShard
     cursors: CursorTable
     shift: int = 0
     awaits_outcomes: bool = False
+    later: Sequence[ShardPlan] = ()
+    share: Share | None = None
+
+    @property
+    def end_offset(self) -> int:
+        """The end of the copy."""
+        return self.later[-1].end_offset if self.later else self.source.end_offset + self.shift
+
+    def moved(self, payload: bytes) -> bytes:
+        """Returns an entry without tags as the copy stores it."""
+        return shifted(payload if self.share is None else self.share.of(payload), self.shift)
 
 
 @dataclass(frozen=True, slots=True)
 class OldTopic:
-    """A topic or a schedule to copy. `shards` is in the order of the record's shards."""
+    """A topic or a schedule to copy. `shards` is in the order of the record's shards.
+
+    Attributes:
+        later: The shards of the later topics with the same name, if their messages are included.
+        repeated_messages: How many of their messages the subscriptions have acknowledged, and will receive again.
+        knows_keys: Whether it is known in which partitions producers put the keys of those messages.
+    """
 
     record: TopicRecord
     subscriptions: Sequence[SubscriptionRecord]
     shards: Sequence[ShardPlan]
     is_deleted: bool
     has_named_producers: bool = False
+    later: Sequence[OldShard] = ()
+    repeated_messages: int = 0
+    knows_keys: bool = True
+
+    @property
+    def sources(self) -> list[OldShard]:
+        return [*(plan.source for plan in self.shards), *self.later]
 
 
 class Survey:
@@ -74,8 +102,11 @@ class Survey:
         """By subscription, the offsets that transactions without an outcome had acknowledged in its last position."""
         self._lacks_positions = False
 
-    async def topic(self, source: str, target: str, *, is_empty: bool = False) -> list[OldTopic]:
-        """Returns the source, without messages if `is_empty`, followed by its schedule if it had one."""
+    async def topic(self, source: str, target: str, *, is_empty: bool = False, merges: bool = False) -> list[OldTopic]:
+        """Returns the source, without messages if `is_empty`, followed by its schedule if it had one.
+
+        If it `merges`, the schedule includes those of the later topics with the name.
+        """
         history = await self._undo.history(self._at_us)
         life = await history.life(source, self._at_us)
         if life.record.purpose is TopicPurpose.SCHEDULE:
@@ -83,12 +114,13 @@ class Survey:
         if self._last_positions and life.end_us is None:  # Its cursors could pass the end of the copy.
             raise operation_refused(f"the topic has not been deleted: leave out --last-positions (topic=`{source}`)")
         schedules = []
-        if lives := schedule_lives(await history.topic(schedule_of(source)), life.at_us, life.end_us):
-            schedules.append(await self._schedules(history, lives))
+        versions = await history.topic(schedule_of(source))
+        if lives := schedule_lives(versions, life.at_us, None if merges else life.end_us):
+            schedules.append(await self._schedules(history, lives, keeps_cancellations=merges))
             history = await self._undo.history(self._at_us)
             life = await history.life(source, self._at_us)
         subscriptions, plans = await history.subscriptions(source, life.at_us), []
-        for layout, shard in zip(life.record.shards, await self._shards(history, life, subscriptions), strict=True):
+        for layout, shard in zip(life.record.shards, await self.shards(history, life, subscriptions), strict=True):
             await shard.select(shard.end_offset if is_empty else 0)
             then = None if is_empty else await self._cursors(shard, subscriptions)
             cursors = restored_cursors(then, shard.past.then, layout, subscriptions, shard.start_offset)
@@ -110,7 +142,7 @@ class Survey:
                 f"(subscription=`{name}` subscriptions=`{', '.join(found)[:500]}`)",
             )
         plans, starts = [], dict(record.start.offsets) if isinstance(record.start, AtOffsets) else {}
-        for layout, shard in zip(life.record.shards, await self._shards(history, life, [record]), strict=True):
+        for layout, shard in zip(life.record.shards, await self.shards(history, life, [record]), strict=True):
             then = await self._cursors(shard, [record])
             cursors = restored_cursors(then, shard.past.then, layout, [record], shard.start_offset)
             if not cursors.cursors and shard.shard_id not in record.excluded_shards:
@@ -161,7 +193,7 @@ class Survey:
         plans: list[ShardPlan] = []
         for life in lives:
             shift = max((plan.source.end_offset + plan.shift for plan in plans), default=0)
-            for layout, shard in zip(life.record.shards, await self._shards(history, life, subscriptions), strict=True):
+            for layout, shard in zip(life.record.shards, await self.shards(history, life, subscriptions), strict=True):
                 await shard.select()
                 later = await shard.later_changes()
                 self._lacks_positions |= self._last_positions and not later.is_complete
@@ -174,9 +206,8 @@ class Survey:
         has_producers = await history.has_named_producers(record.topic, lives[0].at_us)
         return OldTopic(record, subscriptions, plans, lives[-1].end_us is not None, has_producers)
 
-    async def _shards(
-        self, history: History, life: Life, subscriptions: Sequence[SubscriptionRecord]
-    ) -> list[OldShard]:
+    async def shards(self, history: History, life: Life, subscriptions: Sequence[SubscriptionRecord]) -> list[OldShard]:
+        """Returns the located shards of a topic, with the cursors of the restored time if it has `subscriptions`."""
         parts, record = self._parts, life.record
         ledgers = OldLedgers(self._undo.ledgers, ClusterRecords(parts.metadata, parts.keyspace), history)
         pasts = [await history.shard(shard.shard_id, life.at_us) for shard in record.shards]

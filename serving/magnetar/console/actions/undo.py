@@ -84,6 +84,7 @@ class Restores:
             FormField("only", "shards or messages", hint="limits the subscription's restore, such as 7,8:20,9:5-12"),
             FormField("former-filter", "undo only its filter changes", kind="select", choices=("", "yes")),
             FormField("last-positions", "keep the positions of the deletion", kind="select", choices=("", "yes")),
+            FormField("merge", "keep the messages of a new topic with the name", kind="select", choices=("", "yes")),
             FormField("hide-from-patterns", "hide the new topic from patterns", kind="select", choices=("", "yes")),
         ]
         return {
@@ -98,7 +99,7 @@ class Restores:
         name = values.get("as", "").strip() or topic
         subscription, hides = values.get("subscription", "").strip() or None, bool(values.get("hide-from-patterns"))
         only, former_filter = values.get("only", "").strip() or None, bool(values.get("former-filter"))
-        last_positions = bool(values.get("last-positions"))
+        last_positions, merge = bool(values.get("last-positions")), bool(values.get("merge"))
         run = partial(
             self._topics.restore,
             topic,
@@ -109,13 +110,14 @@ class Restores:
             only=only,
             former_filter=former_filter,
             last_positions=last_positions,
+            merge=merge,
         )
         if dry_run:
             found = await run(dry_run=True)
             accept = ["--accept-loss"] if found.problems else []
             options = ["--subscription", subscription] if subscription else ["--hide-from-patterns"] * hides
             options += ["--only", only] if only else ["--former-filter"] * former_filter
-            options += ["--last-positions"] * last_positions
+            options += ["--last-positions"] * last_positions + ["--merge"] * merge
             return Outcome(
                 _summary(found, "would be"),
                 "Restore what is left" if accept else f"Restore {'subscription' if subscription else 'topic'}",

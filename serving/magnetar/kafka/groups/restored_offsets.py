@@ -4,7 +4,8 @@
    stored again for the shard that replaces the deleted one. The offsets of an open transaction are not.
 2. An offset is lowered to the end of the restored shard, because new messages get the offsets beyond it.
 3. Offsets are written only while the new topic is hidden, so a delayed request cannot overwrite a later commit.
-4. The members are removed, because they have their positions in memory. They rejoin, and read the restored offsets.
+4. A group that has read only a later topic with the name continues where the messages of that topic begin.
+5. The members are removed, because they have their positions in memory. They rejoin, and read the restored offsets.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ async def restore_offsets(
             await _store(topics, groups, request, name, offsets, removes=request.removes_members and is_reading)
         if (offsets or name in unsettled) and len(response.groups) < NAMED_MAX:
             described = response.groups.add(group=name, is_unsettled=name in unsettled)
+            described.repeated_messages = 0 if known is None else sum(_later_offsets(request, known.offsets))
             if len(response.groups) <= DESCRIBED_MAX:
                 described.offsets.update({one.partition: one.offset for one in offsets.values()})
     groups.shard.check_served()  # A released shard has no groups, so the loop may have missed some.
@@ -54,14 +56,21 @@ def _restored(
     former: TopicRecord, request: pb.RestoreGroupOffsetsRequest, stored: Mapping[int, GroupOffset]
 ) -> dict[int, GroupOffset]:
     """Returns a group's offsets in the new shards. An earlier request's result stands in for an expired offset."""
-    offsets = {}
+    offsets, has_read_later = {}, bool(_later_offsets(request, stored))
     for partition in request.partitions if any(one.topic == former.topic for one in stored.values()) else ():
         one = stored.get(partition.former_id) or stored.get(partition.shard_id)
         if one is not None and one.offset >= 0:
             offset = _surviving(former, partition, one) if partition.former_id in stored else one.offset
             restored = GroupOffset(one.topic, one.partition, min(offset, partition.end_offset), one.metadata)
             offsets[partition.shard_id] = restored._replace(restore_skips=former.restore_skips)
+        elif has_read_later:
+            restored = GroupOffset(former.topic, partition.partition, partition.end_offset, "")
+            offsets[partition.shard_id] = restored._replace(restore_skips=former.restore_skips)
     return offsets
+
+
+def _later_offsets(request: pb.RestoreGroupOffsetsRequest, stored: Mapping[int, GroupOffset]) -> list[int]:
+    return [max(0, stored[shard_id].offset) for shard_id in request.later_shards if shard_id in stored]
 
 
 def _surviving(former: TopicRecord, partition: pb.RestoredPartition, stored: GroupOffset) -> int:

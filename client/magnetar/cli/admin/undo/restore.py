@@ -55,6 +55,9 @@ def restore(
     last_positions: Annotated[
         bool, typer.Option("--last-positions", help="Keep what was acknowledged between the time and the deletion.")
     ] = False,
+    merge: Annotated[
+        bool, typer.Option("--merge", help="If clients have created the topic again, append its messages to the old.")
+    ] = False,
     hide_from_patterns: Annotated[
         bool, typer.Option("--hide-from-patterns", help="Let consumers find the new topic only by its name.")
     ] = False,
@@ -87,23 +90,28 @@ def restore(
                 only=only,
                 former_filter=former_filter,
                 last_positions=last_positions,
+                merge=merge,
             )
 
         found = run_with_client(server, timeout, body)
     with ending_with(EXIT_UNHEALTHY if dry_run and found.problems and not accept_loss else 0):
         if output is Output.json:
             emit_json({**plain(found), "dry_run": dry_run})
-            return
-        emit_facts(list(_facts(found, dry_run=dry_run)))
-        if dry_run:
-            what = "subscription" if subscription else "topic"
-            note(f"{'a part of the' if found.problems else 'the'} {what} can be restored; nothing was changed")
-        elif found.in_place:
-            note(f"subscription {subscription} has its backlog in {found.topic}; nothing was copied")
-        elif subscription:
-            note(f"delete the copy with `magnetar topics delete {found.topic}` when it has been consumed")
-        elif not found.topic.endswith(SCHEDULE_SUFFIX):
-            note(policy_advice(found.topic, found.reset_settings))
+        else:
+            _show(found, subscription, dry_run=dry_run)
+
+
+def _show(found: RestoredTopic, subscription: str | None, *, dry_run: bool) -> None:
+    emit_facts(list(_facts(found, dry_run=dry_run)))
+    if dry_run:
+        what = "subscription" if subscription else "topic"
+        note(f"{'a part of the' if found.problems else 'the'} {what} can be restored; nothing was changed")
+    elif found.in_place:
+        note(f"subscription {subscription} has its backlog in {found.topic}; nothing was copied")
+    elif subscription:
+        note(f"delete the copy with `magnetar topics delete {found.topic}` when it has been consumed")
+    elif not found.topic.endswith(SCHEDULE_SUFFIX):
+        note(policy_advice(found.topic, found.reset_settings))
 
 
 def _facts(found: RestoredTopic, *, dry_run: bool) -> Iterator[tuple[str, object]]:
@@ -116,7 +124,13 @@ def _facts(found: RestoredTopic, *, dry_run: bool) -> Iterator[tuple[str, object
     yield "subscriptions", ", ".join(found.subscriptions) or "none"
     if found.groups:
         yield "Kafka groups", ", ".join(found.groups)
-    counts = {"scheduled": found.scheduled_messages, "unsettled": found.unsettled_messages, "lost": found.lost_messages}
+    counts = {
+        "merged": found.merged_messages,
+        "repeated": found.repeated_messages,
+        "scheduled": found.scheduled_messages,
+        "unsettled": found.unsettled_messages,
+        "lost": found.lost_messages,
+    }
     yield from ((f"{kind} messages", count) for kind, count in counts.items() if count)
     yield from (("problem", problem) for problem in found.problems)
     yield from (("notice", notice) for notice in found.notices)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -22,6 +22,7 @@ ERASURE_POLL_S = 0.5
 UNDO_TIME_S = 5.0
 RESTORED_TOPICS = "restored-topics"
 """The feature without which a broker would ignore `subscription` and `hide_from_patterns`."""
+MERGED_RESTORES = "merged-restores"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 
@@ -46,6 +47,8 @@ class RestoredTopic:
         free_disk_bytes: The disk space that restores could use when this one began, or None if it is not known.
         notices: What else could not be restored, and what is left to do.
         reset_settings: The former value of each setting of the policy that was reset, or None if it was inherited.
+        merged_messages: With `merge`, the part of `messages` that was published after the deletion.
+        repeated_messages: How many of those the subscriptions and Kafka groups receive again, added up.
     """
 
     topic: str
@@ -62,6 +65,8 @@ class RestoredTopic:
     free_disk_bytes: int | None = field(default=None, compare=False)
     notices: tuple[str, ...] = field(default=(), compare=False)
     reset_settings: Mapping[str, str | None] = field(default_factory=dict, compare=False)
+    merged_messages: int = 0
+    repeated_messages: int = 0
 
 
 class UndoPoint(NamedTuple):
@@ -70,6 +75,7 @@ class UndoPoint(NamedTuple):
     at: datetime
     restores_parts: bool
     kept_bytes_max: int
+    merges: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +117,7 @@ class UndoCalls(AdminCalls):
         only: str | None = None,
         former_filter: bool = False,
         last_positions: bool = False,
+        merge: bool = False,
     ) -> RestoredTopic:
         """Creates a topic with every message that `topic` held at a time or has received since.
 
@@ -123,7 +130,7 @@ class UndoCalls(AdminCalls):
         Args:
             topic: The topic, which may have been deleted. Its messages are not changed.
             at: The time, with a time zone. `undo_time` returns one for a change that is about to be made.
-            as_topic: The name of the new topic. By default it is the old name, which must then be free.
+            as_topic: The name of the new topic. By default it is the old name, which must be free without `merge`.
             accept_loss: Restores what is left if bookies have given up some of the deleted data.
             dry_run: Reports what can be restored and what is lost, and creates nothing.
             on_progress: Called with the bytes copied and their total. It must not block.
@@ -136,6 +143,8 @@ class UndoCalls(AdminCalls):
             former_filter: Gives `subscription` its filter of that time, and copies only what later filters dropped.
             last_positions: Also keeps the acknowledgements and cancellations between `at` and the deletion of the
                 topic or of `subscription`. Use it to undo a deletion, because `undo_time` is about a second early.
+            merge: Undoes a deletion although clients have created the topic again. The messages that it has received
+                since follow the restored ones, and are delivered again. Its clients wait until the copy is complete.
 
         Returns:
             What was restored, and what was lost.
@@ -147,9 +156,6 @@ class UndoCalls(AdminCalls):
             OrderRefused: The time is too long ago, data is lost, or the new name is in a replicated namespace.
         """
         _check_restore(at, subscription, only)
-        if subscription or hide_from_patterns or only or former_filter or last_positions:
-            self._lifetime.check()
-            await check_feature(self._brokers(), RESTORED_TOPICS, "only whole, visible topics can be restored")
         request = pb.RestoreTopicAtRequest(
             job_id=os.urandom(16),
             topic=full_topic(topic if as_topic is None else as_topic),
@@ -162,8 +168,19 @@ class UndoCalls(AdminCalls):
             only=only,
             former_filter=former_filter,
             last_positions=last_positions,
+            merge=merge,
         )
+        await self._check_features(request)
         return _restored(await self._poll_restore(request, on_progress, on_wait))
+
+    async def _check_features(self, request: pb.RestoreTopicAtRequest) -> None:
+        """An older broker would ignore the options that it does not know."""
+        self._lifetime.check()
+        has_scope = request.subscription or request.only or request.former_filter
+        if has_scope or request.hide_from_patterns or request.last_positions:
+            await check_feature(self._brokers(), RESTORED_TOPICS, "only whole, visible topics can be restored")
+        if request.merge:
+            await check_feature(self._brokers(), MERGED_RESTORES, "a topic can only be restored if its name is free")
 
     async def _poll_restore(
         self,
@@ -211,7 +228,7 @@ class UndoCalls(AdminCalls):
         request = pb.DescribeUndoRequest(topic=None if topic is None else full_topic(topic))
         found = await self._ask("DescribeUndo", request, pb.DescribeUndoResponse)
         at = _EPOCH + found.at_us * _MICROSECOND
-        return UndoPoint(at, found.restores_parts, found.kept_bytes_max) if found.at_us else None
+        return UndoPoint(at, found.restores_parts, found.kept_bytes_max, found.merges) if found.at_us else None
 
     async def erase(
         self,
@@ -287,6 +304,8 @@ def _restored(found: ArchiveReport) -> RestoredTopic:
         free_disk_bytes=found.free_disk_bytes if found.HasField("free_disk_bytes") else None,
         notices=tuple(found.notices),
         reset_settings={name: value or None for name, value in sorted(found.reset_settings.items())},
+        merged_messages=found.merged_messages,
+        repeated_messages=found.repeated_messages,
     )
 
 
@@ -296,6 +315,19 @@ async def undo_point_if_known(topics: UndoCalls, topic: str | None) -> UndoPoint
         async with asyncio.timeout(UNDO_TIME_S):
             return await topics._undo_point(topic)
     return None
+
+
+async def describe_former_shards(topics: UndoCalls, topic: str, shards: Iterable[int]) -> pb.DescribeUndoResponse:
+    """Asks what became of shards that a deleted topic had. The response of an older broker says nothing about them."""
+    request = pb.DescribeUndoRequest(topic=full_topic(topic), former_shards=shards)
+    return await topics._ask("DescribeUndo", request, pb.DescribeUndoResponse)
+
+
+async def connected_producers(topics: UndoCalls, topic: str) -> tuple[int, list[str]]:
+    """Returns the number of a topic's connected producers and the names of some. An older broker reports none."""
+    request = pb.DescribeUndoRequest(topic=full_topic(topic), producers=True)
+    found = await topics._ask("DescribeUndo", request, pb.DescribeUndoResponse)
+    return found.producers, list(found.producer_names)
 
 
 keep_compatible(__name__)

@@ -1,0 +1,1 @@
+"""Handles a deleted topic whose name is in use again. Start with `replacement.py`."""

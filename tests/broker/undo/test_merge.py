@@ -1,0 +1,216 @@
+"""A deletion is undone although clients have created the topic again, and those clients keep running."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count
+
+import pytest
+
+from magnetar.broker.undo.new_shard import NewShard
+from magnetar.client import LATEST, AlreadyExists, InvalidArgument, OrderRefused
+from magnetar.kafka.protocol.apis import ApiKey
+from magnetar.kafka.protocol.errors import ErrorCode
+from testing.broker_world import PATIENCE_S, eventually
+from testing.kafka_client import GROUP, GroupClient
+from testing.undo_world import undoable_cluster
+
+
+async def delete(cluster, topic="t"):
+    at = await cluster.moment()
+    await cluster.admin.topics.delete(topic)
+    return at
+
+
+def merge(cluster, at, topic="t", **options):
+    return cluster.admin.topics.restore(topic, at, last_positions=True, merge=True, **options)
+
+
+async def send_together(cluster, numbers):
+    async with cluster.client.producer("t") as producer:
+        for receipt in [producer.send_nowait(b"%d" % n, key=f"k{n % 7}") for n in numbers]:
+            await receipt
+
+
+async def stored(cluster, topic="t"):
+    async with cluster.client.reader(topic, stop=LATEST, create=False) as reader:
+        return [message async for message in reader]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "splits"),
+    [({}, {}, 0), ({"shards": 3}, {}, 0), ({}, {"shards": 2}, 1), ({"partitions": 3}, {}, 1),
+     ({"partitions": 2}, {"partitions": 2}, 0)],
+)  # fmt: skip
+async def test_the_later_messages_of_each_key_follow_its_restored_ones(cluster, old, new, splits):
+    topics = cluster.admin.topics
+    await topics.create("t", **old)
+    await send_together(cluster, range(20))
+    at = await delete(cluster)
+    await topics.create("t", **new)
+    await send_together(cluster, range(20, 30))
+    for _ in range(splits):
+        await topics.split("t", shard=(await topics.describe("t")).shards[0].shard)
+    await send_together(cluster, range(30, 40))
+    found = await merge(cluster, at)
+    assert (found.messages, found.merged_messages) == (40, 20)
+    await send_together(cluster, range(40, 50))
+    messages = await stored(cluster)
+    for key in range(7):
+        own = [one for one in messages if one.key == f"k{key}"]
+        assert [int(one.payload) for one in own] == list(range(key, 50, 7))
+        assert len({one.id.shard for one in own}) == 1
+    for shard in {one.id.shard for one in messages}:
+        times = [one.publish_time for one in messages if one.id.shard == shard]
+        assert times == sorted(times)
+
+
+async def test_subscriptions_get_the_later_messages_again_and_the_dry_run_counts_them(cluster):
+    await cluster.admin.topics.create("t")
+    await cluster.admin.subscriptions.create("t", "old")
+    await cluster.send("t", range(3))
+    assert await cluster.backlog("t", "old", 3) == [0, 1, 2]
+    await cluster.send("t", [3])
+    at = await delete(cluster)
+    await cluster.admin.topics.create("t")
+    for name in ("old", "new"):
+        await cluster.admin.subscriptions.create("t", name)
+    await cluster.send("t", [4, 5])
+    assert await cluster.backlog("t", "old", 2) == await cluster.backlog("t", "new", 2) == [4, 5]
+    await cluster.send("t", [6])
+    with pytest.raises(AlreadyExists, match="--merge"):
+        await cluster.admin.topics.restore("t", at)
+    planned = await merge(cluster, at, dry_run=True)
+    assert (planned.messages, planned.merged_messages, planned.repeated_messages) == (7, 3, 2)
+    assert await merge(cluster, at) == planned
+    assert await cluster.backlog("t", "old", 4) == [3, 4, 5, 6]
+    assert await cluster.backlog("t", "new", 1) == [6]
+    with pytest.raises(OrderRefused, match="already been restored"):
+        await merge(cluster, at)
+    assert await cluster.numbers("t") == list(range(7))
+
+
+async def test_every_later_topic_is_included_with_its_schedule(cluster):
+    await cluster.send("t", [0])
+    at = await delete(cluster)
+    await cluster.send("t", [1])
+    await delete(cluster)
+    await cluster.send("t", [2])
+    await cluster.send("t", [3], deliver_after=1000)
+    assert (await merge(cluster, at)).scheduled_messages == 1
+    assert await cluster.numbers("t") == [0, 1, 2]
+
+
+@pytest.mark.parametrize("name", [None, "loader"])
+async def test_clients_that_keep_running_lose_and_repeat_nothing_that_they_publish(cluster, name):
+    await cluster.admin.topics.create("t", shards=2)
+    await cluster.admin.subscriptions.create("t", "s")
+    await cluster.send("t", range(-5, 0), key="k")
+    at, received, sent = await delete(cluster), [], []
+
+    async def publish(producer):
+        for first in count(step=8):
+            receipts = []
+            for number in range(first, first + 8):  # Several batches are in flight when the topic is replaced.
+                receipts.append(producer.send_nowait(b"%d" % number, key="k"))
+                await asyncio.sleep(0.001)
+            await asyncio.gather(*receipts)
+            sent.extend(range(first, first + 8))
+            if is_done:
+                return
+
+    async def consume(consumer):
+        async for message in consumer:
+            received.append(int(message.payload))
+            consumer.ack(message)
+
+    is_done, client = False, cluster.client
+    async with client.producer("t", name=name) as producer, client.stream_consumer("t", subscription="s") as consumer:
+        publishing, consuming = asyncio.create_task(publish(producer)), asyncio.create_task(consume(consumer))
+        await eventually(lambda: len(received) > 3)
+        await merge(cluster, at)
+        before = len(sent)
+        await eventually(lambda: len(sent) > before + 3 or publishing.done())
+        is_done = True
+        await publishing
+        await eventually(lambda: received[-1] == sent[-1] or consuming.done())
+        assert not consuming.done()
+        consuming.cancel()
+    assert await cluster.numbers("t") == received[received.index(-5) :] == [*range(-5, 0), *sent]
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_an_interrupted_merge_keeps_the_later_messages(cluster, monkeypatch, is_cancelled):
+    async def failing(*_):
+        raise TimeoutError
+
+    await cluster.send("t", [0, 1])
+    at = await delete(cluster)
+    await cluster.send("t", [2, 3])
+    with monkeypatch.context() as patch:
+        patch.setattr(NewShard, "finish", failing)
+        with pytest.raises(OrderRefused):
+            await merge(cluster, at)
+    if is_cancelled:
+        await cluster.admin.topics.cancel_restore("t")
+    await cluster.moment()
+    await cluster.collect()
+    await cluster.new_broker()
+    await merge(cluster, at)
+    assert await cluster.numbers("t") == [0, 1, 2, 3]
+
+
+async def test_a_merge_that_cannot_finish_leaves_the_new_topic_alone(cluster):
+    await cluster.send("t", [0])
+    with pytest.raises(OrderRefused, match="has not been deleted"):
+        await cluster.admin.topics.restore("t", await cluster.moment(), merge=True)
+    at = await delete(cluster)
+    await cluster.send("t", [1])
+    await cluster.admin.topics.policy("t", erase_deleted="on")
+    with pytest.raises(OrderRefused, match="would not keep"):
+        await merge(cluster, at)
+    with pytest.raises(InvalidArgument, match="leave out --as"):
+        await merge(cluster, at, as_topic="other")
+    assert await cluster.numbers("t") == [1]
+
+
+@pytest.mark.parametrize(("before", "after"), [(4, 4), (None, 10)])
+async def test_a_kafka_group_returns_to_its_commit_in_the_old_topic(tmp_path, before, after):
+    async with undoable_cluster(tmp_path, kafka_listen="127.0.0.1:0") as cluster:
+        await cluster.admin.topics.create("orders", partitions=1)
+        await cluster.send("orders", range(10))
+        async with GroupClient(f"127.0.0.1:{cluster.broker.protocols[0].port}") as member:
+            await member.ask(ApiKey.FIND_COORDINATOR, key=GROUP)
+            assert before is None or await member.commit(before) == ErrorCode.NONE
+            at = await delete(cluster, "orders")
+            await cluster.admin.topics.create("orders", partitions=1)
+            await cluster.send("orders", range(10, 13))
+            assert await member.commit(2) == ErrorCode.NONE
+            assert (await merge(cluster, at, "orders", dry_run=True)).repeated_messages == 2
+            await merge(cluster, at, "orders")
+            assert await member.committed() == after
+
+
+@pytest.mark.parametrize("partitioner", ["consistent_random", "murmur2_random"])
+async def test_a_running_kafka_producer_finds_each_key_in_one_partition(tmp_path, partitioner):
+    kafka = pytest.importorskip("confluent_kafka")
+    async with undoable_cluster(tmp_path, kafka_listen="127.0.0.1:0") as cluster:
+        settings = {"bootstrap.servers": f"127.0.0.1:{cluster.broker.protocols[0].port}", "partitioner": partitioner}
+        producer = kafka.Producer(settings | {"enable.idempotence": True, "compression.type": "lz4"})
+
+        async def send(numbers):
+            await asyncio.to_thread(producer.list_topics, "t", PATIENCE_S)
+            for number in numbers:
+                producer.produce("t", b"%d" % number, f"k{number % 13}")
+            assert not await asyncio.to_thread(producer.flush, PATIENCE_S)
+
+        await cluster.admin.topics.create("t", partitions=3)
+        await send(range(40))
+        at = await delete(cluster)
+        await send(range(40, 80))
+        await merge(cluster, at)
+        await send(range(80, 120))
+        messages = await stored(cluster)
+    for key in range(13):
+        own = [one for one in messages if one.key == f"k{key}"]
+        assert ([int(one.payload) for one in own], len({one.id.shard for one in own})) == ([*range(key, 120, 13)], 1)
