@@ -205,6 +205,24 @@ groups:
         annotations:
           summary: "{{ $value }} closed ledgers have had too few copies for an hour"
           description: See "Recover from a lost bookie". `magnetar cluster repair` shows progress and if repair is off.
+      - alert: MagnetarSingleCopy
+        expr: >-
+          magnetar_repair_ledgers_below_policy{copies="one"} > 0
+          and ignoring (copies) time() - magnetar_repair_last_audit_timestamp_seconds < 300
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} closed ledgers have a single copy, although their policy demands more"
+          description: One lost disk would destroy them. `magnetar cluster health` shows how they get their copies.
+      - alert: MagnetarBelowPolicy
+        expr: >-
+          magnetar_repair_ledgers_below_policy{copies="several"} > 0
+          and ignoring (copies) time() - magnetar_repair_last_audit_timestamp_seconds < 300
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} closed ledgers have had fewer copies than their policy demands for hours"
+          description: "`magnetar cluster health` shows how they get their copies."
       - alert: MagnetarRacksLacking
         expr: >-
           magnetar_repair_ledgers_lacking_racks > 0

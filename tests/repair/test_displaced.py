@@ -6,9 +6,10 @@ import pytest
 
 from magnetar.ledger.errors import RecoveryUndecided
 from magnetar.ledger.loss_task import accept_loss
+from magnetar.ledger.placement.promises import Promises
 from magnetar.ledger.transport.bookie_directory import Unreachable
 from magnetar.metadata.model.codec import encode_copy
-from magnetar.metadata.model.records import CopyReason, CopyTask
+from magnetar.metadata.model.records import CopyReason, CopyTask, Replicas
 from magnetar.metadata.store import Put
 from magnetar.repair.copying import NO_SOURCE
 from magnetar.repair.displaced_copies import DisplacedCopies
@@ -44,6 +45,24 @@ async def test_a_bookie_that_has_its_copy_keeps_its_place(world: RepairWorld) ->
     await of_bookie(world, "d", 5).offer()
     assert not await world.tasks()
     assert await world.record(5) == record
+
+
+@pytest.mark.parametrize(("copies", "is_kept"), [(1, False), (3, True)])
+async def test_a_copy_that_was_added_after_the_backup_is_kept_while_the_policy_needs_it(
+    world: RepairWorld, copies: int, is_kept: bool
+) -> None:
+    async def promises() -> Promises:
+        return Promises({1: Replicas(copies, copies, 1)}, is_enabled=True)
+
+    await world.start("ab")
+    record, found = closed_ledger(5, 120, (0, ("a",))), set()
+    await world.put_ledger(record)
+    await world.add("b", record, envelopes(record))
+    await DisplacedCopies(
+        "b", world.local("b"), world.replicators["b"], world.directory, world.store, world.keyspace,
+        lambda: [5], found.add, lambda: world.now_us, promises,
+    ).offer()  # fmt: skip
+    assert (not found) is is_kept
 
 
 async def test_a_part_of_a_ledger_replaces_nothing(world: RepairWorld) -> None:

@@ -744,6 +744,7 @@ class WriterCore:
             [member.bookie for member in self._members],
             replicas, list(self._registered.values()), self.ledger_id, self._rng, avoid=self._avoid,
             rack_members_max=self.record.rack_members_max, recorded_racks=self.record.racks,
+            write_quorum=self.record.write_quorum,
         )  # fmt: skip
 
     def _request_roll(self, reason: str) -> None:

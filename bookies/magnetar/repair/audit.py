@@ -50,6 +50,7 @@ from magnetar.ledger.placement.ensemble import Randomness, choose_replacements, 
 from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import (
+    NEW_COPY,
     NO_ENTRY,
     VACANT,
     BookieRegistration,
@@ -59,6 +60,7 @@ from magnetar.metadata.model.records import (
     LedgerRecord,
     Loss,
     RepairSettings,
+    write_sets,
 )
 from magnetar.metadata.txns.copies import fragments_to_fill, is_named
 from magnetar.repair.space import NO_SPACE, copy_bytes, headroom_bytes, room_bytes
@@ -74,6 +76,10 @@ NO_TARGET = "no bookie can accept this copy: start another bookie, or free disk 
 NO_RACK = "no bookie can accept this copy with strict placement: start a bookie in another rack, or free disk space"
 NO_ROOM = (
     "repair is waiting, because this copy would leave too little space for new messages: add a bookie or disk space"
+)
+NO_OUTSIDER = (
+    "every other bookie already has a copy of this segment, and its number of copies is never lowered: start another "
+    "bookie, or wait until retention deletes it"
 )
 NO_ROUTE = "the brokers cannot reach the bookies that could accept this copy: see `magnetar cluster health`"
 BLOCKED_TASKS_MAX = TASKS_MAX // 2
@@ -191,7 +197,7 @@ def capacity_for(tasks: Iterable[CopyTask]) -> float:
 
 def is_blocked(task: CopyTask) -> bool:
     """Returns whether the task counts towards TASKS_MAX although no bookie can accept its copy."""
-    return task.reason in _MADE_HERE and task.problem in (NO_TARGET, NO_RACK, NO_ROOM, NO_ROUTE)
+    return task.reason in _MADE_HERE and task.problem in (NO_TARGET, NO_RACK, NO_ROOM, NO_ROUTE, NO_OUTSIDER)
 
 
 def needs_decision(cluster: AuditSnapshot, task: CopyTask) -> bool:
@@ -248,7 +254,7 @@ def _reason(cluster: AuditSnapshot, task: CopyTask) -> CopyReason | None:
     """Returns why the replica slot must be moved, or None if it may stay."""
     if task.replica_slot == VACANT:
         return CopyReason.UNREPLICATED
-    must_go = _must_go(cluster, task.replica_slot)
+    must_go = None if task.replica_slot == NEW_COPY else _must_go(cluster, task.replica_slot)
     if must_go is None and task.reason is CopyReason.REBALANCE:
         return CopyReason.REBALANCE
     return must_go
@@ -329,6 +335,8 @@ def _assigned(
         problem = NO_RACK if record.rack_members_max else NO_TARGET
         if able and (roomy or task.reason is not CopyReason.DRAINING):
             problem = NO_ROUTE if roomy else NO_ROOM
+        elif task.reason is CopyReason.DRAINING and len(cluster.known - cluster.drains) < record.ensemble_size:
+            problem = NO_OUTSIDER
         return replace(task, target="", problem=problem)
     best = _best(cluster, task.replica_slot, record, suitable, others)
     free = [bookie for bookie in best if load[bookie.bookie_id] < TARGET_TASKS_MAX]
@@ -386,7 +394,10 @@ def _best(
 
     def rank(bookie: BookieRegistration) -> tuple[bool, int, int, tuple[int, int]]:
         taken = _to_fill(cluster, record, replica_slot, bookie.bookie_id)
-        members = [(set(record.fragments[position].bookies) - leaving) | joining for position in taken]
+        sets = (
+            one for position in taken for one in write_sets(record.fragments[position].bookies, record.write_quorum)
+        )
+        members = [(set(one) - leaving) | joining for one in sets if replica_slot in one]
         racks = [{cluster.bookies[name].rack for name in names if name in cluster.bookies} for names in members]
         shared = sum(bookie.rack in some for some in racks)
         crowding = max(hosts.crowding(bookie.bookie_id, names) for names in members) if hosts.matter else (0, 0)
@@ -412,6 +423,7 @@ def _choose(
         record.ledger_id,
         rng,
         avoid=cluster.bookies.keys() - best.keys(),
+        write_quorum=record.write_quorum,
     )
     return next(iter(chosen.values()))
 

@@ -14,6 +14,7 @@ A pass runs after each change to the relevant records, and every few seconds:
    Create a task for each closed ledger that has none, up to the limit. Open ledgers are left for their owners to close.
 
 Steps 3 and 4 handle many ledgers at once, so that their requests share batches, and handle repair before drains.
+If some ledgers of the lost bookies have fewer copies left than others, step 4 begins with those.
 
 A sweep over the records of all closed ledgers finds what the index and the watched changes do not reveal: vacant
 replica slots without a task, unknown bookies, and claims without a task. The sweep also counts the ledgers that span
@@ -29,16 +30,18 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections import Counter
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import structlog
 
 from magnetar.ledger.placement.ensemble import hosts_of, lacks_racks
+from magnetar.ledger.placement.promises import ReadPromises, Shortfall, no_promises
 from magnetar.ledger.quorum import ENSEMBLE_SIZE_MAX
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -80,7 +83,7 @@ from magnetar.repair.audit import AuditSnapshot, Load
 from magnetar.repair.copy_queue import URGENCY
 from magnetar.repair.groups import GROUP_MAX, in_groups
 from magnetar.repair.metrics import RepairMetrics
-from magnetar.repair.urgency import WANTING, endangering
+from magnetar.repair.urgency import WANTING, copies_left, endangering
 from magnetar.repair.window import is_small, weight_of
 from magnetar.runtime.supervisor import Supervisor
 
@@ -100,6 +103,8 @@ POSTPONED_PER_PASS = 256
 The next pass resumes at that position.
 """
 RETRY_S = 1.0
+WEAKEST_MAX = 1_000_000
+"""This many ledgers with the same number of copies left are repaired before those that have more."""
 START_US = 10_000_000
 """How long a bookie must be missing before a warning is logged.
 
@@ -120,6 +125,7 @@ class AuditTask:
         duties: Coroutine functions that run alongside the audit while this process is elected. Each receives a
             transaction condition that holds for the duration of the term.
         last_seen: The last registration of each bookie. The caller keeps it up to date, also between terms.
+        promises: Reads the replicas that the policies demand.
     """
 
     def __init__(
@@ -133,7 +139,9 @@ class AuditTask:
         duties: Sequence[Callable[[Compare], Coroutine[Any, Any, None]]] = (),
         rng: random.Random | None = None,
         last_seen: Mapping[str, BookieRegistration] | None = None,
+        promises: ReadPromises = no_promises,
     ) -> None:
+        self._promises = promises
         self._last_seen = {} if last_seen is None else last_seen
         self._endangering: tuple[object, frozenset[str]] = None, frozenset()
         """The circumstances and the result of the last search for bookies whose maintenance cannot be honoured."""
@@ -157,6 +165,10 @@ class AuditTask:
         self._index_position: dict[str, str] = {}
         self._ensemble_size_min = ENSEMBLE_SIZE_MAX
         """The smallest ensemble among the ledgers that the sweeps have seen."""
+        self._write_quorums: set[int] = set()
+        """The write quorums of the ledgers that the sweeps have seen."""
+        self._weakest: tuple[object, deque[int]] = None, deque()
+        """The lost bookies of the last search for the ledgers with the fewest copies, and those that await a task."""
         self._blocked = 0
         """The number of tasks for which no target is possible."""
         self._postponed = 0
@@ -279,6 +291,7 @@ class AuditTask:
         await self._decide_all(cluster, tasks, load)
         emptied = audit.emptied(cluster)
         self._is_emptying = bool(emptied)
+        await self._repair_weakest(cluster, tasks, load)
         for bookie, reason in sorted(emptied.items(), key=lambda item: (URGENCY.index(item[1]), item[0])):
             await self._empty(cluster, bookie, reason, tasks, load)
         loop_time = asyncio.get_running_loop().time()
@@ -416,6 +429,34 @@ class AuditTask:
                 after=new_task,
             )
 
+    async def _repair_weakest(self, cluster: AuditSnapshot, tasks: dict[Key, StoredTask], load: Load) -> None:
+        """Creates the tasks of the ledgers that have fewer copies left than others, before those get any."""
+        lost = sorted(name for name, loss in cluster.losses.items() if loss.given_up and name in cluster.holding)
+        if self._weakest[0] != lost:
+            self._weakest = lost, deque(await self._find_weakest(lost))
+        waiting = self._weakest[1]
+        while waiting and cluster.settings.enabled and audit.capacity_for(one.task for one in tasks.values()) > 0:
+            group = list(islice(waiting, GROUP_MAX))
+            for bookie in lost:
+                create = partial(self._create_for, cluster, bookie, CopyReason.LOST, tasks, load)
+                if None in await in_groups(create, [one for one in group if (one, bookie) not in tasks]):
+                    return
+            for _ in group:
+                waiting.popleft()
+
+    async def _find_weakest(self, lost: Collection[str]) -> list[int]:
+        """Reads all ledgers, unless those of the lost bookies must all have the same number of copies left."""
+        if not lost or (len(lost) == 1 and len(self._write_quorums) == 1):
+            return []
+        found: dict[int, list[int]] = {}
+        async for ledger in self._records.closed_ledgers():
+            # Nothing can be copied from a ledger without any copy.
+            if not ledger.record.bookies().isdisjoint(lost) and (copies := copies_left(ledger.record, lost)):
+                alike = found.setdefault(copies, [])
+                if len(alike) < WEAKEST_MAX:
+                    alike.append(ledger.record.ledger_id)
+        return [ledger_id for copies in sorted(found)[:-1] for ledger_id in found[copies]]
+
     async def _empty(
         self, cluster: AuditSnapshot, bookie: str, reason: CopyReason, tasks: dict[Key, StoredTask], load: Load
     ) -> None:
@@ -526,11 +567,16 @@ class AuditTask:
         racks = cluster.racks
         hosts = hosts_of([cluster.bookies[name] for name in racks])
         lacking_racks = sharing_hosts = 0
+        promises, shortfall = await self._promises(), Shortfall()
         async for ledger in self._records.closed_ledgers():
             self._ensemble_size_min = min(self._ensemble_size_min, ledger.record.ensemble_size)
+            self._write_quorums.add(ledger.record.write_quorum)
+            shortfall.count(promises, ledger.record)
             lacking_racks += lacks_racks(ledger.record, racks)
             sharing_hosts += hosts.could_spread(ledger.record)
             capacity -= await self._sweep_ledger(cluster, ledger, tasks, load, capacity)
+        self._metrics.below_policy.labels("one").set(shortfall.single)
+        self._metrics.below_policy.labels("several").set(shortfall.ledgers - shortfall.single)
         self._metrics.lacking_racks.set(lacking_racks)
         self._metrics.lacking_hosts.set(sharing_hosts)
         await in_groups(self._drop_if_orphaned, [stored for stored in tasks.values() if stored.revision])

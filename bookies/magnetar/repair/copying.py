@@ -31,7 +31,7 @@ from operator import attrgetter, countOf, eq, itemgetter
 
 from magnetar.ledger.quorum import Quorum
 from magnetar.ledger.transport.bookie_rpc import EntryOutcome, EntryReply, leading_entries
-from magnetar.metadata.model.records import NO_ENTRY, VACANT, CopyTask, LedgerRecord
+from magnetar.metadata.model.records import NEW_COPY, NO_ENTRY, VACANT, CopyTask, LedgerRecord
 from magnetar.metadata.txns.copies import fragments_to_fill
 from magnetar.wire.envelope import HEADER_SIZE, DamagedEnvelope, count_intact, peek
 
@@ -65,7 +65,8 @@ def runs_of(record: LedgerRecord, task: CopyTask) -> Iterator[Run]:
         first = max(low, fragment.first_entry)
         last = min(high, _last_of(record, position))
         sources = tuple(bookie for bookie in fragment.bookies if bookie not in (VACANT, task.target))
-        for run_first, run_last in _held(quorum, fragment.bookies.index(task.replica_slot), first, last):
+        replica = len(fragment.bookies) if task.replica_slot == NEW_COPY else fragment.bookies.index(task.replica_slot)
+        for run_first, run_last in _held(quorum, replica, first, last):
             yield Run(run_first, run_last, sources)
 
 

@@ -5,6 +5,9 @@ its *displaced* copies. For each such ledger, the bookie queries the listed book
 this bookie replaces that bookie through a copy task, as in a rebalancing move. The task finds all entries already in
 place, so only the record changes. The garbage collector keeps the ledger until all listed bookies have it.
 
+The backup may also predate copies that were added for a higher policy. Such a copy is kept while the ledger is below
+its policy, so that the restore does not leave the ledger with fewer copies than it had.
+
 If all listed bookies are permanently gone, the auditor assigns replacements, which find no source to copy from. Only
 one copy of a ledger can run at a time, so such a stalled copy blocks all other copies of the ledger. This bookie
 therefore makes itself the target of that copy.
@@ -18,11 +21,12 @@ from dataclasses import replace
 
 import structlog
 
+from magnetar.ledger.placement.promises import Promises, ReadPromises, no_promises
 from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies, EntryOutcome, ReadGroup
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import DamagedRecord, decode_copy
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import CopyReason, CopyTask, LedgerRecord
+from magnetar.metadata.model.records import NEW_COPY, CopyReason, CopyTask, LedgerRecord
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.metadata.txns import copies
 from magnetar.metadata.txns.copies import StoredLedger, StoredTask
@@ -57,7 +61,9 @@ class DisplacedCopies:
         displaced: Callable[[], Collection[int]],
         found_elsewhere: Callable[[int], object],
         now_us: Callable[[], int],
+        promises: ReadPromises = no_promises,
     ) -> None:
+        self._promises = promises
         self._bookie_id = bookie_id
         self._local = local
         self._replicator = replicator
@@ -96,6 +102,7 @@ class DisplacedCopies:
 
     async def offer(self) -> None:
         """Runs one pass over the displaced ledgers. Raises MetadataUnavailable or DamagedRecord."""
+        promises: Promises | None = None
         for ledger_id in sorted(self._displaced()):
             if sum(not task.problem.startswith(NO_SOURCE) for task in self._replicator.tasks()) >= TASKS_MAX:
                 return
@@ -104,7 +111,9 @@ class DisplacedCopies:
                 continue
             missing = await self._missing(ledger.record)
             if not missing:
-                self._found_elsewhere(ledger_id)
+                promises = promises or await self._promises()
+                if not promises.may_need_copy(ledger.record):
+                    self._found_elsewhere(ledger_id)
                 continue
             if await self._take_over(ledger):
                 continue
@@ -165,6 +174,8 @@ class DisplacedCopies:
 
 def _ends(record: LedgerRecord, slot: str) -> tuple[int, ...]:
     """Returns the first and last entry that the bookie in the replica slot stores, or an empty tuple if it has none."""
+    if slot == NEW_COPY:
+        return (0, record.last_entry) if record.last_entry >= 0 else ()
     runs = list(runs_of(record, CopyTask(record.ledger_id, slot, slot, CopyReason.REBALANCE)))
     return (runs[0].first, runs[-1].last) if runs else ()
 

@@ -46,6 +46,9 @@ class RepairMetrics:
         self.lacking_hosts = gauge(
             "ledgers_lacking_hosts", "Closed ledgers on fewer hosts than possible, as of the last complete audit"
         )
+        self.below_policy = gauge(
+            "ledgers_below_policy", "Closed ledgers with fewer copies than their topic's policy demands", "copies"
+        )
         self.in_maintenance = gauge("bookies_in_maintenance", "Bookies whose maintenance has not ended")
         self.rebalance_remaining = gauge(
             "rebalance_remaining_bytes", "Bytes that rebalancing has yet to move, as seen by the elected process"

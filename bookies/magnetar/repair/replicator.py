@@ -47,7 +47,7 @@ from magnetar.metadata.model.codec import DamagedRecord, decode_copy, decode_ope
 from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.racks import with_racks
-from magnetar.metadata.model.records import CopyReason, CopyTask, LedgerRecord, RepairSettings
+from magnetar.metadata.model.records import NEW_COPY, CopyReason, CopyTask, LedgerRecord, RepairSettings
 from magnetar.metadata.store import Change, KeyValue, MetadataStore, MetadataUnavailable
 from magnetar.metadata.txns import copies
 from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, StoredTask
@@ -370,11 +370,12 @@ class Replicator:
             if not copies.fragments_to_fill(ledger.record, task.task.replica_slot, self._bookie_id):
                 await self._send(copies.give_up(self._keyspace, ledger, task, replace(task.task, target="")))
                 return
-            if task.task.reason is CopyReason.REBALANCE and self._loses_rack(ledger.record, task.task):
+            is_move = task.task.reason is CopyReason.REBALANCE and task.task.replica_slot != NEW_COPY
+            if is_move and self._loses_rack(ledger.record, task.task):
                 await self._send(copies.give_up(self._keyspace, ledger, task, None))
                 self._count(task.task, "would lose a rack")
                 return
-            if task.task.reason is CopyReason.REBALANCE and self._crowds_host(ledger.record, task.task):
+            if is_move and self._crowds_host(ledger.record, task.task):
                 await self._send(copies.give_up(self._keyspace, ledger, task, None))
                 self._count(task.task, "would share a host")
                 return

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from magnetar.metadata.model.records import BookieRegistration, LedgerRecord
+from magnetar.metadata.model.records import NEW_COPY, BookieRegistration, LedgerRecord
 
 NO_SPACE = "the target has no disk space for the copy"
 UNLIMITED = 1 << 62
@@ -59,6 +59,8 @@ def headroom_bytes(bookie: BookieRegistration) -> int:
 
 def copy_bytes(record: LedgerRecord, replica_slot: str) -> int:
     """Returns the size of the copy in a replica slot. For a vacant slot, that of the largest copy stands in."""
+    if replica_slot == NEW_COPY:
+        return record.length
     held = record.bytes_held()
     return held.get(replica_slot, max(held.values(), default=0))
 

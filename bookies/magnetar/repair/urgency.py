@@ -42,3 +42,8 @@ def endangering(record: LedgerRecord, missing: Collection[str]) -> set[str]:
         if len(absent) > 1 and record.write_quorum - len(absent) < COPIES_MIN:
             found.update(absent)
     return found
+
+
+def copies_left(record: LedgerRecord, lost: Collection[str]) -> int:
+    """Returns the lowest number of copies that any entry of the ledger has without the lost bookies."""
+    return min(sum(name != VACANT and name not in lost for name in members) for members in record.write_sets())

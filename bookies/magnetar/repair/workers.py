@@ -8,18 +8,20 @@ The process of the elected auditor also runs the operations that rebalance booki
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from functools import partial
+from typing import Any
 
 import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.ledger.pacing.pacer import Pacer
+from magnetar.ledger.placement.promises import ReadPromises, no_promises
 from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BookieRegistration
-from magnetar.metadata.store import MetadataStore
+from magnetar.metadata.store import Compare, MetadataStore
 from magnetar.repair.audit_task import AuditTask
 from magnetar.repair.balancing.balancer_task import Lifetimes, balance
 from magnetar.repair.displaced_copies import DisplacedCopies
@@ -44,6 +46,7 @@ class RepairWorkers:
         room: Returns how many bytes drains and rebalances may still copy to this bookie.
         priority: Makes copies give way to this bookie's live traffic.
         lifetimes: The lifetimes of segments. Without them, this bookie does not balance automatically.
+        promises: Reads the replicas that the policies demand.
         reachability: Knows which brokers reach this bookie. None if brokers send no probes.
         pacer: Decides how fast copies and the scrub run.
         scrub_position: Keeps the scrub's position across restarts.
@@ -65,6 +68,7 @@ class RepairWorkers:
         room: Callable[[], int] = lambda: UNLIMITED,
         priority: Priority | None = None,
         lifetimes: Lifetimes | None = None,
+        promises: ReadPromises = no_promises,
         now_us: Callable[[], int] = wall_clock_us,
         reachability: Reachability | None = None,
         pacer: Pacer | None = None,
@@ -102,19 +106,20 @@ class RepairWorkers:
             now_us=now_us,
         )
         self.displaced_copies = DisplacedCopies(
-            bookie_id, local, self.replicator, bookies, store, keyspace, displaced, found_elsewhere, now_us
+            bookie_id, local, self.replicator, bookies, store, keyspace, displaced, found_elsewhere, now_us, promises
         )
         operations = OperationsTask(store, keyspace, metrics, now_us=now_us)
-        balancer = (
-            [] if lifetimes is None else [partial(balance, store, keyspace, metrics, lifetimes, now_us, self.tasks)]
-        )
+        duties: list[Callable[[Compare], Coroutine[Any, Any, None]]] = [operations.run]
+        if lifetimes is not None:
+            duties.append(partial(balance, store, keyspace, metrics, lifetimes, promises, now_us, self.tasks))
         self.audit_task = AuditTask(
             bookie_id,
             store,
             keyspace,
             metrics,
             now_us=now_us,
-            duties=[operations.run, *balancer],
+            duties=duties,
+            promises=promises,
             last_seen=self._last_seen,
         )
         for part in (self.replicator, self.scrubber, self.displaced_copies, operations, self.audit_task):

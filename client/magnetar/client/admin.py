@@ -56,6 +56,7 @@ from magnetar.client._admin.results import (
     TopicDescription,
     bookie_description,
     broker_state,
+    copy_shortfall,
     cursor_description,
     health_finding,
     ledger_description,
@@ -979,6 +980,7 @@ class Cluster(PolicyCalls):
             response.cache_age_s if response.HasField("cache_age_s") else None,
             tuple(map(down_server, response.down)),
             cluster_overview(response.overview) if response.HasField("overview") else None,
+            copy_shortfall(response),
         )
 
     async def check_ports(self) -> PortCheck:

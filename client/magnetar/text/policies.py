@@ -7,11 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from magnetar.runtime.durations import could_mean_months
 from magnetar.runtime.policies import NEVER, PERIOD_WORDS, POLICIES, Kind
-from magnetar.text.quantities import human_period, human_rate, human_size, parse_period, parse_size, parse_traffic
+from magnetar.text.quantities import (
+    human_period,
+    human_rate,
+    human_size,
+    parse_period,
+    parse_size,
+    parse_traffic,
+)
+
+if TYPE_CHECKING:
+    from magnetar.client import CopyShortfall
 
 
 def parse_value(name: str, text: str) -> Any:
@@ -68,3 +78,17 @@ _FORMATS: Mapping[Kind, Callable[[Any], str]] = {
     Kind.RATE: human_rate,
     Kind.SIZE: human_size,
 }
+
+
+def shortfall_text(short: CopyShortfall) -> str:
+    """Describes the segments that a change of the replicas affects."""
+    if not short.ledgers:
+        return "every segment has at least the copies that this policy demands, and none will lose a copy"
+    omitted = f", without the {short.open:,} that are still open" if short.open else ""
+    striped = f"; {short.striped:,} of them are striped, and cannot get more" if short.striped else ""
+    segments = "1 segment has" if short.ledgers == 1 else f"{short.ledgers:,} segments have"
+    return (
+        f"{segments} fewer copies than this policy demands: {human_size(short.bytes)} of data, whose missing copies "
+        f"need {human_size(short.missing_bytes)}{omitted}"
+        f"{striped}; `magnetar cluster health` shows how they are added"
+    )

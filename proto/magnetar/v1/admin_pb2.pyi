@@ -258,7 +258,7 @@ class ConfigurePolicyRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., namespace: _Optional[str] = ..., scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., unset: _Optional[_Iterable[str]] = ..., dry_run: bool = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[_metadata_pb2.GeoPolicy, _Mapping]] = ...) -> None: ...
 
 class ConfigurePolicyResponse(_message.Message):
-    __slots__ = ("scaling", "sources", "keeping", "tiering", "placement", "geo")
+    __slots__ = ("scaling", "sources", "keeping", "tiering", "placement", "geo", "below_policy")
     class SourcesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -272,13 +272,15 @@ class ConfigurePolicyResponse(_message.Message):
     TIERING_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     GEO_FIELD_NUMBER: _ClassVar[int]
+    BELOW_POLICY_FIELD_NUMBER: _ClassVar[int]
     scaling: _metadata_pb2.ScalingPolicy
     sources: _containers.ScalarMap[str, str]
     keeping: _metadata_pb2.KeepingPolicy
     tiering: _metadata_pb2.TieringPolicy
     placement: _metadata_pb2.PlacementPolicy
     geo: _metadata_pb2.GeoPolicy
-    def __init__(self, scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., sources: _Optional[_Mapping[str, str]] = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[_metadata_pb2.GeoPolicy, _Mapping]] = ...) -> None: ...
+    below_policy: CopyShortfall
+    def __init__(self, scaling: _Optional[_Union[_metadata_pb2.ScalingPolicy, _Mapping]] = ..., sources: _Optional[_Mapping[str, str]] = ..., keeping: _Optional[_Union[_metadata_pb2.KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[_metadata_pb2.TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[_metadata_pb2.PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[_metadata_pb2.GeoPolicy, _Mapping]] = ..., below_policy: _Optional[_Union[CopyShortfall, _Mapping]] = ...) -> None: ...
 
 class DescribePolicyRequest(_message.Message):
     __slots__ = ("topic", "namespace")
@@ -749,7 +751,7 @@ class ClusterHealthRequest(_message.Message):
     def __init__(self, fresh: bool = ...) -> None: ...
 
 class ClusterHealthResponse(_message.Message):
-    __slots__ = ("healthy", "brokers", "bookies", "under_replicated_ledgers", "unavailable_shards", "problems", "notices", "findings", "incidents", "cache_age_s", "down", "overview")
+    __slots__ = ("healthy", "brokers", "bookies", "under_replicated_ledgers", "unavailable_shards", "problems", "notices", "findings", "incidents", "cache_age_s", "down", "overview", "below_policy")
     HEALTHY_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
     BOOKIES_FIELD_NUMBER: _ClassVar[int]
@@ -762,6 +764,7 @@ class ClusterHealthResponse(_message.Message):
     CACHE_AGE_S_FIELD_NUMBER: _ClassVar[int]
     DOWN_FIELD_NUMBER: _ClassVar[int]
     OVERVIEW_FIELD_NUMBER: _ClassVar[int]
+    BELOW_POLICY_FIELD_NUMBER: _ClassVar[int]
     healthy: bool
     brokers: int
     bookies: int
@@ -774,7 +777,24 @@ class ClusterHealthResponse(_message.Message):
     cache_age_s: float
     down: _containers.RepeatedCompositeFieldContainer[DownServer]
     overview: ClusterOverview
-    def __init__(self, healthy: bool = ..., brokers: _Optional[int] = ..., bookies: _Optional[int] = ..., under_replicated_ledgers: _Optional[int] = ..., unavailable_shards: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notices: _Optional[_Iterable[str]] = ..., findings: _Optional[_Iterable[_Union[HealthFinding, _Mapping]]] = ..., incidents: _Optional[_Iterable[_Union[HealthIncident, _Mapping]]] = ..., cache_age_s: _Optional[float] = ..., down: _Optional[_Iterable[_Union[DownServer, _Mapping]]] = ..., overview: _Optional[_Union[ClusterOverview, _Mapping]] = ...) -> None: ...
+    below_policy: CopyShortfall
+    def __init__(self, healthy: bool = ..., brokers: _Optional[int] = ..., bookies: _Optional[int] = ..., under_replicated_ledgers: _Optional[int] = ..., unavailable_shards: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notices: _Optional[_Iterable[str]] = ..., findings: _Optional[_Iterable[_Union[HealthFinding, _Mapping]]] = ..., incidents: _Optional[_Iterable[_Union[HealthIncident, _Mapping]]] = ..., cache_age_s: _Optional[float] = ..., down: _Optional[_Iterable[_Union[DownServer, _Mapping]]] = ..., overview: _Optional[_Union[ClusterOverview, _Mapping]] = ..., below_policy: _Optional[_Union[CopyShortfall, _Mapping]] = ...) -> None: ...
+
+class CopyShortfall(_message.Message):
+    __slots__ = ("ledgers", "single", "striped", "open", "size_bytes", "missing_bytes")
+    LEDGERS_FIELD_NUMBER: _ClassVar[int]
+    SINGLE_FIELD_NUMBER: _ClassVar[int]
+    STRIPED_FIELD_NUMBER: _ClassVar[int]
+    OPEN_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MISSING_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ledgers: int
+    single: int
+    striped: int
+    open: int
+    size_bytes: int
+    missing_bytes: int
+    def __init__(self, ledgers: _Optional[int] = ..., single: _Optional[int] = ..., striped: _Optional[int] = ..., open: _Optional[int] = ..., size_bytes: _Optional[int] = ..., missing_bytes: _Optional[int] = ...) -> None: ...
 
 class DownServer(_message.Message):
     __slots__ = ("role", "id", "address", "since_us")

@@ -438,7 +438,7 @@ class CopyClaim(_message.Message):
     def __init__(self, target: _Optional[str] = ..., replaces: _Optional[str] = ..., mark: _Optional[bytes] = ..., since_us: _Optional[int] = ...) -> None: ...
 
 class CopyTask(_message.Message):
-    __slots__ = ("ledger_id", "place", "target", "reason", "operation", "first_entry", "last_entry", "created_us", "problem", "size_bytes")
+    __slots__ = ("ledger_id", "place", "target", "reason", "operation", "first_entry", "last_entry", "created_us", "problem", "size_bytes", "ack_quorum")
     LEDGER_ID_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
@@ -449,6 +449,7 @@ class CopyTask(_message.Message):
     CREATED_US_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ACK_QUORUM_FIELD_NUMBER: _ClassVar[int]
     ledger_id: int
     place: str
     target: str
@@ -459,7 +460,8 @@ class CopyTask(_message.Message):
     created_us: int
     problem: str
     size_bytes: int
-    def __init__(self, ledger_id: _Optional[int] = ..., place: _Optional[str] = ..., target: _Optional[str] = ..., reason: _Optional[_Union[CopyReason, str]] = ..., operation: _Optional[str] = ..., first_entry: _Optional[int] = ..., last_entry: _Optional[int] = ..., created_us: _Optional[int] = ..., problem: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
+    ack_quorum: int
+    def __init__(self, ledger_id: _Optional[int] = ..., place: _Optional[str] = ..., target: _Optional[str] = ..., reason: _Optional[_Union[CopyReason, str]] = ..., operation: _Optional[str] = ..., first_entry: _Optional[int] = ..., last_entry: _Optional[int] = ..., created_us: _Optional[int] = ..., problem: _Optional[str] = ..., size_bytes: _Optional[int] = ..., ack_quorum: _Optional[int] = ...) -> None: ...
 
 class Drain(_message.Message):
     __slots__ = ("bookie_id", "since_us", "operation")
@@ -579,7 +581,7 @@ class MovePage(_message.Message):
     def __init__(self, bookies: _Optional[_Iterable[str]] = ..., moves: _Optional[_Iterable[_Union[Move, _Mapping]]] = ...) -> None: ...
 
 class Move(_message.Message):
-    __slots__ = ("ledger_id", "source", "target", "size_bytes", "state", "reason", "shard_id")
+    __slots__ = ("ledger_id", "source", "target", "size_bytes", "state", "reason", "shard_id", "wanted")
     LEDGER_ID_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
@@ -587,6 +589,7 @@ class Move(_message.Message):
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    WANTED_FIELD_NUMBER: _ClassVar[int]
     ledger_id: int
     source: int
     target: int
@@ -594,7 +597,8 @@ class Move(_message.Message):
     state: MoveState
     reason: str
     shard_id: int
-    def __init__(self, ledger_id: _Optional[int] = ..., source: _Optional[int] = ..., target: _Optional[int] = ..., size_bytes: _Optional[int] = ..., state: _Optional[_Union[MoveState, str]] = ..., reason: _Optional[str] = ..., shard_id: _Optional[int] = ...) -> None: ...
+    wanted: Replicas
+    def __init__(self, ledger_id: _Optional[int] = ..., source: _Optional[int] = ..., target: _Optional[int] = ..., size_bytes: _Optional[int] = ..., state: _Optional[_Union[MoveState, str]] = ..., reason: _Optional[str] = ..., shard_id: _Optional[int] = ..., wanted: _Optional[_Union[Replicas, _Mapping]] = ...) -> None: ...
 
 class LayoutShard(_message.Message):
     __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "born_epoch", "added")
@@ -1077,7 +1081,7 @@ class Restored(_message.Message):
     def __init__(self, copied_us: _Optional[int] = ..., restored_us: _Optional[int] = ..., ledgers_below: _Optional[int] = ...) -> None: ...
 
 class BrokerRegistration(_message.Message):
-    __slots__ = ("broker_id", "address", "version", "http_address", "leaving", "features", "kafka_address", "kafka_node", "tls_address", "internal_address", "plain_metadata", "heartbeats", "unfit", "end_reason", "pulsar_address", "kafka_listeners", "certificate_address")
+    __slots__ = ("broker_id", "address", "version", "http_address", "leaving", "features", "kafka_address", "kafka_node", "tls_address", "internal_address", "plain_metadata", "heartbeats", "unfit", "end_reason", "pulsar_address", "kafka_listeners", "replicas", "certificate_address")
     class KafkaListenersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1101,6 +1105,7 @@ class BrokerRegistration(_message.Message):
     END_REASON_FIELD_NUMBER: _ClassVar[int]
     PULSAR_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     KAFKA_LISTENERS_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     broker_id: str
     address: str
@@ -1118,8 +1123,9 @@ class BrokerRegistration(_message.Message):
     end_reason: str
     pulsar_address: str
     kafka_listeners: _containers.ScalarMap[str, str]
+    replicas: Replicas
     certificate_address: str
-    def __init__(self, broker_id: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., leaving: bool = ..., features: _Optional[_Iterable[str]] = ..., kafka_address: _Optional[str] = ..., kafka_node: _Optional[int] = ..., tls_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., heartbeats: bool = ..., unfit: _Optional[str] = ..., end_reason: _Optional[str] = ..., pulsar_address: _Optional[str] = ..., kafka_listeners: _Optional[_Mapping[str, str]] = ..., certificate_address: _Optional[str] = ...) -> None: ...
+    def __init__(self, broker_id: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., leaving: bool = ..., features: _Optional[_Iterable[str]] = ..., kafka_address: _Optional[str] = ..., kafka_node: _Optional[int] = ..., tls_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., heartbeats: bool = ..., unfit: _Optional[str] = ..., end_reason: _Optional[str] = ..., pulsar_address: _Optional[str] = ..., kafka_listeners: _Optional[_Mapping[str, str]] = ..., replicas: _Optional[_Union[Replicas, _Mapping]] = ..., certificate_address: _Optional[str] = ...) -> None: ...
 
 class Cookie(_message.Message):
     __slots__ = ("bookie_id", "instance_id", "cluster", "directory_id")

@@ -100,7 +100,7 @@ from magnetar.metadata.model.levels import (
     UNDO,
     UNUSED_NAMES,
 )
-from magnetar.metadata.model.records import BrokerRegistration, Owner
+from magnetar.metadata.model.records import BrokerRegistration, Owner, Replicas
 from magnetar.metadata.store import MetadataError, MetadataStore
 from magnetar.native.service import NativeStreams
 from magnetar.node.audit import AuditLog
@@ -631,6 +631,7 @@ class Broker:
             certificate_address=self.ports.certificate_address,
             plain_metadata=self.settings.plain_metadata,
             heartbeats=self._detects_failures,
+            replicas=Replicas(self.settings.ensemble_size, self.settings.write_quorum, self.settings.ack_quorum),
         )
         for protocol in self.protocols:
             registration = await protocol.listen(self.api, registration)

@@ -6,16 +6,19 @@ A placement policy sets a topic's ensemble size and quorums, and says whether it
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from magnetar.catalog.policy import InvalidPolicy, policy_of, resolved
 from magnetar.catalog.policy_records import PolicyRecords
+from magnetar.ledger.placement.promises import Promises
 from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata import listing
-from magnetar.metadata.model.codec import decode_topic
+from magnetar.metadata.cluster.feature_level import read_level
+from magnetar.metadata.model.codec import decode_broker, decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import PlacementPolicy, Policy, Replicas, TopicRecord
+from magnetar.metadata.model.levels import ADDED_COPIES, FEATURE_LEVELS
+from magnetar.metadata.model.records import BrokerRegistration, PlacementPolicy, Policy, Replicas, TopicRecord
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.wording import number_of
 
@@ -23,6 +26,8 @@ ENSEMBLE_SIZE_MAX = 16
 """The largest ensemble size that a policy may set. The broker setting `ensemble_size` has the same limit."""
 
 CLUSTER = "the cluster"
+TOPICS_PER_PAGE = 50
+"""A server that reads all topics serves its clients between two pages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,3 +106,30 @@ async def replication_scopes(store: MetadataStore, keyspace: Keyspace, default: 
         if not record.deleting:
             scopes.setdefault(replication_of(record, policies, default), f"topic {record.topic}")
     return scopes
+
+
+def defaults_of(brokers: Iterable[BrokerRegistration]) -> set[Replicas]:
+    """Returns the default replicas that the brokers have registered."""
+    return {broker.replicas for broker in brokers if broker.replicas is not None}
+
+
+def promised_by(record: TopicRecord, policies: Mapping[str, Policy], defaults: Collection[Replicas]) -> Replicas | None:
+    """Returns the replicas that a topic demands, with the highest of the defaults. Returns None if they are unknown."""
+    default = max(defaults, key=lambda one: (one.write_quorum, one), default=None)
+    default = policy_of(record, policies).placement.replicas or default
+    return None if default is None else replication_of(record, policies, default).replicas
+
+
+async def read_promises(store: MetadataStore, keyspace: Keyspace) -> Promises:
+    """Reads the replicas that each shard demands. Raises MetadataUnavailable or DamagedRecord."""
+    policies = await PolicyRecords(store, keyspace).all()
+    brokers = [decode_broker(item.value) async for item in listing.items(store, keyspace.brokers_prefix())]
+    defaults, by_shard, undecided = defaults_of(brokers), dict[int, Replicas](), set[int]()
+    async for item in listing.items(store, keyspace.topics_prefix(), page_keys=TOPICS_PER_PAGE):
+        record = decode_topic(item.value)
+        shards = [] if record.deleting else [shard.shard_id for shard in record.shards]
+        if (replicas := promised_by(record, policies, defaults)) is not None:
+            by_shard.update(dict.fromkeys(shards, replicas))
+        if len(defaults) != 1 and policy_of(record, policies).placement.replicas is None:
+            undecided.update(shards)
+    return Promises(by_shard, undecided, await read_level(store, keyspace) >= FEATURE_LEVELS[ADDED_COPIES])

@@ -14,6 +14,7 @@ from magnetar.bookie.group_commit import die
 from magnetar.bookie.metadata_copy.rocksdb import RocksCopyStore
 from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.bookie.storage.failure_file import check_no_failure, noting
+from magnetar.catalog.placement import read_promises
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.metadata.cluster.access_mode import FollowedMode
 from magnetar.metadata.cluster.restore_watch import RestoreWatch
@@ -177,6 +178,7 @@ def repair_workers(
         room=bookie.room_bytes,
         priority=bookie.priority,
         lifetimes=lambda: segment_lifetimes(store, keyspace),
+        promises=lambda: read_promises(store, keyspace),
         reachability=reachability,
         pacer=bookie.pacer,
         scrub_position=bookie.scrub_position,

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
+from magnetar.catalog.placement import TOPICS_PER_PAGE
 from magnetar.catalog.policy import rules_of
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
-
-TOPICS_PER_PAGE = 50
-"""The bookie serves its clients between two pages."""
 
 
 async def segment_lifetimes(store: MetadataStore, keyspace: Keyspace) -> dict[int, int]:

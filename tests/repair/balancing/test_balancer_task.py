@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 from prometheus_client import CollectorRegistry
 
+from magnetar.ledger.placement.promises import Promises
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.model import codec
@@ -34,6 +35,7 @@ from magnetar.metadata.model.records import (
     OperationState,
     Policy,
     RepairSettings,
+    Replicas,
     RetentionPolicy,
     ShardState,
     TieringPolicy,
@@ -59,13 +61,17 @@ class World:
     def __init__(self, store: MetadataStore) -> None:
         self.store, self.now_s, self.registry = store, 0.0, CollectorRegistry()
         self.lifetimes: dict[int, int] = {}
+        self.promises = Promises()
         self.during_check: Callable[[], Awaitable[object]] | None = None
         self.requests = RebalanceRequests(store, KEYS, now_us=self.now_us, rng=random.Random(1))
         self.elect()
 
     def elect(self) -> None:
         metrics, leader = RepairMetrics.of(self.registry), absent(KEYS.election("successor"))
-        self.balancer = Balancer(self.store, KEYS, metrics, self._lifetimes, self.now_us, leader)
+        self.balancer = Balancer(self.store, KEYS, metrics, self._lifetimes, self.now_us, leader, self._promises)
+
+    async def _promises(self) -> Promises:
+        return self.promises
 
     async def _lifetimes(self) -> dict[int, int]:
         if self.during_check is not None:
@@ -328,3 +334,27 @@ async def test_a_failed_cancellation_is_repeated_even_after_the_delay(world: Wor
     assert await world.finish() == []
     assert (await world.after()).startswith("MOVING")
     assert {move.target for move in await world.finish()} == {"b", "c"}
+
+
+ADDING = "MOVING: 40 segments with fewer copies than the policy demands"
+TWO_COPIES = Promises({1: Replicas(2, 2, 2)}, is_enabled=True)
+
+
+async def test_copies_are_added_after_an_operators_rebalance_but_not_after_a_cancellation(world: World) -> None:
+    plan = await world.requests.plan(Goal.BYTES)
+    await world.requests.apply(plan.goal, plan.revision, plan.moves[:1], 1, b"operator")
+    await world.finish()
+    assert (await world.after()).startswith("HELD: an operator left the bookies uneven")
+    world.promises = TWO_COPIES
+    assert await world.after() == ADDING
+    await world.requests.change("rebalance-2", state=OperationState.CANCELLED)
+    await world.finish()
+    assert (await world.after()).startswith("HELD: an operator left segments below the policy with rebalance-2")
+
+
+async def test_a_round_stops_adding_copies_when_the_policy_is_lowered_again(world: World) -> None:
+    world.promises = TWO_COPIES
+    assert await world.after() == ADDING
+    world.promises = Promises({1: Replicas(1, 1, 1)}, is_enabled=True)
+    await world.after(1)
+    assert (await world.requests.current()).operation.state is OperationState.CANCELLED

@@ -64,7 +64,9 @@ def optimum(cluster: LedgerSnapshot, drain: list[str], loads: Mapping[str, int] 
         rows.append((dict.fromkeys(range(first, len(costs)), 1.0), copies, copies))
         for rack in racks:
             in_rack = {first + number: 1.0 for number, one in enumerate(bookies) if one.rack == rack}
-            rows.append((in_rack, 0, 1) if copies <= len(racks) else (in_rack, 1, copies))
+            # Any three of four striped copies are a write set, which must not be within one of several racks.
+            most = max(2, copies - (len(bookies) - len(in_rack))) if record.is_striped else copies
+            rows.append((in_rack, 0, 1) if copies <= len(racks) else (in_rack, 1, most))
     for one, row in zip(bookies, stored, strict=True):
         total, free = one.disk_total_bytes / SEGMENT, one.disk_free_bytes / SEGMENT
         rows.append(
@@ -83,7 +85,10 @@ def optimum(cluster: LedgerSnapshot, drain: list[str], loads: Mapping[str, int] 
 def test_one_plan_comes_close_to_the_optimum_and_moves_little_more_than_it_must(seed: int) -> None:
     cluster, drain = generated(seed)
     found = plan(cluster, drain=drain)
-    for moves in (found.moves, found.moves[::-1]):
+    # The moves of a striped ledger keep their order, because its copies are not interchangeable.
+    striped = {one.ledger_id for one in cluster.ledgers if one.is_striped}
+    ordered = [move for move in found.moves if move.ledger_id in striped]
+    for moves in (found.moves, [*ordered, *(move for move in found.moves[::-1] if move.ledger_id not in striped)]):
         assert check_moves(cluster, moves, REVISION, drain).moves == list(moves)
     loads: Counter[str] = Counter()
     for record in after(cluster, found.moves).ledgers:

@@ -18,6 +18,7 @@ Rules:
    ledger's limit. If no bookie fits, a slot stays vacant or keeps its failed member. A failed member counts towards its
    rack's limit until it has been replaced, because it may respond again. Without strict placement, a slot never stays
    vacant because of racks.
+7. With striping, the racks and hosts of each write set come before those of the whole ensemble (see `striping.py`).
 
 Pure: the registered bookies and the source of randomness are passed as arguments.
 """
@@ -30,10 +31,11 @@ from dataclasses import replace
 from typing import Protocol
 
 from magnetar.ledger.errors import NotEnoughBookies
-from magnetar.ledger.quorum import Quorum, filled_mask
+from magnetar.ledger.placement.striping import Place, improved, shared_sets
+from magnetar.ledger.quorum import ENSEMBLE_SIZE_MAX, Quorum, filled_mask
 from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.racks import fits_rack
-from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, LedgerRecord
+from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, LedgerRecord, write_sets
 
 WEIGHT_RATIO_MAX = 3
 """Caps a bookie's weight at this multiple of the median, so that one empty bookie does not get most new ledgers."""
@@ -80,12 +82,26 @@ def could_gain_rack(record: LedgerRecord, registered: Collection[BookieRegistrat
     known = {bookie.bookie_id: bookie for bookie in registered}
     ensembles = [[known[name] for name in one.bookies] for one in record.fragments if known.keys() >= set(one.bookies)]
     writable = [bookie for bookie in registered if bookie.state is BookieState.WRITABLE]
+    if members_possible(writable, record.rack_members_max) < record.ensemble_size:
+        return False
+    if record.is_striped:
+        hosts = hosts_of(registered)
+        complete = (one.bookies for one in record.fragments if known.keys() >= set(one.bookies))
+        return any(_better_places(one, record.write_quorum, hosts.places, hosts.targets) for one in complete)
     possible = _racks_possible(record, {bookie.rack for bookie in writable})
-    could_gain = any(len({bookie.rack for bookie in members}) < possible for members in ensembles)
+    if any(len({bookie.rack for bookie in members}) < possible for members in ensembles):
+        return True
     # Brokers ask this for each open ledger again and again, so the hosts are examined only if members share one.
-    if not could_gain and any(len({bookie.host for bookie in members}) < len(members) for members in ensembles):
-        could_gain = hosts_of(registered).could_spread(record)
-    return could_gain and members_possible(writable, record.rack_members_max) >= record.ensemble_size
+    shares_host = any(len({bookie.host for bookie in members}) < len(members) for members in ensembles)
+    return shares_host and hosts_of(registered).could_spread(record)
+
+
+def _better_places(
+    ensemble: Sequence[str], write_quorum: int, places: Mapping[str, Place], usable: Iterable[str]
+) -> tuple[Place, ...] | None:
+    """Returns a better arrangement of a striped ensemble, or None. Bookies in `usable` may replace a member."""
+    spares = frozenset(places[name] for name in usable if name not in ensemble)
+    return improved(tuple(places[name] for name in ensemble), write_quorum, spares)
 
 
 def unreachable(bookies: Collection[BookieRegistration]) -> dict[str, list[str]]:
@@ -111,7 +127,7 @@ def _is_nearly_full(bookie: BookieRegistration) -> bool:
 
 
 def lacks_racks(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
-    """Returns whether a fragment spans fewer racks than it could. Returns False if the ledger is missing a member.
+    """Returns whether a write set spans fewer racks than it could. Returns False if the ledger is missing a member.
 
     Args:
         record: The ledger record.
@@ -120,6 +136,9 @@ def lacks_racks(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
     used = [{racks.get(name) for name in fragment.bookies} for fragment in record.fragments]
     if any(None in some for some in used):
         return False
+    if record.is_striped:
+        places = {name: (rack, "") for name, rack in racks.items()}
+        return any(_better_places(one.bookies, record.write_quorum, places, racks) for one in record.fragments)
     possible = _racks_possible(record, set(racks.values()))
     return any(len(some) < possible for some in used)
 
@@ -135,7 +154,7 @@ def racks_of(registered: Iterable[BookieRegistration]) -> dict[str, str]:
 
 
 def loses_rack(record: LedgerRecord, source: str, target: str, racks: Mapping[str, str]) -> bool:
-    """Returns whether replacing `source` with `target` would make a fragment span fewer racks.
+    """Returns whether replacing `source` with `target` would make a write set span fewer racks.
 
     Only the members listed in `racks` are counted.
     """
@@ -147,7 +166,7 @@ def loses_rack(record: LedgerRecord, source: str, target: str, racks: Mapping[st
 
 
 def gains_rack(record: LedgerRecord, source: str, target: str, racks: Mapping[str, str]) -> bool:
-    """Returns whether replacing `source` with `target` would make a fragment span more racks."""
+    """Returns whether replacing `source` with `target` would make a write set span more racks."""
     kept = ({racks[name] for name in others if name in racks} for others in _others(record, source, target))
     return any(racks.get(source) in some and racks[target] not in some for some in kept)
 
@@ -164,9 +183,10 @@ def unknown_racks(record: LedgerRecord, source: str, target: str, racks: Mapping
 
 
 def _others(record: LedgerRecord, source: str, target: str) -> list[list[str]]:
-    """Returns the other members of each fragment in which `target` can replace `source`."""
-    fragments = [fragment.bookies for fragment in record.fragments if source in fragment.bookies]
-    return [[name for name in f if name not in (source, VACANT)] for f in fragments if target not in f]
+    """Returns the other members of each write set in which `target` can replace `source`."""
+    ensembles = [one.bookies for one in record.fragments if target not in one.bookies]
+    sets = (members for ensemble in ensembles for members in write_sets(ensemble, record.write_quorum))
+    return [[name for name in members if name not in (source, VACANT)] for members in sets if source in members]
 
 
 def choose_ensemble(
@@ -195,11 +215,35 @@ def choose_ensemble(
     ensemble = [VACANT] * quorum.ensemble_size
     candidates = [bookie for bookie in registered if is_eligible(bookie, ledger_id)]
     slots, racks = range(quorum.ensemble_size), racks_of(registered)
-    chosen = _draw(ensemble, slots, candidates, registered, racks, rack_members_max, rng, rack)
+    chosen = _draw(ensemble, slots, candidates, registered, racks, rack_members_max, rng, quorum.write_quorum, rack)
     for replica, bookie in chosen.items():
         ensemble[replica] = bookie
     if not quorum.can_acknowledge(filled_mask(ensemble)):
         raise NotEnoughBookies(quorum.members_min, len(chosen), rack_members_max)
+    if quorum.striped and VACANT not in ensemble:
+        return _arranged(ensemble, quorum.write_quorum, candidates, registered, rng)
+    return tuple(ensemble)
+
+
+def _arranged(
+    ensemble: Sequence[str],
+    write_quorum: int,
+    candidates: Sequence[BookieRegistration],
+    registered: Sequence[BookieRegistration],
+    rng: Randomness,
+) -> tuple[str, ...]:
+    """Improves a striped ensemble until `could_gain_rack` finds nothing. Each step lowers `striping.repeats`."""
+    hosts, weights = hosts_of(registered), _weights({bookie.bookie_id: bookie for bookie in candidates})
+    usable = sorted(weights.keys() & set(hosts.targets))
+    while (places := _better_places(ensemble, write_quorum, hosts.places, usable)) is not None:
+        left, arranged = list(ensemble), list[str]()
+        for place in places:
+            if (name := next((one for one in left if hosts.places[one] == place), None)) is not None:
+                left.remove(name)
+            else:
+                name = _weighted([n for n in usable if hosts.places[n] == place and n not in ensemble], weights, rng)
+            arranged.append(name)
+        ensemble = arranged
     return tuple(ensemble)
 
 
@@ -213,6 +257,7 @@ def choose_replacements(
     avoid: Collection[str] = (),
     rack_members_max: int = 0,
     recorded_racks: Iterable[tuple[str, str]] = (),
+    write_quorum: int = ENSEMBLE_SIZE_MAX,
 ) -> dict[int, str]:
     """Returns a spare bookie for each of the replicas, or for only some of them if there are too few spares.
 
@@ -225,7 +270,7 @@ def choose_replacements(
         if is_eligible(bookie, ledger_id) and bookie.bookie_id not in avoid and bookie.bookie_id not in ensemble
     ]
     racks = dict(recorded_racks) | racks_of(registered)
-    return _draw(ensemble, replicas, candidates, registered, racks, rack_members_max, rng)
+    return _draw(ensemble, replicas, candidates, registered, racks, rack_members_max, rng, write_quorum)
 
 
 def _draw(
@@ -236,6 +281,7 @@ def _draw(
     racks: Mapping[str, str],
     rack_members_max: int,
     rng: Randomness,
+    write_quorum: int,
     first_rack: str | None = None,
 ) -> dict[int, str]:
     weights = _weights({bookie.bookie_id: bookie for bookie in candidates})
@@ -246,19 +292,25 @@ def _draw(
     staying = [name for replica, name in enumerate(ensemble) if replica not in replicas]
     in_rack = Counter(racks[name] for name in staying if name in racks)
     on_host = Counter(hosts.places[name] for name in staying if name in hosts.places)
+    places = [None if replica in replicas else hosts.places.get(name) for replica, name in enumerate(ensemble)]
     drawn: dict[int, str] = {}
     for replica in replicas:
         fitting = [name for name in left if fits_rack(members, replica, name, racks, rack_members_max)]
         if not fitting:
             continue
         preferred = [name for name in fitting if racks[name] == first_rack] if first_rack and not drawn else []
-        ranks = {one: (in_rack[racks[one]], one in avoided, on_host[hosts.places[one]]) for one in preferred or fitting}
+        ranks = {}
+        for one in preferred or fitting:
+            place = hosts.places[one]
+            shared = shared_sets(places, replica, write_quorum, place) if write_quorum < len(ensemble) else (0, 0)
+            ranks[one] = shared[0], in_rack[racks[one]], one in avoided, shared[1], on_host[place]
         best = min(ranks.values())
         name = _weighted([one for one, rank in ranks.items() if rank == best], weights, rng)
         left.remove(name)
         in_rack[racks[name]] += 1
         on_host[hosts.places[name]] += 1
         drawn[replica] = members[replica] = name
+        places[replica] = hosts.places[name]
     return drawn
 
 

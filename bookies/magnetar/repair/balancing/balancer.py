@@ -80,9 +80,13 @@ class Conditions:
         found = [one.operation for one in self.operations if not one.operation.trigger and self._is_respected(one)]
         return [operation.operation_id for operation in found[-PINNING_OPERATIONS_MAX:]]
 
-    def holding(self, settled: int) -> str:
-        """Returns the operation after which uneven bookies must stay uneven, or "" if there is none."""
+    def holding(self, settled: int, *, lacks_copies: bool = False) -> str:
+        """Returns the operation after which no round may start, or "" if there is none.
+
+        New copies undo no rebalance, so only a cancellation holds them back.
+        """
         if not self.operations or number(last := self.operations[-1]) <= settled or not self._is_respected(last):
             return ""
-        is_by_operator = not last.operation.trigger or last.operation.state is OperationState.CANCELLED
+        is_cancelled = last.operation.state is OperationState.CANCELLED
+        is_by_operator = is_cancelled or not (last.operation.trigger or lacks_copies)
         return last.operation.operation_id if is_by_operator else ""

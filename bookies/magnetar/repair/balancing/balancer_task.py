@@ -21,6 +21,7 @@ from functools import partial
 import structlog
 
 from magnetar.ledger.placement.ensemble import unreachable
+from magnetar.ledger.placement.promises import Promises, ReadPromises, no_promises
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model import balancing
@@ -28,7 +29,15 @@ from magnetar.metadata.model.balancing import BalancingSettings, BalancingState,
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BALANCING
-from magnetar.metadata.model.records import COPY_BYTES_PER_S, CopyMove, CopyOperation, Goal, MoveState, OperationState
+from magnetar.metadata.model.records import (
+    COPY_BYTES_PER_S,
+    NEW_COPY,
+    CopyMove,
+    CopyOperation,
+    Goal,
+    MoveState,
+    OperationState,
+)
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Put, unchanged
 from magnetar.repair.balancing.balancer import Conditions
 from magnetar.repair.balancing.expiry import History
@@ -56,6 +65,8 @@ ROUND_S = 1800
 """A round moves about as much as its rate allows in this time, so that its plan does not get far out of date."""
 ROUND_BYTES_MIN = 8 << 30
 STALLED_S = 300.0
+PROMISES_S = 10.0
+"""A round that adds copies notices a lowered policy after about this time. Its copies would never be removed."""
 STALLED_LEDGERS_MAX = 1000
 
 Lifetimes = Callable[[], Awaitable[Mapping[int, int]]]
@@ -69,12 +80,13 @@ async def balance(
     keyspace: Keyspace,
     metrics: RepairMetrics,
     lifetimes: Lifetimes,
+    promises: ReadPromises,
     now_us: Callable[[], int],
     tasks: Supervisor,
     leader: Compare,
 ) -> None:
     """Runs the balancer until cancelled. `leader` is a condition that holds while this process is elected."""
-    balancer = Balancer(store, keyspace, metrics, lifetimes, now_us, leader)
+    balancer = Balancer(store, keyspace, metrics, lifetimes, now_us, leader, promises)
     try:
         while True:
             await asyncio.sleep(PASS_S)
@@ -100,6 +112,7 @@ class Balancer:
         _checked: The circumstances of the last check. Another check is due when they change.
         _history: What is known about how fast shards are trimmed, or None before the first check.
         _filling: The bookies that were filling up when the running round was planned.
+        _promised: The policies of the last plan, if it adds copies. They are read again at `_promises_at`.
         _abandoned: The last round that was to be cancelled. The attempt can fail, and its reason can pass before the
             next one.
     """
@@ -112,7 +125,11 @@ class Balancer:
         lifetimes: Lifetimes,
         now_us: Callable[[], int],
         leader: Compare,
+        promises: ReadPromises = no_promises,
     ) -> None:
+        self._read_promises = promises
+        self._promised: Promises | None = None
+        self._promises_at = 0.0
         self._store = store
         self._keyspace = keyspace
         self._records = OperationRecords(store, keyspace)
@@ -254,11 +271,19 @@ class Balancer:
         elif not self._filling.issuperset(filling(seen.cluster.bookies)):
             self._become(BalancingState.WAITING, "a disk is filling up, which needs a new plan")
             await self._cancel(running)
-        elif operation.state is OperationState.RUNNING and name == self._abandoned:
+        elif operation.state is OperationState.RUNNING and (name == self._abandoned or await self._demands_less()):
             self._become(BalancingState.WAITING, f"the plan of {name} is out of date")
             await self._cancel(running)
         elif operation.state is OperationState.RUNNING:
             self._become(BalancingState.MOVING, operation.trigger)
+
+    async def _demands_less(self) -> bool:
+        if self._promised is None or self._now_s < self._promises_at:
+            return False
+        clock = asyncio.get_running_loop().time
+        started_s, promises = clock(), await self._read_promises()
+        self._promises_at = self._now_s + max(PROMISES_S, CHECK_PAUSE_FACTOR * (clock() - started_s))
+        return promises.demands_less(self._promised)
 
     async def _check(self, seen: Conditions) -> None:
         found = await self._plan(seen)
@@ -267,13 +292,14 @@ class Balancer:
         self._continues = False
         if found.is_even and seen.operations:
             self._status = replace(self._status, settled=number(seen.operations[-1]))
-        if not found.is_filling and (holding := seen.holding(self._status.settled)):
+        if not found.is_filling and (holding := seen.holding(self._status.settled, lacks_copies=found.lacks_copies)):
+            left = "segments below the policy" if found.lacks_copies else "the bookies uneven"
             remedy = "continue with `magnetar rebalance auto --on`"
-            self._become(BalancingState.HELD, f"an operator left the bookies uneven with {holding}: {remedy}")
+            self._become(BalancingState.HELD, f"an operator left {left} with {holding}: {remedy}")
         elif found.moves:
             self._checked = None
             await self._start(found, seen)
-        elif found.is_filling:
+        elif found.is_filling or found.lacks_copies:
             self._become(BalancingState.BLOCKED, found.reason)
         else:
             self._rest(seen, found.reason)
@@ -295,13 +321,15 @@ class Balancer:
                 set(self._stalled),
                 self._continues,
             )
-            found = await compute(partial(plan_round, given=given), await self._records.snapshot(), can_wait=True)
+            snapshot = replace(await self._records.snapshot(), promises=await self._read_promises())
+            found = await compute(partial(plan_round, given=given), snapshot, can_wait=True)
         except (ComputationFailed, DamagedRecord) as error:
             self._become(BalancingState.BLOCKED, str(error))
             return None
         finally:
             pause_s = max(min(settings.delay_s, CHECK_S_MAX), CHECK_PAUSE_FACTOR * (clock() - started_s))
             self._check_at = self._now_s + pause_s
+        self._promised = snapshot.promises if found.lacks_copies else None
         self._history, self._status = found.history, replace(self._status, skew=round(found.skew, 3))
         return found
 
@@ -319,7 +347,8 @@ class Balancer:
         if now.other_work() or (now.operations, now.cluster.sessions) != (seen.operations, seen.cluster.sessions):
             return
         name, moves = next_id(known), found.moves
-        pairs = min(len({move.source for move in moves}), len({move.target for move in moves}))
+        sources, targets = {move.source for move in moves}, {move.target for move in moves}
+        pairs = len(targets) if NEW_COPY in sources else min(len(sources), len(targets))
         rate = pairs * (seen.settings.bytes_per_s or COPY_BYTES_PER_S)
         operation = new_operation(Goal.BYTES, seen.cluster.revision, moves, rate, name.encode())
         operation = replace(operation, operation_id=name, created_us=self._now_us(), trigger=found.reason)
@@ -330,5 +359,6 @@ class Balancer:
         if (await self._store.txn(compares, txn.operations)).succeeded:
             self._continues = True
             self._become(BalancingState.MOVING, found.reason)
-            self._metrics.balancing_rounds.labels("filling" if found.is_filling else "uneven").inc()
+            kind = "filling" if found.is_filling else "copies" if found.lacks_copies else "uneven"
+            self._metrics.balancing_rounds.labels(kind).inc()
             log.info("balancing round started", operation=name, reason=found.reason, bytes=operation.size_bytes)

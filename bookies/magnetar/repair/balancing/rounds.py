@@ -1,11 +1,12 @@
 """Decides whether automatic balancing has anything to do, and plans the moves of one round.
 
-A round has one of three triggers:
+A round has one of four triggers:
 
 1. A disk is filling up, and its bookie holds more than its even share. Segments that will soon be deleted move only if
    no others can, and segments that an operator placed move only if the bookie is about to become read-only.
-2. Segments that will be kept span fewer racks or hosts than they could.
-3. The bookies are uneven, and will still be uneven without the segments that will soon be deleted.
+2. Segments have fewer copies than their policy demands. They get them even if they will soon be deleted.
+3. Segments that will be kept span fewer racks or hosts than they could.
+4. The bookies are uneven, and will still be uneven without the segments that will soon be deleted.
 
 Balancing starts at a larger skew than it ends with, so that it does not react to every new segment.
 
@@ -17,11 +18,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 
+from magnetar.ledger.placement.promises import Promises
 from magnetar.metadata.model.records import BookieRegistration, CopyMove, Goal, LedgerRecord
 from magnetar.node.wording import number_of
 from magnetar.repair import space
 from magnetar.repair.balancing.expiry import Expiry, History, observe
 from magnetar.repair.rebalance import planner
+from magnetar.repair.rebalance.additions import NO_SPACE
 from magnetar.repair.rebalance.planner import TOLERANCE, Draft
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 
@@ -63,6 +66,7 @@ class Round:
         reason: The trigger, or why there are no moves.
         is_filling: Whether the reason is a disk that is filling up.
         is_even: Whether the bookies are even, regardless of what may move.
+        lacks_copies: Whether the reason is that segments are below their policy.
     """
 
     reason: str
@@ -71,6 +75,7 @@ class Round:
     moves: tuple[CopyMove, ...] = ()
     is_filling: bool = False
     is_even: bool = False
+    lacks_copies: bool = False
 
 
 def filling(bookies: Mapping[str, BookieRegistration], room_share: float = FILLING_ROOM_SHARE) -> list[str]:
@@ -83,18 +88,22 @@ def filling(bookies: Mapping[str, BookieRegistration], room_share: float = FILLI
 def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
     horizons, history = observe(snapshot.ledgers, given.history, given.now_us, given.delay_us)
     expiry = Expiry(given.now_us, given.lifetimes_us, horizons)
-    whole = Draft(snapshot, Goal.BYTES, lambda _: True)
+    whole = Draft(snapshot, Goal.BYTES, lambda _: True, adds_copies=False)
     is_even = not _trigger(whole, given)
     found = Round("the bookies are even", whole.skew_before, history, is_even=is_even)
     full = [name for name in filling(snapshot.bookies) if snapshot.is_counted(name)]
     overfull = _with_excess(whole, full)
+    is_short = whole.shortfall.ledgers > whole.shortfall.striped and snapshot.promises.is_enabled
     del whole  # Keep only one layout in memory.
+    promised, snapshot = snapshot, replace(snapshot, promises=Promises())
     if overfull and (moves := _relief(snapshot, given, expiry, overfull)):
         return replace(found, reason=_how_full(snapshot, overfull[0]), moves=moves, is_filling=True)
+    adding = _add_copies(promised, given, found) if is_short else None
+    if adding is not None and adding.moves:
+        return adding
     if not is_even:
         lasting = replace(snapshot, ledgers=filter(expiry.is_lasting, snapshot.ledgers))
-        # Moves within one disk make it only briefly fuller, so they need no more room than any plan.
-        free_share = FREE_SHARE_MIN if len(space.file_systems(snapshot.bookies)) > 1 else planner.FREE_SHARE_MIN
+        free_share = _free_share(snapshot)
         draft = Draft(lasting, Goal.BYTES, _except(given.pinned, given.stalled), given.max_bytes, (), free_share)
         if (reason := _trigger(draft, given)) and (moves := draft.finish().moves):
             return replace(found, reason=reason, moves=moves)
@@ -103,7 +112,26 @@ def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
     if full:
         reason = f"{_how_full(snapshot, full[0])}, and moving segments does not help: add a bookie or free disk space"
         return replace(found, reason=reason, is_filling=True)
-    return found
+    return adding or found
+
+
+def _free_share(snapshot: LedgerSnapshot) -> float:
+    """Moves within one disk make it only briefly fuller, so they need no more room than any plan."""
+    return FREE_SHARE_MIN if len(space.file_systems(snapshot.bookies)) > 1 else planner.FREE_SHARE_MIN
+
+
+def _add_copies(snapshot: LedgerSnapshot, given: RoundInput, found: Round) -> Round | None:
+    """Returns the round that adds copies. It has no moves if they do not fit, and is None if none is possible."""
+    draft = Draft(snapshot, Goal.BYTES, _except(given.stalled), given.max_bytes, (), _free_share(snapshot))
+    moves, unplaced = tuple(draft.additions.moves), draft.additions.lacking[NO_SPACE]
+    if moves:
+        reason = f"{number_of(draft.shortfall.ledgers, 'segment')} with fewer copies than the policy demands"
+        return replace(found, reason=reason, moves=moves, lacks_copies=True, is_even=False)
+    reason = (
+        f"the missing copies of {number_of(unplaced, 'segment')} would make a disk more than "
+        f"{1 - _free_share(snapshot):.0%} full: add a bookie or disk space"
+    )
+    return replace(found, reason=reason, lacks_copies=True) if unplaced else None
 
 
 def _trigger(draft: Draft, given: RoundInput) -> str:

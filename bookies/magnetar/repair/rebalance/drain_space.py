@@ -9,7 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from magnetar.metadata.model.records import BookieState, Goal
-from magnetar.repair.rebalance.layout import members_of
+from magnetar.repair.rebalance.layout import mask_of, members_of
 from magnetar.repair.rebalance.required_moves import evacuate
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 from magnetar.repair.rebalance.survey import Survey
@@ -24,12 +24,14 @@ class DrainSpace:
         fullest: The used fraction and the id of the fullest bookie that receives copies.
         crowded: The number of ledgers that would span fewer racks.
         on_fewer_hosts: The number of ledgers that would span fewer hosts.
+        too_wide: The number of ledgers that need more bookies than remain.
     """
 
     short_bytes: int
     fullest: tuple[float, str]
     crowded: int
     on_fewer_hosts: int = 0
+    too_wide: int = 0
 
 
 def drain_space(snapshot: LedgerSnapshot, leaving: Collection[str]) -> DrainSpace:
@@ -43,6 +45,9 @@ def drain_space(snapshot: LedgerSnapshot, leaving: Collection[str]) -> DrainSpac
         one = bookies[node.name]
         node.weight, node.load = max(1, one.disk_total_bytes), 0
         node.offset = one.disk_total_bytes - one.available_bytes + survey.pending[node.name]
+    affected = (one for one in layout.segments if mask_of(one.at) & ~layout.staying)
+    widths = (survey.irregular[one.ledger_id].ensemble_size if one.pieces else len(one.at) for one in affected)
+    too_wide = sum(width > len(staying) for width in widths)
     short_bytes = evacuate(layout, may_crowd=True)
     room = sum(node.room for node in staying if bookies[node.name].state is BookieState.WRITABLE)
     short_bytes += max(0, sum(snapshot.open_bytes.get(name, 0) for name in leaving) - room)
@@ -56,4 +61,4 @@ def drain_space(snapshot: LedgerSnapshot, leaving: Collection[str]) -> DrainSpac
 
     moved = [segment for segment in layout.touched if not segment.pieces]
     crowded, on_fewer_hosts = (sum(count(one.at) < count(one.origin) for one in moved) for count in (racks, hosts))
-    return DrainSpace(short_bytes, max(fills, default=(0.0, "")), crowded, on_fewer_hosts)
+    return DrainSpace(short_bytes, max(fills, default=(0.0, "")), crowded, on_fewer_hosts, too_wide)

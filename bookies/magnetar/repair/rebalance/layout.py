@@ -10,11 +10,11 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 
 Piece = tuple[tuple[int, ...], int]
-"""A fragment of a segment: the positions of its members in `Segment.at`, and the bytes that each of them stores."""
+"""A write set of a segment: the positions of its members in `Segment.at`, and the bytes that each of them stores."""
 
 
 @dataclass(slots=True, eq=False)
@@ -26,7 +26,8 @@ class Segment:
         at: The bookies that will store it.
         sizes: The size of each copy, in the order of `at`.
         eligible: The bookies that accept the ledger.
-        pieces: The fragments, or () if all of them have the same bookies. The copies are then interchangeable.
+        pieces: The write sets, or () if all of them have the same bookies. The copies are then interchangeable.
+        is_striped: Whether the pieces are the write sets of a single ensemble.
     """
 
     ledger_id: int
@@ -37,6 +38,7 @@ class Segment:
     eligible: int
     rack_members_max: int
     pieces: tuple[Piece, ...]
+    is_striped: bool = False
 
     def size_on(self, bookie: int) -> int:
         return self.sizes[self.at.index(bookie)]
@@ -103,6 +105,11 @@ class Layout:
     def unit(self, size_bytes: int) -> int:
         """Returns what a copy of this size adds to a load."""
         return size_bytes if self.by_bytes else int(size_bytes > 0)
+
+    def exclude(self, ledger_ids: Collection[int]) -> None:
+        """Keeps these segments from moving. They still count as load."""
+        for segments in (self.segments, *(node.own for node in self.nodes)) if ledger_ids else ():
+            segments[:] = [segment for segment in segments if segment.ledger_id not in ledger_ids]
 
     def segments_on(self, bookie: int) -> Iterator[Segment]:
         """Yields the bookie's segments. The caller may relocate each one before it takes the next."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from magnetar.ledger.placement.ensemble import gains_rack, loses_rack
 from magnetar.metadata.model.racks import with_racks
-from magnetar.metadata.model.records import BookieState, CopyMove, LedgerRecord
+from magnetar.metadata.model.records import NEW_COPY, VACANT, BookieState, CopyMove, LedgerRecord, Replicas
 from magnetar.metadata.txns.copies import fragments_to_fill, moved
 from magnetar.node.wording import by_reason
 from magnetar.repair.reachability import not_reached
@@ -22,6 +22,8 @@ SKIPPED_DELETED = "the ledger was trimmed or deleted"
 """The reason that a running operation records for a move whose ledger is gone."""
 _DELETED = "it was trimmed or deleted"
 _CHANGED = "it was closed, moved or repaired after the plan was created"
+_ENOUGH = "its policy demands no further copy"
+_OBSOLETE = _DELETED, _CHANGED, _ENOUGH
 
 
 def target_objection(snapshot: LedgerSnapshot, target: str) -> str:
@@ -38,14 +40,24 @@ def target_objection(snapshot: LedgerSnapshot, target: str) -> str:
     return ""
 
 
-def objection(snapshot: LedgerSnapshot, record: LedgerRecord, source: str, target: str) -> str:
-    """Returns why the copy on `source` must not move to `target`, or an empty string if it may."""
+def objection(
+    snapshot: LedgerSnapshot, record: LedgerRecord, source: str, target: str, wanted: Replicas | None = None
+) -> str:
+    """Returns why the copy on `source` must not move to `target`, or an empty string if it may.
+
+    `wanted` has the replicas of the topic's policy if the move serves to add a copy (see `additions.py`).
+    """
     if refusal := target_objection(snapshot, target):
         return refusal
     racks = _racks(snapshot, record, target)
+    is_short = wanted is not None and record.write_quorum < wanted.write_quorum
+    if source == NEW_COPY:
+        return _objection_to_copy(with_racks(record, racks, target), target) if is_short else _ENOUGH
     hosts = snapshot.hosts
     if target in record.roles() and not (
-        gains_rack(record, source, target, racks) or hosts.spreads(record, source, target)
+        gains_rack(record, source, target, racks)
+        or hosts.spreads(record, source, target)
+        or (is_short and fragments_to_fill(with_racks(record, racks, target), source, target))
     ):
         return f"{target} already has a copy of it"
     if source not in record.bookies():
@@ -61,9 +73,19 @@ def objection(snapshot: LedgerSnapshot, record: LedgerRecord, source: str, targe
     return ""
 
 
+def _objection_to_copy(record: LedgerRecord, target: str) -> str:
+    if target in record.roles():
+        return f"{target} already has a copy of it"
+    if any(VACANT in fragment.bookies for fragment in record.fragments):
+        return "it is waiting for repair"
+    return "" if fragments_to_fill(record, NEW_COPY, target) else f"its placement allows no further copy on {target}"
+
+
 def after_move(snapshot: LedgerSnapshot, record: LedgerRecord, move: CopyMove) -> tuple[LedgerRecord, int]:
     """Returns the ledger's record after the move, and the number of bytes that the move copies."""
     after = moved(with_racks(record, _racks(snapshot, record, move.target), move.target), move.source, move.target)
+    if move.source == NEW_COPY:
+        return after, record.length
     kept_bytes = after.bytes_held().get(move.source, 0) if move.source in after.bookies() else 0
     return after, record.bytes_held().get(move.source, 0) - kept_bytes
 
@@ -102,8 +124,12 @@ def check_moves(
     involved: set[tuple[int, str]] = set()
     problems: list[tuple[str, int, str]] = []
     for move in moves:
-        ends = {(move.ledger_id, move.source), (move.ledger_id, move.target)}
-        problem = _problem(snapshot, records.get(move.ledger_id), move, revision, drain)
+        record = records.get(move.ledger_id)
+        if record is not None and (move.source == NEW_COPY or move.target in record.roles()):
+            move = replace(move, wanted=snapshot.promises.to_add(record))
+        names = () if move.source == NEW_COPY else (move.source, move.target)
+        ends = {(move.ledger_id, name) for name in names}
+        problem = _problem(snapshot, record, move, revision, drain)
         if problem := "the plan moves it more than once" if ends & involved else problem:
             problems.append(("ledger", move.ledger_id, problem))
             continue
@@ -116,8 +142,8 @@ def check_moves(
             found.short_bytes[name] = short
     joined = sorted(name for name, session in snapshot.sessions.items() if revision is not None and session > revision)
     found.objections = [f"bookie {name} registered after the plan was created" for name in joined]
-    found.objections += by_reason(one for one in problems if one[2] not in (_DELETED, _CHANGED))
-    found.obsolete = by_reason(one for one in problems if one[2] in (_DELETED, _CHANGED))
+    found.objections += by_reason(one for one in problems if one[2] not in _OBSOLETE)
+    found.obsolete = by_reason(one for one in problems if one[2] in _OBSOLETE)
     return found
 
 
@@ -140,7 +166,7 @@ def _problem(
     # The operation waits for a single copy of the ledger, but not for another operation.
     if (busy := snapshot.busy.get(move.ledger_id, WAITING_FOR_COPY)) != WAITING_FOR_COPY:
         return busy
-    problem = objection(snapshot, record, move.source, move.target)
+    problem = objection(snapshot, record, move.source, move.target, move.wanted)
     if revision is None:
         return problem
     if away := sorted(name for name in record.bookies() if not snapshot.is_counted(name) and name not in drain):

@@ -17,6 +17,7 @@ from magnetar.metadata.model.codec import (
 )
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import (
+    NEW_COPY,
     BookieRegistration,
     CopyMove,
     CopyOperation,
@@ -137,11 +138,11 @@ class OperationRecords:
         rounds = {one.operation.operation_id for one in await self.copy_operations() if one.operation.trigger}
         tasks = [one.task for one in cluster.tasks if one.task.operation not in rounds]
         busy = {task.ledger_id: WAITING_FOR_COPY for task in tasks}
-        moves = {(t.ledger_id, t.replica_slot): _move_of(t) for t in tasks if t.target and not t.completes}
+        moves = {_key_of(move): move for move in (_move_of(t) for t in tasks if t.target and not t.completes)}
         for name, move in await self.pending_moves(CopyOperation, CopyMove):
             if name not in rounds:
                 busy[move.ledger_id] = f"{name} moves it"
-                moves.setdefault((move.ledger_id, move.source), move)
+                moves.setdefault(_key_of(move), move)
         in_progress: dict[int, list[CopyMove]] = {}
         for move in moves.values():
             in_progress.setdefault(move.ledger_id, []).append(move)
@@ -175,3 +176,8 @@ def of_kind(moves: Sequence[Move], kind: type[MoveT]) -> list[MoveT]:
 
 def _move_of(task: CopyTask) -> CopyMove:
     return CopyMove(task.ledger_id, task.replica_slot, task.target, 0)
+
+
+def _key_of(move: CopyMove) -> tuple[int, str]:
+    """A copy moves only once, but a ledger can get several new copies."""
+    return move.ledger_id, move.target if move.source == NEW_COPY else move.source

@@ -31,6 +31,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from magnetar.metadata.model.records import (
+    NEW_COPY,
     BookieState,
     CopyMove,
     CopyOperation,
@@ -183,7 +184,7 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
                 if move.ledger_id in others or ledger.record.copy is not None:
                     problems.append(f"ledger {move.ledger_id}: it is being copied for another reason")
                 elif not wait_reason and not feed.is_full:
-                    if objection(observed.snapshot, ledger.record, move.source, move.target):
+                    if objection(observed.snapshot, ledger.record, move.source, move.target, move.wanted):
                         continue
                     step.create.append((ledger, self._task(move, observed)))
                     feed.add(move.size_bytes)
@@ -208,7 +209,10 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
         if ledger is None:
             return self._finish(index, MoveState.SKIPPED, SKIPPED_DELETED)
         named = ledger.record.bookies()
-        if move.source not in named:
+        if move.source == NEW_COPY:
+            if all(move.target in fragment.bookies for fragment in ledger.record.fragments):
+                return self._finish(index, MoveState.DONE, "")
+        elif move.source not in named:
             if move.target in named:
                 return self._finish(index, MoveState.DONE, "")
             reason = f"{move.source} has no copy of it: another task moved or repaired it"
@@ -217,7 +221,7 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
             return self._finish(index, MoveState.DONE, "")
         reason = _lost_reason(move.target, observed)
         if not reason and ledger.record.copy is None and not _wait_reason(move.target, observed):
-            reason = objection(observed.snapshot, ledger.record, move.source, move.target)
+            reason = objection(observed.snapshot, ledger.record, move.source, move.target, move.wanted)
             if any(self.move(i).state is MoveState.PENDING for i in self._by_ledger[move.ledger_id] if i < index):
                 return False  # An earlier move of the ledger may remove the objection.
         return bool(reason) and self._finish(index, MoveState.SKIPPED, reason)
@@ -236,6 +240,7 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
             operation=self.operation.operation_id,
             created_us=observed.now_us,
             size_bytes=max(1, move.size_bytes),
+            ack_quorum=move.wanted.ack_quorum if move.wanted is not None and move.source == NEW_COPY else 0,
         )
 
     # The moves.
@@ -275,15 +280,18 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
 
 def _task_of(move: CopyMove, mine: Mapping[int, StoredTask]) -> StoredTask | None:
     task = mine.get(move.ledger_id)
-    return task if task is not None and task.task.replica_slot == move.source else None
+    if task is None or task.task.replica_slot != move.source:
+        return None
+    return task if move.source != NEW_COPY or task.task.target == move.target else None
 
 
 def _has_moved_fragments(record: LedgerRecord, move: CopyMove, observed: Observed) -> bool:
-    """Returns whether a move to another rack or host is done, even though the source still stores some fragments."""
+    """Returns whether a move to another member is done, even though the source still stores some fragments."""
     source, target = (observed.snapshot.bookies.get(name) for name in (move.source, move.target))
     if source is None or target is None:
         return False
-    if source.rack == target.rack and (source.host == target.host or not observed.snapshot.hosts.matter):
+    is_same_host = source.host == target.host or not observed.snapshot.hosts.matter
+    if source.rack == target.rack and is_same_host and move.wanted is None:
         return False
     has_replaced = any(move.target in one.bookies and move.source not in one.bookies for one in record.fragments)
     return has_replaced and not fragments_to_fill(record, move.source, move.target)

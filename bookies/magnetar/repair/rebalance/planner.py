@@ -21,8 +21,8 @@ Every plan follows these rules:
 The steps are:
 
 1. Read the loads and the movable segments (`survey.py`).
-2. Empty the bookies that the plan drains, and spread ledgers over more racks and hosts (`required_moves.py`). Only
-   these moves can make the fullest disk fuller.
+2. Add the copies that ledgers lack (`additions.py`), empty the bookies that the plan drains, and spread ledgers over
+   more racks and hosts (`required_moves.py`). Only these moves can make the fullest disk fuller.
 3. Compute the even shares (`shares.py`).
 4. Move towards them (`leveling.py`).
 
@@ -35,11 +35,12 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from magnetar.metadata.model.records import CopyMove, Goal, LedgerRecord
+from magnetar.metadata.model.records import NEW_COPY, CopyMove, Goal, LedgerRecord
 from magnetar.metadata.store import TXN_BYTES_MAX
 from magnetar.node.wording import number_of
 from magnetar.repair import space
 from magnetar.repair.reachability import not_reached
+from magnetar.repair.rebalance.additions import LIMIT, Additions
 from magnetar.repair.rebalance.layout import Segment, members_of
 from magnetar.repair.rebalance.leveling import Leveling
 from magnetar.repair.rebalance.move_rules import after_move, objection
@@ -128,6 +129,8 @@ class Draft:
         max_bytes: int | None = None,
         drain: Collection[str] = (),
         free_share_min: float = FREE_SHARE_MIN,
+        *,
+        adds_copies: bool = True,
     ) -> None:
         self._goal = goal
         self._max_bytes = max_bytes
@@ -138,6 +141,10 @@ class Draft:
         layout.moves_left = self._moves_max = min(MOVES_MAX, MOVES_BYTES_MAX // move_bytes)
         layout.bytes_left = space.UNLIMITED if max_bytes is None else max_bytes
         self._before = [node.load for node in layout.nodes]
+        self.shortfall = self._survey.shortfall
+        self.additions = Additions(self._survey)
+        if adds_copies:
+            self.additions.run()
         if drain:
             evacuate(layout, may_crowd=False)  # The auditor may fill disks further than a plan does.
         self.spreading = Spreading(self._survey)
@@ -149,9 +156,11 @@ class Draft:
         layout = self.layout
         if self.skew_before > tolerance:
             Leveling(layout).run()
-        moves = (*self.spreading.fixed_moves, *(m for one in list(layout.touched) for m in self._moves_of(one)))
+        moved = (move for one in list(layout.touched) for move in self._moves_of(one))
+        moves = (*self.additions.moves, *self.spreading.fixed_moves, *moved)
         skew = self._skew([node.load for node in layout.nodes])
-        notes = (*self._skipped_notes(), *self._spreading_notes(), *self._limit_notes(skew > tolerance))
+        notes = (*self._skipped_notes(), *self._adding_notes(), *self._spreading_notes())
+        notes += tuple(self._limit_notes(skew > tolerance))
         return Plan(self._snapshot.revision, self._goal, moves, self._shares(moves), self.skew_before, skew, notes)
 
     def _skew(self, loads: Sequence[int]) -> float:
@@ -218,6 +227,18 @@ class Draft:
             if node.offset:
                 yield f"{node.name} has a smaller share, because other files use more of its disk"
 
+    def _adding_notes(self) -> Iterator[str]:
+        added, short = [move for move in self.additions.moves if move.source == NEW_COPY], self.shortfall
+        if added:
+            segments = number_of(len({move.ledger_id for move in added}), "segment")
+            yield f"the plan starts with {number_of(len(added), 'new replica')} for {segments} below the policy"
+        reasons = self.additions.lacking + Counter({"striped segments cannot get more copies": short.striped})
+        if not self._snapshot.promises.is_enabled and short.ledgers:
+            reasons = Counter({"the feature level is too low (see `magnetar cluster level`)": short.ledgers})
+        for reason, ledgers in reasons.most_common():
+            remedy = ": create another plan when this one is done" if reason == LIMIT else ""
+            yield f"the plan leaves {number_of(ledgers, 'segment')} below the policy, because {reason}{remedy}"
+
     def _spreading_notes(self) -> Iterator[str]:
         found = self.spreading
         for where, kind, gained, lacking in (
@@ -246,6 +267,8 @@ class Draft:
             yield f"a plan has at most {self._moves_max:,} moves: create another plan when they are done"
         elif is_uneven and self._max_bytes is not None and layout.bytes_left < self.largest_bytes:
             yield "the plan stops at --max-bytes: create another plan when this one is done"
+        elif is_uneven and self.additions.moves:
+            yield "segments that get new replicas do not move: create another plan when this one is done"
         elif is_uneven:
             yield "this plan cannot make the bookies more even, because only whole segments move"
         else:

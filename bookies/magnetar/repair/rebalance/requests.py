@@ -13,10 +13,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
+from magnetar.ledger.placement.promises import ReadPromises, no_promises
 from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_drain, encode_drain
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import (
+    NEW_COPY,
     CopyMove,
     CopyOperation,
     Drain,
@@ -28,7 +30,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.store import Compare, Delete, MetadataStore, Put, unchanged
 from magnetar.metadata.txns.copies import CopyTxn
-from magnetar.node.wording import by_reason
+from magnetar.node.wording import by_reason, number_of
 from magnetar.repair.rebalance.computing import compute
 from magnetar.repair.rebalance.move_rules import Checked, check_moves
 from magnetar.repair.rebalance.operation_records import OperationRecords, of_kind
@@ -76,8 +78,15 @@ class RebalanceRequests:
     """
 
     def __init__(
-        self, store: MetadataStore, keyspace: Keyspace, *, now_us: Callable[[], int], rng: random.Random
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        *,
+        now_us: Callable[[], int],
+        rng: random.Random,
+        promises: ReadPromises = no_promises,
     ) -> None:
+        self._promises = promises
         self._store = store
         self._keyspace = keyspace
         self._operation_records = OperationRecords(store, keyspace)
@@ -98,6 +107,7 @@ class RebalanceRequests:
         """Returns a plan that would even out the load of the bookies, and empty those in `drain`."""
         async with self._planning:
             snapshot = replace(await self._operation_records.snapshot(), open_bytes=open_bytes or {})
+            snapshot = replace(snapshot, promises=await self._promises())
             return await compute(partial(plan, goal=goal, max_bytes=max_bytes, shards=shards, drain=drain), snapshot)
 
     async def apply(
@@ -140,6 +150,8 @@ class RebalanceRequests:
 
     async def _check(self, moves: Sequence[CopyMove], revision: int | None, drain: Collection[str] = ()) -> Checked:
         snapshot = await self._operation_records.snapshot(ledgers=[move.ledger_id for move in moves])
+        if revision is not None:
+            snapshot = replace(snapshot, promises=await self._promises())
         checked = await compute(partial(check_moves, moves=moves, revision=revision, drain=drain), snapshot)
         for name, short_bytes in checked.short_bytes.items():
             raise InvalidOperation(
@@ -170,10 +182,13 @@ class RebalanceRequests:
         """
         operation, moves = await self.reversal_of(operation_id, CopyMove)
         assert isinstance(operation, CopyOperation)
+        added = sum(move.target == NEW_COPY for move in moves)
+        staying = [f"a rollback never removes a copy, so it keeps {number_of(added, 'new replica')}"] if added else []
+        moves = [move for move in moves if move.wanted is None]
 
         async def propose() -> Ordered:
             checked = await self._check(moves, None)
-            kept, notes = tuple(checked.moves), (*checked.obsolete, *checked.objections)
+            kept, notes = tuple(checked.moves), (*staying, *checked.obsolete, *checked.objections)
             rate = bytes_per_s or operation.bytes_per_s
             new = new_operation(operation.goal, operation.revision, kept, rate, mark, rollback_of=operation_id)
             return Ordered(replace(new, adaptive=adaptive if bytes_per_s else operation.adaptive), kept, notes)

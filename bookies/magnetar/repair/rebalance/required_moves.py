@@ -92,9 +92,7 @@ class Spreading:
                 lacking, sharing = self._spread_fragments(self._survey.irregular[segment.ledger_id])
             if lacking or sharing:
                 (self.lacking if lacking else self.sharing)[lacking or sharing] += 1
-        if fixed := {move.ledger_id for move in self.fixed_moves}:
-            for segments in (layout.segments, *(node.own for node in layout.nodes)):
-                segments[:] = [segment for segment in segments if segment.ledger_id not in fixed]
+        layout.exclude({move.ledger_id for move in self.fixed_moves})
 
     def _spread(self, segment: Segment, racks: int) -> str:
         """Returns why the segment cannot span enough racks, or "" once it does."""
@@ -179,7 +177,8 @@ class Spreading:
                 limit = self._limit(self._survey.numbers[target], size_bytes)
                 reasons.append(limit or objection(snapshot, record, source, target))
                 if not reasons[-1]:
-                    self._add_fixed(replace(move, size_bytes=size_bytes), record, after)
+                    self.fixed_moves.append(replace(move, size_bytes=size_bytes))
+                    self._survey.count_move(self.fixed_moves[-1], record, after)
                     self.gained += for_racks
                     self.gained_hosts += not for_racks
                     involved |= {source, target}
@@ -197,13 +196,3 @@ class Spreading:
         members = record.bookies()
         for source in (name for name in sorted(names, key=lambda name: -fills[name]) if name in members):
             yield from ((source, target) for target in names if gains(record, source, target))
-
-    def _add_fixed(self, move: CopyMove, before: LedgerRecord, after: LedgerRecord) -> None:
-        layout, numbers = self._layout, self._survey.numbers
-        for sign, record in ((-1, before), (1, after)):
-            for name, size_bytes in record.bytes_held().items():
-                layout.nodes[numbers[name]].load += sign * layout.unit(size_bytes)
-        layout.nodes[numbers[move.target]].room -= move.size_bytes
-        layout.bytes_left -= move.size_bytes
-        layout.moves_left -= 1
-        self.fixed_moves.append(move)

@@ -83,7 +83,11 @@ def _classes(layout: Layout) -> dict[_Rules, _Class]:
     for segment in layout.segments:
         at = mask_of(segment.at)
         others = (segment.eligible | mask_of(segment.origin)) & ~at
-        if segment.pieces and layout.by_bytes:
+        if segment.is_striped:
+            # Its write sets cannot move apart. They keep their racks roughly if no rack gets more members than one has.
+            most = max((layout.nodes[bookie].rack & at).bit_count() for bookie in segment.at)
+            alike[at, others, most] += layout.unit(min(segment.sizes))
+        elif segment.pieces and layout.by_bytes:
             for members, (_, size_bytes) in zip(segment.ensembles(), segment.pieces, strict=True):
                 alike[mask_of(members), others, segment.rack_members_max] += size_bytes
         else:

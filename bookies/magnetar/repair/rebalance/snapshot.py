@@ -10,9 +10,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from magnetar.ledger.placement.ensemble import hosts_of, unreachable
+from magnetar.ledger.placement.promises import Promises
 from magnetar.metadata.model.codec import decode_ledger
 from magnetar.metadata.model.hosts import Hosts
-from magnetar.metadata.model.records import BookieRegistration, BookieState, CopyMove, LedgerRecord
+from magnetar.metadata.model.records import NEW_COPY, BookieRegistration, BookieState, CopyMove, LedgerRecord
 
 WAITING_FOR_COPY = "it is waiting to be copied"
 
@@ -53,6 +54,7 @@ class LedgerSnapshot:
         in_progress: The pending moves of busy ledgers whose target is known. Loads are computed as if these moves were
             done.
         open_bytes: What each bookie stores in open ledgers.
+        promises: The replicas that the policies demand. Only needed to add copies.
         unreachable: The bookies that some brokers cannot reach, each with those brokers.
     """
 
@@ -65,6 +67,7 @@ class LedgerSnapshot:
     busy: Mapping[int, str] = field(default_factory=dict)
     in_progress: Mapping[int, Sequence[CopyMove]] = field(default_factory=dict)
     open_bytes: Mapping[str, int] = field(default_factory=dict)
+    promises: Promises = field(default_factory=Promises)
     unreachable: Mapping[str, Sequence[str]] = field(init=False, compare=False)
     hosts: Hosts = field(init=False, compare=False)
 
@@ -82,5 +85,5 @@ class LedgerSnapshot:
     def pending_moves(self, record: LedgerRecord) -> list[tuple[str, str, int]]:
         """Returns the source, target and size of the ledger's moves that are in progress."""
         moves = self.in_progress.get(record.ledger_id, ())
-        held = record.bytes_held() if moves else {}
+        held = {**record.bytes_held(), NEW_COPY: record.length} if moves else {}
         return [(move.source, move.target, held[move.source]) for move in moves if move.source in held]

@@ -9,10 +9,14 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from magnetar.metadata.model.records import VACANT, BookieState, Fragment, Goal, LedgerRecord
+from magnetar.ledger.placement.promises import Shortfall
+from magnetar.metadata.model.records import VACANT, BookieState, CopyMove, Fragment, Goal, LedgerRecord, write_sets
 from magnetar.repair import space
 from magnetar.repair.rebalance.layout import Layout, Node, Piece, Segment, mask_of
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
+
+SHORT_LEDGERS_MAX = 20_000
+"""A survey keeps this many records for each number of copies, which is as many as one plan can give another."""
 
 
 class Survey:
@@ -27,7 +31,9 @@ class Survey:
         busy: The number of ledgers that other work is moving, by the description of that work.
         incomplete: The number of ledgers that are left to repair.
         pending: The bytes that other work is going to copy to each bookie.
-        irregular: The records of the movable ledgers that have different ensembles, by id.
+        irregular: The records of the movable ledgers that have different write sets, by id.
+        shortfall: The ledgers that are below their policy, whether or not they may move.
+        short: The records of the movable ledgers that should get another copy, by their number of copies.
     """
 
     def __init__(
@@ -43,6 +49,8 @@ class Survey:
         self.incomplete = 0
         self.pending: Counter[str] = Counter()
         self.irregular: dict[int, LedgerRecord] = {}
+        self.shortfall = Shortfall()
+        self.short: dict[int, list[LedgerRecord]] = {}
         names = sorted(name for name in snapshot.bookies if snapshot.is_counted(name) or name in leaving)
         self.numbers = {name: number for number, name in enumerate(names)}
         bookies = list(enumerate(snapshot.bookies[name] for name in names))
@@ -62,7 +70,24 @@ class Survey:
         self._add_disks(free_share_min)
         self._order_segments()
 
+    def eligible(self, record: LedgerRecord, members: int) -> int:
+        """Returns the bookies that accept the ledger, which has these members."""
+        if not record.rack_members_max:
+            return self._writable
+        # A member without a rack could be in any rack, so no target is known to be within the limit.
+        return 0 if members & ~self._with_rack else self._writable & self._with_rack
+
+    def count_move(self, move: CopyMove, before: LedgerRecord, after: LedgerRecord) -> None:
+        """Changes the loads, the room and the plan's limits for a move that the layout cannot express."""
+        for sign, record in ((-1, before), (1, after)):
+            for name, size_bytes in record.bytes_held().items():
+                self._add_load(name, size_bytes, sign)
+        self.layout.nodes[self.numbers[move.target]].room -= move.size_bytes
+        self.layout.bytes_left -= move.size_bytes
+        self.layout.moves_left -= 1
+
     def _add(self, record: LedgerRecord, may_move: Callable[[LedgerRecord], bool]) -> None:
+        self.shortfall.count(self.snapshot.promises, record)
         held = record.bytes_held()
         for name, size_bytes in held.items():
             self._held[name] += size_bytes
@@ -78,6 +103,10 @@ class Survey:
             self.incomplete += 1
         elif may_move(record):
             self._add_segment(record, members, tuple([held.get(name, 0) for name in members]))
+            if self.snapshot.promises.to_add(record) is not None:
+                short = self.short.setdefault(record.write_quorum, [])
+                if len(short) < SHORT_LEDGERS_MAX:
+                    short.append(record)
 
     def _add_load(self, name: str, size_bytes: int, sign: int) -> None:
         if name in self.numbers:
@@ -85,16 +114,14 @@ class Survey:
 
     def _add_segment(self, record: LedgerRecord, members: list[str], sizes: tuple[int, ...]) -> None:
         at = tuple([self.numbers[name] for name in members])
-        eligible = self._writable
-        if record.rack_members_max:
-            # A member without a rack could be in any rack, so no target is known to be within the limit.
-            eligible &= 0 if mask_of(at) & ~self._with_rack else self._with_rack
+        eligible = self.eligible(record, mask_of(at))
         pieces: tuple[Piece, ...] = ()
-        if len(members) > record.ensemble_size:
+        if len(members) > record.write_quorum:
             pieces = _pieces(record, members)
             self.irregular[record.ledger_id] = record
+        is_striped, limit = bool(pieces) and len(members) == record.ensemble_size, record.rack_members_max
         self.layout.segments.append(
-            Segment(record.ledger_id, record.created_us, at, at, sizes, eligible, record.rack_members_max, pieces)
+            Segment(record.ledger_id, record.created_us, at, at, sizes, eligible, limit, pieces, is_striped)
         )
 
     def _add_disks(self, free_share_min: float) -> None:
@@ -126,8 +153,11 @@ def _pieces(record: LedgerRecord, members: list[str]) -> tuple[Piece, ...]:
     vacant = (VACANT,) * (record.ensemble_size - 1)
     numbered = tuple(Fragment(one.first_entry, (str(n), *vacant)) for n, one in enumerate(record.fragments))
     sizes = replace(record, fragments=numbered).bytes_held()
+    sets_per_member = record.write_quorum if record.is_striped else 1
     return tuple(
-        (tuple(map(members.index, one.bookies)), sizes.get(str(n), 0)) for n, one in enumerate(record.fragments)
+        (tuple(map(members.index, write_set)), sizes.get(str(n), 0) // sets_per_member)
+        for n, one in enumerate(record.fragments)
+        for write_set in write_sets(one.bookies, record.write_quorum)
     )
 
 

@@ -87,6 +87,7 @@ def _show_health(found: ClusterHealth, *, show_all: bool) -> None:
             ("brokers", servers("broker", found.brokers)),
             ("bookies", servers("bookie", found.bookies)),
             ("under-replicated ledgers", found.under_replicated_ledgers),
+            *([("ledgers below policy", short.ledgers)] if (short := found.below_policy) and short.ledgers else []),
             ("unavailable shards", found.unavailable_shards),
             *([] if found.overview is None else _overview_facts(found.overview)),
             *(("cached records", f"at most {age} old (see --fresh)") for age in ages),
@@ -256,8 +257,11 @@ def check_rollout(
     with needs_server():
         from magnetar.roles.process import level_blocker
 
+    notices: list[str] = []
+
     async def body(client: Client) -> list[str]:
         found = await client.admin.cluster.check_rollout(bookies=bookies)
+        notices.extend(one.text for one in (await client.admin.cluster.health()).findings if one.about == "copies")
         if output is Output.table and not found:
             note_crashed(await client.admin.brokers.crashed())
         return [*found, *level_blocker(await _feature_level(client))]
@@ -268,9 +272,10 @@ def check_rollout(
         fail(str(unreachable), EXIT_USAGE if unreachable.exit_code == EXIT_USAGE else EXIT_TIMEOUT)
     with ending_with(EXIT_ERROR if obstacles else 0):
         if output is Output.json:
-            emit_json({"allowed": not obstacles, "obstacles": obstacles})
+            emit_json({"allowed": not obstacles, "obstacles": obstacles, **({"notices": notices} if notices else {})})
         else:
-            emit_facts([("allowed", not obstacles), *(("obstacle", obstacle) for obstacle in obstacles)])
+            findings = [*(("obstacle", obstacle) for obstacle in obstacles), *(("notice", text) for text in notices)]
+            emit_facts([("allowed", not obstacles), *findings])
 
 
 async def _feature_level(client: Client) -> int:

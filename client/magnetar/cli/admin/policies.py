@@ -40,7 +40,7 @@ from magnetar.runtime.policies import (
     drops_backlog,
     option_name,
 )
-from magnetar.text.policies import shown_value
+from magnetar.text.policies import shortfall_text, shown_value
 
 if TYPE_CHECKING:
     from magnetar.client import Client, PolicyDescription
@@ -203,3 +203,5 @@ def show(policy: PolicyDescription, dry_run: bool, output: Output) -> None:
         ["policy", "value", "from"],
         [(option_name(name), shown_value(name, getattr(policy, name)), policy.sources[name]) for name in POLICIES],
     )
+    if policy.below_policy is not None:
+        note(shortfall_text(policy.below_policy))

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, TypedDict
 
+from magnetar.client._admin.results import CopyShortfall, copy_shortfall
 from magnetar.client._compat import keep_compatible
 from magnetar.client._core.text_forms import quantity_of, seconds_of
 from magnetar.client._transport.admin_calls import AdminCalls
@@ -203,6 +204,8 @@ class PolicyDescription:
             `full`, each optionally followed by `-transitive`, or `none` or `identical`.
         erase_deleted: Whether deleted messages are erased instead of being kept for undo: `on` or `off`.
         max_message_bytes: The size limit of messages and batches, up to 64 MiB. 0 stands for the brokers' setting.
+        below_policy: If the call has named `replicas` or `racks`, the segments of the topic, namespace or cluster that
+            now have fewer copies than their policy demands. None otherwise, or if they could not be counted.
     """
 
     auto: str
@@ -235,6 +238,7 @@ class PolicyDescription:
     strict_idempotency: str = "off"
     erase_deleted: str = "off"
     max_message_bytes: int = 0
+    below_policy: CopyShortfall | None = field(default=None, compare=False)
 
 
 _OF_COMPACTION = "cleanup", "compaction_lag", "compaction_max_lag", "compaction_ratio", "tombstone_retention"
@@ -316,6 +320,7 @@ def _description(response: admin_pb2.ConfigurePolicyResponse) -> PolicyDescripti
     return PolicyDescription(
         **{name: value(name, setting) for name, setting in POLICIES.items()},
         sources={name: response.sources.get(name, "default") for name in POLICIES},
+        below_policy=copy_shortfall(response),
     )
 
 

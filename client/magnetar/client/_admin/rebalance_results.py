@@ -28,6 +28,7 @@ class RebalanceMove:
 
     Attributes:
         ledger: The ledger id, or 0 for a shard move.
+        source: The server that gives up the replica or shard, or `(new)` if the move adds a replica.
         state: PENDING, DONE or SKIPPED.
         reason: Why the move was skipped.
         load: The shard's fraction of the cluster's load when the move was planned.

@@ -318,6 +318,35 @@ class HealthFinding:
 
 
 @dataclass(frozen=True, slots=True)
+class CopyShortfall:
+    """The ledgers that have fewer copies than their topic's policy demands, because they are older than the policy.
+
+    Attributes:
+        single: The number of those ledgers that have only one copy.
+        striped: The number of those that are striped, and cannot get further copies.
+        open: The number of those that are still open. The sizes omit them.
+        bytes: The size of one copy of each ledger.
+        missing_bytes: The size of all missing copies.
+    """
+
+    ledgers: int
+    single: int
+    striped: int
+    open: int
+    bytes: int
+    missing_bytes: int
+
+
+def copy_shortfall(
+    response: admin_pb2.ClusterHealthResponse | admin_pb2.ConfigurePolicyResponse,
+) -> CopyShortfall | None:
+    if not response.HasField("below_policy"):
+        return None
+    found = response.below_policy
+    return CopyShortfall(found.ledgers, found.single, found.striped, found.open, found.size_bytes, found.missing_bytes)
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterHealth:
     """The health of the cluster.
 
@@ -331,6 +360,8 @@ class ClusterHealth:
         down: The brokers that crashed, and the bookies that are not running. A server whose work others have taken over
             is listed for one day.
         overview: The capacity, traffic and running moves. None if the broker runs an older version.
+        below_policy: The ledgers with fewer copies than their policy demands. They are a notice, and do not count as
+            under-replicated. None if the broker runs an older version.
     """
 
     healthy: bool
@@ -345,6 +376,7 @@ class ClusterHealth:
     cache_age_s: float | None = None
     down: tuple[DownServer, ...] = ()
     overview: ClusterOverview | None = None
+    below_policy: CopyShortfall | None = None
 
     @property
     def other_problems(self) -> tuple[str, ...]:

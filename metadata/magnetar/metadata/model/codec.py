@@ -377,6 +377,7 @@ def encode_copy(task: CopyTask) -> bytes:
         created_us=task.created_us,
         problem=task.problem,
         size_bytes=task.size_bytes,
+        ack_quorum=task.ack_quorum,
     ).SerializeToString(deterministic=True)
 
 
@@ -395,6 +396,7 @@ def decode_copy(data: bytes) -> CopyTask:
         created_us=message.created_us,
         problem=message.problem,
         size_bytes=message.size_bytes,
+        ack_quorum=message.ack_quorum,
     )
 
 
@@ -537,6 +539,7 @@ def _move_to_message(move: Move, numbers: Mapping[str, int]) -> pb.Move:
         target=numbers[move.target],
         state=cast("pb.MoveState", move.state.value),
         reason=move.reason,
+        wanted=_replicas_to_message(move.wanted) if isinstance(move, CopyMove) else None,
     )
     if isinstance(move, ShardMove):
         message.shard_id = move.shard_id
@@ -552,7 +555,8 @@ def _move_from_message(message: pb.Move, names: Sequence[str]) -> Move:
     state = enum_of(MoveState, message.state)
     if message.shard_id:
         return ShardMove(message.shard_id, source, target, state, message.reason)
-    return CopyMove(message.ledger_id, source, target, message.size_bytes, state, message.reason)
+    wanted = _replicas_from_message(message.wanted)
+    return CopyMove(message.ledger_id, source, target, message.size_bytes, state, message.reason, wanted)
 
 
 # Topics, subscriptions, producers.
@@ -1097,6 +1101,7 @@ def encode_broker(registration: BrokerRegistration) -> bytes:
         heartbeats=registration.heartbeats,
         unfit=registration.unfit,
         end_reason=registration.end_reason,
+        replicas=_replicas_to_message(registration.replicas),
         certificate_address=registration.certificate_address,
     ).SerializeToString(deterministic=True)
 
@@ -1121,8 +1126,21 @@ def decode_broker(data: bytes) -> BrokerRegistration:
         heartbeats=message.heartbeats,
         unfit=message.unfit,
         end_reason=message.end_reason,
+        replicas=_replicas_from_message(message.replicas),
         certificate_address=message.certificate_address,
     )
+
+
+def _replicas_to_message(replicas: Replicas | None) -> pb.Replicas | None:
+    if replicas is None:
+        return None
+    return pb.Replicas(
+        ensemble_size=replicas.ensemble_size, write_quorum=replicas.write_quorum, ack_quorum=replicas.ack_quorum
+    )
+
+
+def _replicas_from_message(message: pb.Replicas) -> Replicas | None:
+    return Replicas(message.ensemble_size, message.write_quorum, message.ack_quorum) if message.ensemble_size else None
 
 
 def encode_cookie(cookie: Cookie) -> bytes:

@@ -45,14 +45,14 @@ def with_racks(record: LedgerRecord, racks: Mapping[str, str], joining: str = VA
 
 
 def has_quorum_in_one_rack(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
-    """Returns whether the members in a single rack could form an ack quorum in any of the ledger's ensembles.
+    """Returns whether the members in a single rack could form an ack quorum in any of the ledger's write sets.
 
     A member whose rack is "" could be in any rack, and is counted toward the fullest one. Members that neither `racks`
     nor the record lists are not counted.
     """
     known = {**dict(record.racks), **racks}
-    for fragment in record.fragments:
-        sizes = Counter(known[name] for name in fragment.bookies if name in known)
+    for members in record.write_sets():
+        sizes = Counter(known[name] for name in members if name in known)
         if sizes.pop("", 0) + max(sizes.values(), default=0) >= record.ack_quorum:
             return True
     return False

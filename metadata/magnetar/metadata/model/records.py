@@ -14,14 +14,20 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from typing import TypeVar
 
 from magnetar.wire.filters import Filter
+
+T = TypeVar("T")
 
 NO_ENTRY = -1
 """The id of the last entry, or of the last confirmed entry (LAC), of a ledger that has no such entry."""
 
 VACANT = ""
 """A replica slot that no bookie fills. In quorums it counts like a bookie that never responds."""
+
+NEW_COPY = "(new)"
+"""Stands for the replica slot of a copy that replaces no bookie. It is not a valid id, and is never in an ensemble."""
 
 IDS_SKIPPED = 1 << 32
 """A restore from a backup adds this to the id counters, so that ids issued after the backup are not reused."""
@@ -373,13 +379,20 @@ class Fragment:
     bookies: tuple[str, ...]
 
 
+def write_sets(ensemble: tuple[T, ...], write_quorum: int) -> list[tuple[T, ...]]:
+    """Returns the parts of an ensemble that store the same entries: each member with those that follow it."""
+    if write_quorum >= len(ensemble):
+        return [ensemble]
+    return [(ensemble * 2)[first : first + write_quorum] for first in range(len(ensemble))]
+
+
 @dataclass(frozen=True, slots=True)
 class CopyClaim:
     """Records that a ledger is being copied to a bookie. No other copy of the ledger can start meanwhile.
 
     Attributes:
         target: The bookie that may store entries of the ledger.
-        replaces: The bookie that the target will replace, or VACANT if it will fill a vacant replica slot.
+        replaces: The bookie that the target will replace, VACANT for a vacant replica slot, or NEW_COPY.
         mark: A random value that identifies the claim.
     """
 
@@ -429,6 +442,15 @@ class LedgerRecord:
     @property
     def ensemble_size(self) -> int:
         return len(self.fragments[-1].bookies)
+
+    @property
+    def is_striped(self) -> bool:
+        """Whether each member stores only some of a fragment's entries."""
+        return self.write_quorum < self.ensemble_size
+
+    def write_sets(self) -> list[tuple[str, ...]]:
+        """Returns the write sets of all fragments. Without striping, these are their ensembles."""
+        return [members for one in self.fragments for members in write_sets(one.bookies, self.write_quorum)]
 
     def bookies(self) -> frozenset[str]:
         """Returns every bookie that appears in any fragment."""
@@ -1074,6 +1096,8 @@ class BrokerRegistration:
     pulsar_address: str = ""
     kafka_listeners: tuple[tuple[str, str], ...] = ()
     """The name and advertised address of each additional Kafka listener, sorted by name."""
+    replicas: Replicas | None = None
+    """The replicas of topics whose policy sets none. Brokers before 0.6.0 do not register them."""
     certificate_address: str = ""
 
 
@@ -1116,7 +1140,7 @@ class CopyTask:
     """A pending copy of a closed ledger. A replica slot has at most one task.
 
     Attributes:
-        replica_slot: The slot, identified by the bookie that fills it, or VACANT for a vacant slot.
+        replica_slot: The slot, identified by the bookie that fills it, VACANT for a vacant slot, or NEW_COPY.
         target: The bookie that receives the copy; "" if not assigned yet. If the target already fills the replica slot,
             it fetches the entries that its copy lacks. Otherwise the target replaces the bookie in that slot.
         operation: The rebalance that the task belongs to; "" if none.
@@ -1124,6 +1148,7 @@ class CopyTask:
         last_entry: The last such entry. The range is empty if this is less than `first_entry`.
         problem: Why the task is stalled; empty if it is not.
         size_bytes: The size of the ledger, which only decides how many copies run at once; 0 if it is unknown.
+        ack_quorum: For a new copy, the ack quorum of the topic's policy.
     """
 
     ledger_id: int
@@ -1136,6 +1161,7 @@ class CopyTask:
     created_us: int = 0
     problem: str = ""
     size_bytes: int = field(default=0, compare=False)
+    ack_quorum: int = 0
 
     @property
     def completes(self) -> bool:
@@ -1202,7 +1228,12 @@ class RepairSettings:
 
 @dataclass(frozen=True, slots=True)
 class CopyMove:
-    """The move of a ledger copy from bookie `source` to bookie `target`. `reason` says why it was skipped."""
+    """The move of a ledger copy from bookie `source` to bookie `target`. If the source is NEW_COPY, it adds a copy.
+
+    Attributes:
+        reason: Why the move was skipped.
+        wanted: If the move adds a copy or prepares that, the replicas of the topic's policy.
+    """
 
     ledger_id: int
     source: str
@@ -1210,6 +1241,7 @@ class CopyMove:
     size_bytes: int
     state: MoveState = MoveState.PENDING
     reason: str = ""
+    wanted: Replicas | None = None
 
 
 @dataclass(frozen=True, slots=True)

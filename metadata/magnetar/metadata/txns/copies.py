@@ -26,6 +26,9 @@ further adds to the ledger during the deletion. The new target verifies its own 
 
 A bookie that completes its own copy (`task.completes`) is already named in the record and needs no claim.
 
+A task for the slot NEW_COPY follows the same rules, but replaces no bookie. Its last transaction appends the target to
+every fragment, and raises the ledger's quorums. Until then, the target does not count as a copy.
+
 Pure: this module does no I/O.
 """
 
@@ -36,7 +39,7 @@ from dataclasses import dataclass, replace
 from magnetar.metadata.model.codec import encode_copy, encode_ledger
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.racks import fits_rack, with_racks
-from magnetar.metadata.model.records import CopyClaim, CopyTask, Fragment, LedgerRecord
+from magnetar.metadata.model.records import NEW_COPY, CopyClaim, CopyTask, Fragment, LedgerRecord
 from magnetar.metadata.store import Compare, Delete, Operation, Put, unchanged
 
 
@@ -73,6 +76,9 @@ def fragments_to_fill(record: LedgerRecord, replica_slot: str, target: str) -> t
     copy is finished.
     """
     racks = dict(record.racks)
+    if replica_slot == NEW_COPY:
+        fits = target not in record.bookies() and (target in racks or not record.rack_members_max)
+        return tuple(range(len(record.fragments))) if fits and is_named(record, NEW_COPY) else ()
     return tuple(
         position
         for position, fragment in enumerate(record.fragments)
@@ -82,11 +88,14 @@ def fragments_to_fill(record: LedgerRecord, replica_slot: str, target: str) -> t
     )
 
 
-def moved(record: LedgerRecord, replica_slot: str, target: str) -> LedgerRecord:
+def moved(record: LedgerRecord, replica_slot: str, target: str, ack_quorum: int = 0) -> LedgerRecord:
     """Returns the record without its claim and with the target in the replica slot of every eligible fragment.
 
-    If a fragment has several vacant slots, the target fills only one, because it stores the entries only once.
+    If a fragment has several vacant slots, the target fills only one, because it stores the entries only once. A
+    new copy also raises the ledger's ack quorum towards `ack_quorum`.
     """
+    if replica_slot == NEW_COPY:
+        return _with_copy(record, target, ack_quorum)
     fragments = list(record.fragments)
     for position in fragments_to_fill(record, replica_slot, target):
         bookies = list(fragments[position].bookies)
@@ -95,12 +104,33 @@ def moved(record: LedgerRecord, replica_slot: str, target: str) -> LedgerRecord:
     return with_racks(replace(record, fragments=tuple(fragments), copy=None), {})
 
 
+def _with_copy(record: LedgerRecord, target: str, ack_quorum: int) -> LedgerRecord:
+    """Returns the record with one more member.
+
+    The ack quorum of a closed ledger matters to a rebuild of the metadata, which trusts the lowest of any ledger. With
+    strict placement, the rack limit rises if the target's rack has reached it. Another copy cannot harm the spread.
+    """
+    assert fragments_to_fill(record, NEW_COPY, target), "the target cannot add a copy to this ledger"
+    fragments = tuple(Fragment(one.first_entry, (*one.bookies, target)) for one in record.fragments)
+    copies, limit, racks = record.write_quorum + 1, record.rack_members_max, dict(record.racks)
+    if limit:
+        limit = max(limit, *([*map(racks.get, one.bookies)].count(racks[target]) for one in fragments))
+    ack_quorum = min(copies, max(record.ack_quorum, ack_quorum, limit + 1))
+    new = replace(record, fragments=fragments, write_quorum=copies, ack_quorum=ack_quorum, rack_members_max=limit)
+    return with_racks(replace(new, copy=None), {})
+
+
 def claimed(record: LedgerRecord, task: CopyTask, mark: bytes, now_us: int) -> LedgerRecord:
     return replace(record, copy=CopyClaim(task.target, task.replica_slot, mark, now_us))
 
 
 def is_named(record: LedgerRecord, replica_slot: str) -> bool:
-    """Returns whether any fragment includes this bookie or, for VACANT, has a vacant replica slot."""
+    """Returns whether any fragment includes this bookie or, for VACANT, has a vacant replica slot.
+
+    Every ledger has the slot NEW_COPY, unless it is striped.
+    """
+    if replica_slot == NEW_COPY:
+        return not record.is_striped
     return any(replica_slot in fragment.bookies for fragment in record.fragments)
 
 
@@ -171,10 +201,10 @@ def finish(keyspace: Keyspace, ledger: StoredLedger, task: StoredTask) -> CopyTx
     if task.task.completes:
         return CopyTxn(compares, [Delete(key)])
     assert is_claim_of(old, task.task), "a copy must be claimed before it is finished"
-    new = moved(old, task.task.replica_slot, task.task.target)
+    new = moved(old, task.task.replica_slot, task.task.target, task.task.ack_quorum)
     operations: list[Operation] = [Put(keyspace.ledger(old.ledger_id), encode_ledger(new))]
     operations += _index_changes(keyspace, old, new)
-    if is_named(new, task.task.replica_slot):
+    if task.task.replica_slot != NEW_COPY and is_named(new, task.task.replica_slot):
         operations.append(Put(key, encode_copy(replace(task.task, target="", problem=""))))
     else:
         operations.append(Delete(key))

@@ -8,12 +8,12 @@ continues even if that broker exits.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
-from magnetar.catalog.placement import CLUSTER, replication_scopes
+from magnetar.catalog.placement import CLUSTER, read_promises, replication_scopes
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.ledger.placement.ensemble import unreachable
 from magnetar.ledger.placement.replication import Replication
@@ -172,6 +172,13 @@ class BookieAdmin:
             warnings.append(f"{number_of(space.crowded, 'segment')} will be in fewer racks: add a bookie or disk space")
         if space.on_fewer_hosts and not warnings:
             warnings.append(f"{number_of(space.on_fewer_hosts, 'segment')} will be on fewer hosts: add a bookie first")
+        if space.too_wide:
+            warnings.insert(
+                0,
+                f"the drain cannot finish, because {number_of(space.too_wide, 'older segment')} would need more "
+                "bookies than remain, and a segment's number of copies is never lowered: start another bookie, or wait "
+                "until retention deletes them",
+            )
         for name, brokers in sorted(unreachable(registered.values()).items()):
             if name not in bookies:
                 warnings.append(f"{not_reached(name, brokers)}, so it receives nothing")
@@ -262,15 +269,16 @@ class BookieAdmin:
 
     async def _count_last_copies(self, bookie: str) -> int:
         running = await self._registered()
-        ids = {
-            record.ledger_id
-            async for record in self._records.shards()
-            if isinstance(record, LedgerRecord) and _has_last_copy(record, bookie, running)
-        }
+        return len({one.ledger_id async for one in self._ledgers_of(bookie) if _has_last_copy(one, bookie, running)})
+
+    async def _ledgers_of(self, bookie: str) -> AsyncIterator[LedgerRecord]:
+        """Yields the bookie's ledgers, except empty closed ones. A ledger that is closed meanwhile may come twice."""
+        async for record in self._records.shards():
+            if isinstance(record, LedgerRecord) and bookie in record.bookies():
+                yield record
         async for stored in self._records.closed_ledgers():
-            if stored.record.last_entry != NO_ENTRY and _has_last_copy(stored.record, bookie, running):
-                ids.add(stored.record.ledger_id)
-        return len(ids)
+            if stored.record.last_entry != NO_ENTRY and bookie in stored.record.bookies():
+                yield stored.record
 
     @rpc("SetMaintenance", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def set_maintenance(
@@ -292,8 +300,24 @@ class BookieAdmin:
 
         updater = RecordUpdater(self._store, keys, "setting", decode_repair, encode_repair, RepairSettings())
         await updater.update(keys.repair(), "repair", change, dry_run=request.dry_run)
-        warning = await self._absent_others(bookie) if until_us else ""
-        return repair_pb2.SetMaintenanceResponse(until_us=until_us, warning=warning)
+        warnings = [await self._absent_others(bookie), await self._below_policy(bookie)] if until_us else []
+        return repair_pb2.SetMaintenanceResponse(until_us=until_us, warning="; ".join(filter(None, warnings)))
+
+    async def _below_policy(self, bookie: str) -> str:
+        """Returns a warning if ledgers of the bookie have fewer copies than their policy demands, and otherwise ""."""
+        promises = await read_promises(self._store, self._keyspace)
+        ledgers = self._ledgers_of(bookie)
+        short = {
+            one.ledger_id: one.write_quorum async for one in ledgers if promises.missing(one.shard_id, one.write_quorum)
+        }
+        if not short:
+            return ""
+        single = sum(copies == 1 for copies in short.values())
+        unreadable = f", and {single:,} of them cannot be read while it is stopped" if single else ""
+        return (
+            f"{bookie} stores {number_of(len(short), 'ledger')} with fewer copies than the policy demands{unreadable}: "
+            "see `magnetar cluster health`"
+        )
 
     async def _absent_others(self, bookie: str) -> str:
         """Returns a warning if another bookie that stores data is down, and otherwise ""."""
@@ -367,12 +391,7 @@ class BookieAdmin:
 
 def _has_last_copy(record: LedgerRecord, bookie: str, running: Container[str]) -> bool:
     """Returns whether one of the ledger's write sets has the bookie, but no bookie that is running."""
-    for fragment in record.fragments:
-        for first in range(len(fragment.bookies)):
-            members = (fragment.bookies * 2)[first : first + record.write_quorum]
-            if bookie in members and not any(member in running for member in members):
-                return True
-    return False
+    return any(bookie in one and not any(member in running for member in one) for one in record.write_sets())
 
 
 def _needed_for(wanted: Replication, scope: str, staying: Sequence[BookieRegistration], drained: str) -> list[str]:

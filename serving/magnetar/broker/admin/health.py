@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from itertools import islice
 from typing import TypeVar
 
@@ -13,6 +14,7 @@ from magnetar.auth.group_acl_admin import exposure_notices
 from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port, without_pulsar_port
 from magnetar.broker.health.client_addresses import shared_addresses
+from magnetar.broker.health.copies import CopyFindings, promises_in
 from magnetar.broker.health.down_servers import down_servers
 from magnetar.broker.health.held_shards import HeldShards, SealedShards
 from magnetar.broker.health.incidents import Incident, incidents_of
@@ -27,16 +29,17 @@ from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.compaction import is_only_requested
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
-from magnetar.catalog.placement import ReplicationsInUse, policy_scopes, replication_of
+from magnetar.catalog.placement import ReplicationsInUse, defaults_of, policy_scopes, replication_of
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import read_versions
 from magnetar.metadata.listing import PAGE_KEYS, PAGE_PAUSE_S
+from magnetar.metadata.model.balancing import decode_settings
 from magnetar.metadata.model.codec import decode_broker, decode_loss, decode_restored
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import BALANCING, COMPACTION, UNDO
-from magnetar.metadata.model.records import BrokerRegistration, Owner, Replicas
+from magnetar.metadata.model.levels import ADDED_COPIES, BALANCING, COMPACTION, UNDO, Versions
+from magnetar.metadata.model.records import BrokerRegistration, Owner, Policy, Replicas
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -128,6 +131,7 @@ class HealthAdmin:
             cache_age_s=cache_age_s,
             down=down,
             overview=overview,
+            below_policy=pb.CopyShortfall(**asdict(findings.copies.shortfall)),
         )
 
     async def _resume_recoveries(self, findings: Findings) -> bool:
@@ -162,7 +166,8 @@ class HealthAdmin:
 
     async def _check(self, summaries: Summaries) -> Findings:
         """Compares the records with the servers, which are read later so that a new one does not count as lost."""
-        in_use, uncompacted = await self._check_topics(summaries)
+        policies = await PolicyRecords(self._store, self._keyspace).all()
+        in_use, uncompacted = await self._check_topics(summaries, policies)
         brokers = await self._brokers()
         bookies = {bookie.bookie_id: bookie for bookie in self._bookies.registered()}
         versions = await read_versions(self._store, self._keyspace)
@@ -198,8 +203,10 @@ class HealthAdmin:
                 if shard.lineage is not None:
                     sealed.shard(shard.lineage)
         similar = SimilarLedgers(bookies.values())
+        findings.copies = await self._copy_findings(summaries, policies, brokers.values(), versions)
         async for ledgers in _in_slices(summaries.ledgers):
             similar.add(ledgers)
+            findings.copies.add(ledgers)
         async for groups in _in_slices(similar, PAGE_KEYS):
             for group in groups:
                 findings.ledger(*group)
@@ -213,9 +220,23 @@ class HealthAdmin:
             findings.uncompacted = uncompacted
         return findings
 
-    async def _check_topics(self, summaries: Summaries) -> tuple[ReplicationsInUse, list[str]]:
+    async def _copy_findings(
+        self,
+        summaries: Summaries,
+        policies: Mapping[str, Policy],
+        brokers: Iterable[BrokerRegistration],
+        versions: Versions,
+    ) -> CopyFindings:
+        defaults = defaults_of(brokers) | {self._replicas}
+        balancing = await self._store.get(self._keyspace.balancing())
+        is_balancing = balancing is not None and decode_settings(balancing.value).enabled
+        promises = promises_in(summaries, policies, defaults)
+        return CopyFindings(promises, defaults, versions.obstacle(ADDED_COPIES), is_balancing)
+
+    async def _check_topics(
+        self, summaries: Summaries, policies: Mapping[str, Policy]
+    ) -> tuple[ReplicationsInUse, list[str]]:
         """Returns the replication settings in use, and the topics whose compaction is only requested."""
-        policies = await PolicyRecords(self._store, self._keyspace).all()
         by_template: dict[int, list[str]] = {}
         async for topics in _in_slices(summaries.topics.items()):
             for name, template in topics:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from operator import attrgetter
 
+from magnetar.broker.health.copies import CopyFindings, promises_in
+from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.tier.service import TierService
 from magnetar.broker_api.size_limits import SizeLimits
 from magnetar.catalog.compaction import check_compactable, check_lags, is_only_requested, with_operator_values
@@ -57,12 +60,15 @@ from magnetar.metadata.model.records import (
     TieringPolicy,
     TopicRecord,
 )
-from magnetar.metadata.store import MetadataStore
+from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc, sets_more_than
 from magnetar.node.rpc import Context, invalid_argument
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import admin_pb2 as pb
+
+COUNT_S = 10.0
+"""How long a change of the replicas may take to count the ledgers that it affects."""
 
 _FEATURES = (
     (DELIVERY, attrgetter("keeping"), "retention policies cannot be set"),
@@ -94,7 +100,9 @@ class PolicyAdmin:
         replicas: Replicas,
         tier: TierService,
         sizes: SizeLimits,
+        cache: RecordCache,
     ) -> None:
+        self._cache = cache
         self._topics = topics
         self._policies = topics.policies
         self._store = store
@@ -137,6 +145,7 @@ class PolicyAdmin:
             applied = replace(applied, tiering=replace(applied.tiering, offload_after_us=NEVER_OFFLOAD))
             sources["offload_after"] = "compaction"
         replicas = Replication.of_policy(placement, self._replicas).replicas
+        names_placement = values.placement != PlacementPolicy() or not {"replicas", "racks"}.isdisjoint(request.unset)
         return pb.ConfigurePolicyResponse(
             scaling=scaling_policy_to_message(applied.scaling),
             keeping=retention_policy_to_message(applied.keeping),
@@ -144,7 +153,27 @@ class PolicyAdmin:
             tiering=tiering_policy_to_message(applied.tiering),
             geo=geo_policy_to_message(applied.geo),
             sources=sources,
+            below_policy=await self._below_policy(record, namespace, scopes) if names_placement else None,
         )
+
+    async def _below_policy(
+        self, record: TopicRecord | None, namespace: str, scopes: dict[str, Policy]
+    ) -> pb.CopyShortfall | None:
+        """Counts the scope's ledgers that have too few copies under its new policy. Returns None if that fails."""
+        try:
+            async with asyncio.timeout(COUNT_S):
+                summaries, policies = self._cache.cached() or await self._cache.read(), await self._policies.all()
+        except (TimeoutError, MetadataUnavailable):
+            return None  # The change may be stored already, so the request must not fail.
+        if record is not None:
+            topics = {record.topic: replace(record, policy=scopes["topic"])}
+        else:
+            prefix = f"{namespace}/" if namespace else ""
+            topics = {name: template for name, template in summaries.topics.items() if name.startswith(prefix)}
+            policies = {**policies, namespace: next(iter(scopes.values()))}
+        found = CopyFindings(promises_in(replace(summaries, topics=topics), policies, [self._replicas]))
+        found.add(summaries.ledgers)
+        return pb.CopyShortfall(**asdict(found.shortfall))
 
     async def _change(
         self, topic: str, namespace: str, values: Policy, unset: Sequence[str], dry_run: bool

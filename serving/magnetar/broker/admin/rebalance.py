@@ -20,6 +20,7 @@ from magnetar.metadata.model.codec import encode_operation
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BALANCING
 from magnetar.metadata.model.records import (
+    NEW_COPY,
     CopyMove,
     Goal,
     Move,
@@ -321,6 +322,7 @@ def _traffic(moves: Sequence[CopyMove]) -> Iterable[pb.BookieTraffic]:
         bookies[move.source].bytes_out_done += done
         bookies[move.target].bytes_in += move.size_bytes
         bookies[move.target].bytes_in_done += done
+    bookies.pop(NEW_COPY, None)
     for name, traffic in sorted(bookies.items()):
         traffic.bookie_id = name
         yield traffic

@@ -30,7 +30,7 @@ from magnetar.metadata.model.balancing import (
 from magnetar.metadata.model.codec import decode_bookie, decode_loss, decode_repair, encode_repair
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BALANCING, MAINTENANCE
-from magnetar.metadata.model.records import CopyTask, OperationState, RepairSettings
+from magnetar.metadata.model.records import NEW_COPY, VACANT, CopyTask, OperationState, RepairSettings
 from magnetar.metadata.store import Delete, MetadataStore, Put, absent
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import rpc
@@ -193,7 +193,7 @@ def _add_copies(response: pb.ConfigureRepairResponse, tasks: Collection[CopyTask
         waiting[task.reason.value] += 1
         if task.problem:
             stalled[task.reason.value] += 1
-            if task.replica_slot and task.replica_slot not in response.stalled_bookies:
+            if task.replica_slot not in (VACANT, NEW_COPY, *response.stalled_bookies):
                 response.stalled_bookies[task.replica_slot] = _problem(task)
             if len(response.problems) < PROBLEMS_MAX:
                 response.problems.append(_problem(task))
@@ -227,7 +227,8 @@ def _configured(before: RepairSettings, request: pb.ConfigureRepairRequest) -> R
 
 
 def _problem(task: CopyTask) -> str:
-    replica = f"the copy on {task.replica_slot}" if task.replica_slot else "a vacant replica slot"
+    unnamed = {VACANT: "a vacant replica slot", NEW_COPY: "a new copy"}
+    replica = unnamed.get(task.replica_slot, f"the copy on {task.replica_slot}")
     return f"ledger {task.ledger_id}, {replica}: {task.problem}"
 
 

@@ -52,6 +52,7 @@ from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
 from magnetar.broker.tier.service import TierService
 from magnetar.broker_api.size_limits import SizeLimits
 from magnetar.catalog.partition_records import PartitionRecords
+from magnetar.catalog.placement import read_promises
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.pacing.traffic_reports import TrafficReports
 from magnetar.ledger.transport.bookie_rpc import Bookies
@@ -127,7 +128,9 @@ def admin_parts(
 ) -> Sequence[object]:
     settings, topics = broker.settings, broker.topics
     records = ClusterRecords(store, keyspace)
-    rebalances = RebalanceRequests(store, keyspace, now_us=now_us, rng=rng)
+    rebalances = RebalanceRequests(
+        store, keyspace, now_us=now_us, rng=rng, promises=lambda: read_promises(store, keyspace)
+    )
     shard_operations = ShardOperations(store, keyspace, rebalances, broker.view, broker.peers)
     open_ledgers = OpenLedgers(lambda: broker.served, reports)
     replicas = Replicas(settings.ensemble_size, settings.write_quorum, settings.ack_quorum)
@@ -146,7 +149,7 @@ def admin_parts(
         groups,
         TopicAdmin(topics, broker.partitions, records, owners, broker.delete_topic, unused, namespace_seen),
         reshards,
-        PolicyAdmin(topics, store, keyspace, bookies, replicas, broker.tier, broker.sizes),
+        PolicyAdmin(topics, store, keyspace, bookies, replicas, broker.tier, broker.sizes, broker.record_cache),
         CompactionAdmin(topics, owners, store, keyspace),
         LimitAdmin(topics.limits, store, keyspace),
         SubscriptionAdmin(topics, owners, groups, broker.features),

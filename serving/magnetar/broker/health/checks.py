@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 from enum import Enum, auto
 from typing import NamedTuple
 
+from magnetar.broker.health.copies import CopyFindings
 from magnetar.broker.health.racks import RackFindings
 from magnetar.broker.health.summaries import ShardSummary
 from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
@@ -36,8 +37,10 @@ from magnetar.metadata.model.records import (
     Owner,
     Restored,
     ShardRecord,
+    write_sets,
 )
 from magnetar.node.wording import number_of
+from magnetar.repair.audit import NO_OUTSIDER
 from magnetar.repair.copying import NO_SOURCE
 from magnetar.wire.names import REDRIVE
 
@@ -80,7 +83,7 @@ class Finding(NamedTuple):
 
     Attributes:
         text: The description. Commands in it are in backticks.
-        about: The kind of object concerned: bookie, broker, shard, ledger, subscription or cluster.
+        about: The kind of object concerned: bookie, broker, shard, ledger, subscription, copies or cluster.
         name: The name of that object. Empty if there are several, or if the name appears only in the text.
         topic: The topic of the shard or subscription, if known.
     """
@@ -185,6 +188,9 @@ class Findings:
     """Set if the metadata was restored from a backup, in which case bookies keep ledgers that it does not list."""
     metadata_error: str = ""
     """Why the metadata store accepts no changes; empty if it does."""
+    copies: CopyFindings = field(default_factory=CopyFindings)
+    stuck_drains: set[str] = field(default_factory=set)
+    """The draining bookies with a ledger that needs more bookies than remain."""
     replications: ReplicationsInUse = field(default_factory=ReplicationsInUse)
     _racks: dict[str, str] = field(init=False)
     _rack_findings: RackFindings = field(init=False)
@@ -205,11 +211,11 @@ class Findings:
         self.unknown_gaps.update(dict.fromkeys(unknown_gaps, count))
         if missing or vacant or unknown_gaps:
             self.under_replicated.update(shards)
-        if any(not any(bookie in self.bookies for bookie in fragment.bookies) for fragment in record.fragments):
+        if any(not any(bookie in self.bookies for bookie in members) for members in record.write_sets()):
             for ledger_id, shard in shards.items():
                 self.unreadable.setdefault(shard, set()).add(ledger_id)
         members = record.fragments[-1].bookies
-        living = sum(bookie in self.bookies for bookie in members)
+        living = min(sum(bookie in self.bookies for bookie in one) for one in write_sets(members, record.write_quorum))
         if record.state is LedgerState.OPEN and living < record.ack_quorum:
             for shard in shards.values():
                 self.halted.setdefault(shard, set()).update(missing.intersection(members))
@@ -231,6 +237,8 @@ class Findings:
         self.pending_copies += 1
         if task.problem.startswith(NO_SOURCE):
             self.incomplete.add(task.ledger_id)
+        if task.problem == NO_OUTSIDER:
+            self.stuck_drains.add(task.replica_slot)
         bookie = self.bookies.get(task.replica_slot)
         if bookie is not None and task.completes and bookie.gaps_known and task.ledger_id < bookie.ledger_floor:
             self.refilled[task.replica_slot] += 1
@@ -298,6 +306,9 @@ class Findings:
     def notices(self) -> list[Finding]:
         """Returns the findings that are not problems but possible improvements, each with its remedy."""
         notices = _about("cluster", [*self.plain_metadata, *self.metadata_space])
+        writable = sum(one.state is BookieState.WRITABLE for one in self.bookies.values())
+        notices += _about("copies", self.copies.notices(self.topics, writable))
+        notices += _limited([_stuck_drain(bookie) for bookie in sorted(self.stuck_drains)], "bookie")
         notices += _about("cluster", self.failing_members) + _limited(self.slow_bookies, "bookie")
         if self.versions.possible_level > self.versions.level:
             lacks_copies = self.versions.level < FEATURE_LEVELS[METADATA_COPY]
@@ -471,6 +482,15 @@ def _filling(bookie: str, left_s: int) -> Finding:
     return Finding(
         f"the disk of bookie {bookie} will be full in about {left} at this rate, and the bookie will then reject new "
         "messages: `magnetar cluster traffic` shows which subscriptions retain the most; free space, or add bookies",
+        "bookie",
+        bookie,
+    )
+
+
+def _stuck_drain(bookie: str) -> Finding:
+    return Finding(
+        f"the drain of bookie {bookie} cannot finish, because older segments have more copies than bookies remain: "
+        f"start another bookie, wait until retention deletes them, or run `magnetar bookies undrain {bookie}`",
         "bookie",
         bookie,
     )

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
+from operator import attrgetter
 
-from magnetar.broker.health.storage_risks import StorageRisks
+from magnetar.broker.health.storage_risks import StorageRisks, confirms_alone
 from magnetar.catalog.placement import CLUSTER, ReplicationsInUse, bookies_needed
 from magnetar.ledger.placement.ensemble import could_gain_rack, members_possible, racks_of
 from magnetar.metadata.model.racks import has_quorum_in_one_rack
@@ -80,11 +81,13 @@ class RackFindings:
             replicas = wanted.replicas
             if wanted.rack_members_max or len(sizes) < 2 or replicas.ack_quorum < 2:
                 continue
-            spread = sum(min(size, replicas.ack_quorum - 1) for size in sizes.values())
-            if spread < min(replicas.ensemble_size, sizes.total()):
+            if confirms_alone(self._writable, replicas, attrgetter("rack")):
+                then = "and set the policy --racks strict"
+                if replicas.ensemble_size > replicas.write_quorum:  # Strict placement would be refused.
+                    then = "or lower the ensemble size to the write quorum"
                 found.append(
                     f"one rack alone can confirm messages of {scope}, so the loss of that rack can lose them: add "
-                    "bookies in another rack or raise the ack quorum, and set the policy --racks strict "
+                    f"bookies in another rack or raise the ack quorum, {then} "
                     f"(replicas=`{replicas}` racks=`{len(sizes)}`)"
                 )
         return found

@@ -6,11 +6,13 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from datetime import UTC, datetime
+from operator import attrgetter
 
 from magnetar.catalog.placement import ReplicationsInUse
-from magnetar.ledger.placement.ensemble import hosts_of
+from magnetar.ledger.placement.ensemble import choose_ensemble, hosts_of
+from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata.model.records import (
     BookieRegistration,
     BookieState,
@@ -18,6 +20,7 @@ from magnetar.metadata.model.records import (
     LedgerState,
     RepairSettings,
     Replicas,
+    write_sets,
 )
 from magnetar.node.wording import number_of
 from magnetar.repair.space import shortage_without_one
@@ -56,9 +59,9 @@ class StorageRisks:
         for wanted, scope in self._in_use.scopes.items():
             if hosts < 2 or (replicas := wanted.replicas).ack_quorum < 2:
                 continue
-            if _crowd_a_host(writable, replicas):
+            if confirms_alone(writable, replicas, attrgetter("host")):
                 remedy = "add a bookie on another host"
-            elif _crowd_a_host(chosen, replicas):
+            elif confirms_alone(chosen, replicas, attrgetter("host")):
                 remedy = "new segments avoid the bookies that are 90 % full or unreachable, see `magnetar bookies list`"
             else:
                 continue
@@ -80,9 +83,23 @@ class StorageRisks:
         ]
 
 
-def _crowd_a_host(bookies: Collection[BookieRegistration], replicas: Replicas) -> bool:
-    """Returns whether a ledger on these bookies must have an ack quorum on one host."""
-    sizes = Counter(one.host for one in bookies).values()
+class _FirstChoice:
+    """Replaces randomness, so that a notice does not come and go."""
+
+    def random(self) -> float:
+        return 0.0
+
+
+def confirms_alone(
+    bookies: Collection[BookieRegistration], replicas: Replicas, place_of: Callable[[BookieRegistration], str]
+) -> bool:
+    """Returns whether a new ledger on these bookies has a write set with an ack quorum in one rack, or on one host."""
+    if replicas.write_quorum < replicas.ensemble_size <= len(bookies):
+        quorum, by_id = Replication(replicas).quorum, {one.bookie_id: one for one in bookies}
+        ensemble = choose_ensemble(quorum, list(bookies), max(one.ledger_floor for one in bookies), _FirstChoice())
+        sets = write_sets(tuple(place_of(by_id[name]) for name in ensemble), replicas.write_quorum)
+        return any(max(Counter(members).values()) >= replicas.ack_quorum for members in sets)
+    sizes = Counter(map(place_of, bookies)).values()
     return sum(min(size, replicas.ack_quorum - 1) for size in sizes) < min(replicas.ensemble_size, len(bookies))
 
 

@@ -42,6 +42,7 @@ class LedgerSummary(NamedTuple):
     ledger_id: int
     shard_id: int
     template: LedgerRecord
+    length: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,9 +90,9 @@ def shard_summary(record: ShardRecord) -> ShardSummary:
 
 
 def ledger_summary(record: LedgerRecord) -> LedgerSummary:
-    # The order of an ensemble matters only for recovery.
-    is_closed = record.state is LedgerState.CLOSED
-    ensembles = [tuple(sorted(one.bookies)) if is_closed else one.bookies for one in record.fragments]
+    # The order of an ensemble matters only for recovery and for striping.
+    is_ordered = record.state is not LedgerState.CLOSED or record.is_striped
+    ensembles = [one.bookies if is_ordered else tuple(sorted(one.bookies)) for one in record.fragments]
     template = _shared_ledger(
         ledger_id=0,
         shard_id=0,
@@ -106,7 +107,7 @@ def ledger_summary(record: LedgerRecord) -> LedgerSummary:
         rack_members_max=record.rack_members_max,
         racks=record.racks,
     )
-    return LedgerSummary(record.ledger_id, record.shard_id, template)
+    return LedgerSummary(record.ledger_id, record.shard_id, template, record.length)
 
 
 class SimilarLedgers:
@@ -117,7 +118,7 @@ class SimilarLedgers:
         self._groups: dict[tuple[int, int], tuple[LedgerRecord, dict[int, int]]] = {}
 
     def add(self, ledgers: Iterable[LedgerSummary]) -> None:
-        for ledger_id, shard_id, template in ledgers:
+        for ledger_id, shard_id, template, _ in ledgers:
             key = id(template), bisect_right(self._floors, ledger_id)
             if key not in self._groups:
                 self._groups[key] = template, {}

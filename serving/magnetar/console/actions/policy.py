@@ -11,7 +11,7 @@ from magnetar.console.actions.action import Outcome, PageChange, notes
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, short
 from magnetar.runtime.policies import POLICIES, Kind, PolicySetting, changes_cleanup, drops_backlog, option_name
-from magnetar.text.policies import is_ambiguous, parse_value, shown_value
+from magnetar.text.policies import is_ambiguous, parse_value, shortfall_text, shown_value
 from magnetar.text.quantities import minutes_warning
 
 UNSET = "unset"
@@ -56,9 +56,14 @@ async def _run(client: Client, topic: str, values: Values, dry_run: bool) -> Out
         "This would be the new policy" if dry_run else "The policy was changed",
         "Save policy despite the warning" if warnings else "Save policy",
         _sections(before, after),
-        notes([f"{warning}." for warning in warnings]),
+        notes([f"{warning}." for warning in (*warnings, *_affected(after))]),
         command("topics", "policy", short(topic), *options),
     )
+
+
+def _affected(policy: PolicyDescription) -> list[str]:
+    short = policy.below_policy
+    return [shortfall_text(short)] if short is not None and short.ledgers else []
 
 
 def _parsed(name: str, text: str) -> Any:

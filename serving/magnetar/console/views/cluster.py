@@ -81,6 +81,9 @@ def _summary(health: Seen[ClusterHealth], bookies: Sequence[BookieDescription]) 
         return number_of(len(found.problems), "problem")
     down = f"{number_of(len(found.down), 'server')} {'is' if len(found.down) == 1 else 'are'} down"
     available = "All data is fully replicated, and all shards are available"
+    if found.below_policy is not None and found.below_policy.ledgers:
+        short = number_of(found.below_policy.ledgers, "segment")
+        available = f"All shards are available, but the policies demand more copies of {short}"
     return ". ".join(filter(None, [down if found.down else "", available, disks_last(bookies)]))
 
 
@@ -116,4 +119,4 @@ def _page_of(finding: HealthFinding) -> str:
         return topic_path(finding.topic)
     if finding.name and finding.about in ("bookie", "broker"):
         return bookie_path(finding.name) if finding.about == "bookie" else broker_path(finding.name)
-    return {"bookie": "/storage", "broker": "/brokers"}.get(finding.about, "")
+    return {"bookie": "/storage", "copies": "/storage", "broker": "/brokers"}.get(finding.about, "")

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from magnetar.client import RebalanceMove, RebalancePlan
 
 PREVIEWED_MOVES = 10
+NEW_REPLICA = "(new)"
+"""The source of a move that adds a replica."""
 
 
 def plan_sections(plan: RebalancePlan) -> list[Section]:
@@ -92,4 +94,6 @@ def _move_state(move: RebalanceMove) -> Cell:
 
 
 def server_cell(id: str, *, of_brokers: bool) -> Cell:
+    if id == NEW_REPLICA:
+        return Cell("new replica", tone="muted")
     return Cell(id, href=broker_path(id) if of_brokers else bookie_path(id))

@@ -90,8 +90,8 @@ class Merger:
         self._pages_seen: object = None
         self._pages_due_us = 0
         self._retry_us = self._failures = 0
-        self._unreadable: dict[int, int] = {}
-        """The ledgers that could not be read, each with the time until which groups are formed around it."""
+        self._skipped: dict[int, int] = {}
+        """The ledgers that cannot be merged, each with the time until which groups are formed around it."""
 
     def tick(self) -> None:
         """Starts the merges that are due in the background. Call this every few seconds."""
@@ -101,8 +101,8 @@ class Merger:
         now_us, state = trimmer.time_us(), (shard.record.segments, shard.record.start_offset, trimmer.rules)
         if now_us <= self._retry_us or (state == self._examined and now_us < self._examine_us):
             return
-        if self._unreadable:
-            self._unreadable = {i: until_us for i, until_us in self._unreadable.items() if until_us > now_us}
+        if self._skipped:
+            self._skipped = {i: until_us for i, until_us in self._skipped.items() if until_us > now_us}
         due_us = self._due_us(now_us)
         self._examined, self._examine_us = state, min(due_us, now_us + shard.settings.segment_us)
         if due_us <= now_us and shard.client.fills_all_replicas(shard.placement):
@@ -131,7 +131,7 @@ class Merger:
             return now_us
         if (limits := self._limits()) is None:
             return NEVER_US
-        due_us = next_group(self._shard.record.segments, limits, now_us, self._unreadable).due_us
+        due_us = next_group(self._shard.record.segments, limits, now_us, self._skipped).due_us
         return min(due_us, self._next_pages_us()) if self._shard.record.pages else due_us
 
     def _pages_state(self) -> object:
@@ -186,7 +186,7 @@ class Merger:
         """Merges the due groups of a page, or of the shard record, and returns when the next group is due."""
         while (limits := self._limits()) is not None:
             now_us = self._trimmer.time_us()
-            due_us = next_group(await self._listed(page), limits, now_us, self._unreadable).due_us
+            due_us = next_group(await self._listed(page), limits, now_us, self._skipped).due_us
             if due_us > now_us or not await self._in_turn(parts, page):
                 return due_us
         return NEVER_US
@@ -226,7 +226,7 @@ class Merger:
                 group: Sequence[Segment] = () if erasable is None else (erasable,)
                 if not group and (limits := self._limits()) is not None:
                     now_us = self._trimmer.time_us()
-                    found = next_group(listed, limits, now_us, self._unreadable)
+                    found = next_group(listed, limits, now_us, self._skipped)
                     group = found.segments if found.due_us <= now_us else ()
                 if not group:
                     return False
@@ -250,6 +250,7 @@ class Merger:
         group = group[: len(old)]
         if not self._shard.client.fills_all_replicas(self._shard.placement):
             raise CompactionWaits("too few bookies accept a new ledger")
+        self._check_copies(old)
         check = partial(self._check_replicas, max(map(self._racks, old)))
         copy, build = partial(self._copy, group, old), partial(self._switch, page, listed, group, old)
         if (closed := await rewrite(self._shard, copy, build, check)) is None:
@@ -257,12 +258,23 @@ class Merger:
         self._reads.trimmed(tuple(group))
         return len(group), closed.length
 
+    def _check_copies(self, old: Sequence[LedgerRecord]) -> None:
+        """Raises CompactionWaits, and skips the segments for a while, if a lowered policy would cost them a copy."""
+        copies = self._shard.client.replication(self._shard.placement).replicas.write_quorum
+        if kept := [ledger.ledger_id for ledger in old if ledger.write_quorum > copies]:
+            self._skip(kept)
+            raise CompactionWaits("the segments have more copies than the policy gives a new one")
+
+    def _skip(self, ledger_ids: Sequence[int]) -> None:
+        pause_us = SOON_SEGMENTS * self._shard.settings.segment_us
+        self._skipped.update(dict.fromkeys(ledger_ids, self._shard.now_us() + pause_us))
+
     def _racks(self, ledger: LedgerRecord) -> int:
         """Returns the number of racks that the ledger has in all fragments. Raises CompactionWaits if it is unknown."""
         racks = {one.bookie_id: one.rack for one in self._shard.client.bookies.registered()} | {VACANT: ""}
         if not ledger.bookies() <= racks.keys():
             raise CompactionWaits("a bookie of the segments is not running")
-        return min(len({racks[bookie] for bookie in part.bookies} - {""}) for part in ledger.fragments)
+        return min(len({racks[bookie] for bookie in members} - {""}) for members in ledger.write_sets())
 
     async def _copy(self, group: Sequence[Segment], old: Sequence[LedgerRecord], writer: WriterTask) -> None:
         head = group[0]
@@ -272,15 +284,14 @@ class Merger:
             try:
                 await self._copy_segment(segment, ledger, writer)
             except (ReadError, ReadFailed, MalformedEntry):
-                pause_us = SOON_SEGMENTS * self._shard.settings.segment_us
-                self._unreadable[segment.ledger_id] = self._shard.now_us() + pause_us
+                self._skip([segment.ledger_id])
                 raise
 
     def _check_replicas(self, racks: int, writer: WriterTask) -> None:
         if writer.unreplicated:
             raise CompactionBlocked("a bookie has not stored all entries of the new ledger")
         new = writer.record
-        if any(VACANT in part.bookies for part in new.fragments) or self._racks(new) < min(racks, new.ensemble_size):
+        if any(VACANT in part.bookies for part in new.fragments) or self._racks(new) < min(racks, new.write_quorum):
             raise CompactionWaits("the new ledger would have too few bookies or racks")
 
     async def _copy_segment(self, segment: Segment, ledger: LedgerRecord, writer: WriterTask) -> None:
