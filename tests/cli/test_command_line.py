@@ -457,6 +457,7 @@ def test_a_cluster_without_problems_is_healthy(cluster: Any) -> None:
         assert time.monotonic() < deadline, health
         time.sleep(1)
     assert health.pop("overview")["disk_total_bytes"]
+    assert not any(health.pop("below_policy").values())
     assert health == {
         "healthy": True, "brokers": 1, "bookies": 3, "under_replicated_ledgers": 0, "unavailable_shards": 0,
         "problems": [], "notices": [], "findings": [], "incidents": [], "cache_age_s": None, "down": [],

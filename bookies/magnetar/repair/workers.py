@@ -75,7 +75,7 @@ class RepairWorkers:
         scrub_position: StoredPosition | None = None,
     ) -> None:
         self._bookies = bookies
-        self._last_seen: dict[str, BookieRegistration] = {}
+        self._last_seen = last_seen = dict[str, BookieRegistration]()
         self._unsubscribe: Callable[[], None] = lambda: None
         metrics = RepairMetrics.of(registry)
         self.tasks = Supervisor(structlog.get_logger("magnetar.repair"))
@@ -113,14 +113,7 @@ class RepairWorkers:
         if lifetimes is not None:
             duties.append(partial(balance, store, keyspace, metrics, lifetimes, promises, now_us, self.tasks))
         self.audit_task = AuditTask(
-            bookie_id,
-            store,
-            keyspace,
-            metrics,
-            now_us=now_us,
-            duties=duties,
-            promises=promises,
-            last_seen=self._last_seen,
+            bookie_id, store, keyspace, metrics, now_us=now_us, duties=duties, promises=promises, last_seen=last_seen
         )
         for part in (self.replicator, self.scrubber, self.displaced_copies, operations, self.audit_task):
             self.tasks.adopt(part.supervisor)

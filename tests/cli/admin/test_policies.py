@@ -19,7 +19,7 @@ POLICY = PolicyDescription("by-use", 1, 64, 16_000_000, SOURCES, retention=timed
 
 
 def test_every_value_of_a_policy_can_be_set_by_call_and_command() -> None:
-    described = {field.name for field in fields(PolicyDescription)} - {"sources"}
+    described = {field.name for field in fields(PolicyDescription)} - {"sources", "below_policy"}
     assert described == set(POLICIES) == set(PolicyValues.__annotations__)
 
 

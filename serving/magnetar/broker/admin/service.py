@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Protocol
 
 from magnetar.auth.authorizer import AccessView
@@ -126,11 +127,9 @@ def admin_parts(
     now_us: Callable[[], int],
     rng: random.Random,
 ) -> Sequence[object]:
-    settings, topics = broker.settings, broker.topics
-    records = ClusterRecords(store, keyspace)
-    rebalances = RebalanceRequests(
-        store, keyspace, now_us=now_us, rng=rng, promises=lambda: read_promises(store, keyspace)
-    )
+    settings, topics, records = broker.settings, broker.topics, ClusterRecords(store, keyspace)
+    promises = partial(read_promises, store, keyspace)
+    rebalances = RebalanceRequests(store, keyspace, now_us=now_us, rng=rng, promises=promises)
     shard_operations = ShardOperations(store, keyspace, rebalances, broker.view, broker.peers)
     open_ledgers = OpenLedgers(lambda: broker.served, reports)
     replicas = Replicas(settings.ensemble_size, settings.write_quorum, settings.ack_quorum)

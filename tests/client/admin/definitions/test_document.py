@@ -16,7 +16,7 @@ from magnetar.client._admin.definitions.drops import dropping_keys
 from magnetar.client._admin.definitions.keys import POLICY_KEYS, read_value, values_of, written_value
 from testing.checkout import ROOT
 
-NOT_IN_FILES = {"sources": "it says where a value comes from, and cannot be set"}
+NOT_IN_FILES = {"sources": "it says where a value comes from, and cannot be set", "below_policy": "it counts segments"}
 """The fields of PolicyDescription that are deliberately no keys, each with the reason."""
 
 FILE = """\
