@@ -14,7 +14,12 @@ from magnetar.client._admin.definitions.syntax import FILE_BYTES_MAX
 from magnetar.client._admin.peek import MessageState, peeked_messages
 from magnetar.client._admin.policies import PolicyValues
 from magnetar.client._admin.rebalance_results import THROTTLE_DEFAULT
-from magnetar.client._admin.undo.topics import UndoPoint, undo_point_if_known
+from magnetar.client._admin.undo.topics import (
+    UndoPoint,
+    connected_producers,
+    describe_former_shards,
+    undo_point_if_known,
+)
 from magnetar.client.client import Client
 from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
@@ -31,8 +36,10 @@ __all__ = [
     "cause_of_drop",
     "checked_number",
     "collecting_warnings",
+    "connected_producers",
     "create_local_subscription",
     "create_on_first_use",
+    "describe_former_shards",
     "drops_once_subscribed",
     "first_unacknowledged",
     "has_messages",
