@@ -127,6 +127,49 @@ with multiprocessing.get_context("fork").Pool(2) as pool:
     assert sorted(stored(server, "pooled")) == [b"%d" % number for number in range(6)]
 
 
+def test_the_worker_of_a_pool_takes_further_jobs_while_its_results_wait_for_their_messages(server):
+    text = f"""
+import multiprocessing, signal
+held, (started, ready) = app.producer("held"), multiprocessing.Pipe(duplex=False)
+def publish(number):
+    held.send_nowait(b"%d" % number)
+    ready.send(number)
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    pool.apply(publish, [0])
+    os.kill({server._process.pid}, signal.SIGSTOP)
+    try:
+        results = pool.map_async(publish, range(1, 50), 1)
+        assert [started.recv() for _ in range(50) if started.poll(10)] == list(range(50))
+        assert not results.ready()
+    finally:
+        os.kill({server._process.pid}, signal.SIGCONT)
+    results.get()
+"""
+    with program(server, text) as process:
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    assert stored(server, "held") == [b"%d" % number for number in range(50)]
+
+
+@pytest.mark.parametrize(("jobs_per_worker", "held_max"), [(2, 100), (None, 1)])
+def test_a_pool_gets_every_result_from_workers_that_end_or_hold_too_many(server, jobs_per_worker, held_max):
+    topic = uuid4().hex
+    text = f"""
+import multiprocessing
+from magnetar.client import Batching
+from magnetar.client.app import _pool_results
+_pool_results.HELD_RESULTS_MAX = {held_max}
+events = app.producer({topic!r}, batching=Batching(linger=1))
+def publish(number):
+    events.send_nowait(b"%d" % number)
+    return number
+with multiprocessing.get_context("fork").Pool(1, maxtasksperchild={jobs_per_worker}) as pool:
+    assert pool.map(publish, range(6), 1) == list(range(6))
+"""
+    with program(server, text) as process:
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    assert stored(server, topic) == [b"%d" % number for number in range(6)]
+
+
 def test_messages_of_a_handler_that_logging_flushes_at_exit_are_stored(server):
     text = """
 import logging.handlers

@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from magnetar.client import sync
+from magnetar.client.app._pool_results import hold_results
 from magnetar.client.app._task_queues import before_worker_exit
 from magnetar.client.app._uvicorn import after_shutdown
 from magnetar.client.errors import ClientClosed, MagnetarError
@@ -114,18 +115,20 @@ class Connection:
         except MagnetarError as error:
             log.error("the shared client could not be closed cleanly: %s", error)
 
-    def flush_and_log(self) -> None:
-        """Waits for the messages of all shared producers. The client stays open, because the process may continue."""
+    def open_producers(self) -> list[sync.Producer[Any]]:
         with self.lock:
             attempts = [] if self._open is None else list(self._open.producers.values())
-        for attempt in attempts:
-            if attempt.done() and not attempt.cancelled() and attempt.exception() is None:
-                try:
-                    attempt.result().flush()
-                except ClientClosed:
-                    pass  # Closing the producer has flushed it.
-                except MagnetarError as error:
-                    log.error("a shared producer could not be flushed: %s", error)
+        return [one.result() for one in attempts if one.done() and not one.cancelled() and one.exception() is None]
+
+    def flush_and_log(self) -> None:
+        """Waits for the messages of all shared producers. The client stays open, because the process may continue."""
+        for producer in self.open_producers():
+            try:
+                producer.flush()
+            except ClientClosed:
+                pass  # Closing the producer has flushed it.
+            except MagnetarError as error:
+                log.error("a shared producer could not be flushed: %s", error)
 
     def before_fork(self) -> None:
         with self.lock:
@@ -170,6 +173,7 @@ def install_exit_hooks() -> None:
     """
     after_shutdown(_flush_all)
     before_worker_exit(_flush_all)
+    hold_results(_has_unconfirmed, _flush_all)
 
 
 def _close_at_exit_of_child(connection: Connection) -> None:
@@ -182,6 +186,10 @@ def _close_at_exit_of_child(connection: Connection) -> None:
 def _close_all() -> None:
     for connection in list(_connections):
         connection.close_at_exit()
+
+
+def _has_unconfirmed() -> bool:
+    return any(producer.pending_bytes for connection in list(_connections) for producer in connection.open_producers())
 
 
 def _flush_all() -> None:

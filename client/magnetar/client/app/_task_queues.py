@@ -1,12 +1,9 @@
-"""Runs a function before a worker process of Celery, RQ or `multiprocessing.Pool` ends.
+"""Runs a function before a worker process of Celery or RQ ends.
 
 Celery and RQ end their forked processes with `os._exit`, which runs no `atexit` functions. On SIGHUP, Celery also
 replaces its main process without them. It sends a signal in both cases. The application's receivers may still publish,
 so the signal's `send` is wrapped. RQ forks for each job and has no hook for libraries, so the methods that record the
 job's outcome are wrapped.
-
-Leaving `with Pool()` terminates the workers, usually as soon as their last result has arrived. A handler for that
-signal would keep a worker alive that hangs in C code, so the function runs before each result is sent instead.
 """
 
 from __future__ import annotations
@@ -27,18 +24,10 @@ def before_worker_exit(function: Callable[[], None]) -> None:
         if signal is not None and getattr(signal.send, "magnetar_calls", None) is not function:
             signal.send = _followed_by(function, signal.send)
     worker = getattr(sys.modules.get("rq.worker"), "Worker", None)
-    for owner, name in (*((worker, name) for name in RQ_OUTCOMES), (_pipe_of_results(), "send_bytes")):
-        method = getattr(owner, name, None)
+    for name in RQ_OUTCOMES:
+        method = getattr(worker, name, None)
         if method is not None and getattr(method, "magnetar_calls", None) is not function:
-            setattr(owner, name, _preceded_by(function, method))
-
-
-def _pipe_of_results() -> object | None:
-    """Returns the connection to the parent, if this process is a worker of a `multiprocessing.Pool`."""
-    if (pool := sys.modules.get("multiprocessing.pool")) is None:
-        return None
-    process = sys.modules["multiprocessing"].current_process()
-    return getattr(process._args[1], "_writer", None) if getattr(process, "_target", None) is pool.worker else None
+            setattr(worker, name, _preceded_by(function, method))
 
 
 def _followed_by(function: Callable[[], None], method: Callable[..., object]) -> Callable[..., object]:
