@@ -463,7 +463,7 @@ def test_ctrl_c_before_on_shards_is_called_leaves_the_consumer_usable(
     cluster: ScriptedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Interrupted(SimpleQueue[object]):
-        def get(self, *arguments: object) -> None:
+        def get(self, *arguments: object, **options: object) -> None:
             monkeypatch.undo()
             super().get()
             raise KeyboardInterrupt

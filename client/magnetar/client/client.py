@@ -541,7 +541,7 @@ class Client(OnlyAsync):
         for consumer in handlers:
             consumer._core.check_usable(outages=False)
         loop = asyncio.get_running_loop()
-        with calling_on(stop_on, lambda: loop.call_soon_threadsafe(group.signalled)):
+        with calling_on(stop_on, lambda: group.on_signal(loop.call_soon_threadsafe)):
             await group.run(lambda consumer: nullcontext(consumer._core), health_host, health_port)
 
     def _schemas(self) -> Schemas:

@@ -226,7 +226,7 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
         """Returns the buffered messages, waiting until there is at least one.
 
         Args:
-            max_messages: The maximum number of messages to return.
+            max_messages: The maximum number of messages to return. The list ends earlier at about 32 MiB.
             timeout: The maximum wait in seconds. None waits indefinitely.
 
         Returns:
@@ -270,6 +270,10 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
 
     def batches(self) -> AsyncIterator[MessageBatch[ValueT_co]]:
         """Iterates over columnar batches, each from one shard. This is faster than receiving single messages."""
+        self._core.taken_at_once = RECEIVE_MESSAGES_MAX
+        return _Batches(partial(self._core.through_outages, self._next_batch))
+
+    def _batches_until_outage(self) -> AsyncIterator[MessageBatch[ValueT_co]]:
         self._core.taken_at_once = RECEIVE_MESSAGES_MAX
         return _Batches(self._next_batch)
 
@@ -578,12 +582,12 @@ class QueueConsumer(Consumer[ValueT_co]):
             InvalidArgument: An argument is invalid.
             MagnetarError: The consumer is unusable.
         """
-        self._core.check_usable()
+        self._core.check_usable(outages=False)
         worker = WorkerTask(
             self._core, handle, concurrency, grace, awaits_returned=await_returned, awaits_threads=await_threads
         )
         loop = asyncio.get_running_loop()
-        with calling_on(stop_on, lambda: loop.call_soon_threadsafe(worker.signalled)):
+        with calling_on(stop_on, lambda: worker.on_signal(loop.call_soon_threadsafe)):
             await worker.run()
 
     async def close(self) -> None:
@@ -611,6 +615,7 @@ class QueueConsumer(Consumer[ValueT_co]):
             self._core.check_usable(outages=False)
         if not isinstance(messages, Message | MessageBatch):
             raise InvalidArgument(f"nack() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
+        self._core.run_posted_calls()  # See `BatchSource.run_posted_calls`.
         if isinstance(messages, Message):
             nacked = self._source(messages.batch).nack(messages.batch, messages.index, delay_s, NACKED)
             messages.batch._note_returned(messages.index)
@@ -641,6 +646,7 @@ class QueueConsumer(Consumer[ValueT_co]):
         self._core.check_usable(outages=False)
         if not isinstance(messages, Message | MessageBatch):
             raise InvalidArgument(f"postpone() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
+        self._core.run_posted_calls()
         batch = messages.batch.part(messages.index, messages.index + 1) if isinstance(messages, Message) else messages
         postponed = self._queue_source(batch).postpone(batch, delay_s)
         batch._note_returned()
@@ -672,6 +678,7 @@ class QueueConsumer(Consumer[ValueT_co]):
         if letters is None:
             raise InvalidArgument("this consumer has no dead letter topic: create it with dead_letter=DeadLetter()")
         text = reason_of(reason) if isinstance(reason, BaseException) else reason
+        self._core.run_posted_calls()
         is_returned = source.is_returned(message.batch, message.index)
         _, stored = letters.give_up_one(source, message.batch, message.index, text, is_returned=is_returned)
         message.batch._note_returned(message.index)

@@ -121,8 +121,8 @@ class BatchSource(Protocol):
     def run_posted_calls(self) -> None:
         """Applies the acknowledgements that wait for the end of a run.
 
-        In a key-ordered queue, this must precede an acknowledgement that does not pass through the inbox. If it
-        overtook those of its key, a crash could repeat the earlier messages without the later one.
+        In a key-ordered queue, this must precede an acknowledgement or nack that does not pass through the inbox. If
+        it overtook those of its key, a crash could repeat the earlier messages without the later one.
         """
 
     def belongs_to(self, core: object) -> bool:
@@ -647,6 +647,11 @@ class MessageBatch(Generic[ValueT_co]):
         """The size of the delivered data, which counts against the flow control credit."""
         return len(self._data)
 
+    @property
+    def _unpacked_bytes(self) -> int:
+        """About how much memory the decoded messages take. Raises MagnetarError if they cannot be decoded."""
+        return self._header.body_size if self._decoded_single() else self.body.unpacked_bytes
+
     def part(self, start: int, stop: int | None = None) -> MessageBatch:
         """Returns the messages from index `start` up to `stop` as a separate batch."""
         stop = len(self) if stop is None else stop
@@ -806,6 +811,10 @@ class BatchOfOne(MessageBatch):
     @property
     def payloads(self) -> list[bytes]:
         return self._columns.payloads
+
+    @property
+    def _unpacked_bytes(self) -> int:
+        return len(self._columns.payloads[0])
 
     @cached_property
     def slots(self) -> Sequence[int]:

@@ -582,6 +582,11 @@ class BatchBody:
         return flags if flags is None or self._mask is None else bytes(compress(flags, self._mask))
 
     @property
+    def unpacked_bytes(self) -> int:
+        """The size of the decompressed data that this object keeps, whatever the selection."""
+        return len(self._block.source)
+
+    @property
     def payload_column(self) -> memoryview:
         """A view of the concatenated payloads of all messages in the batch, whether selected or not."""
         start = self._block.payload_start

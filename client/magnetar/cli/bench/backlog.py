@@ -93,8 +93,10 @@ class Left:
 
 async def drain(consumer: Consumer, form: Form, left: Left, *, individually: bool) -> None:
     """Receives and acknowledges messages until none are left. `individually` acknowledges each message separately."""
+    from magnetar.client._tooling.consumers import batches_until_outage
+
     if form is Form.batches:
-        async for batch in consumer.batches():
+        async for batch in batches_until_outage(consumer):
             consumer.ack(batch)
             left.take(len(batch.payloads))
             if left.none.is_set():

@@ -65,13 +65,14 @@ class CatchUp(Load):
 
     async def _read(self, client: Client, backlog: Backlog, target: Target, seconds: float) -> Tally:
         from magnetar.client import LATEST
+        from magnetar.client._tooling.consumers import batches_until_outage
 
         if target.members:
             await asyncio.to_thread(_forget_pages, target.folder)
         tally = Tally()
         begin = time.perf_counter()
         async with client.reader(backlog.topic, stop=LATEST) as reader:
-            async for batch in reader.batches():
+            async for batch in batches_until_outage(reader):
                 messages = len(batch.payloads)
                 tally.add(messages, messages * backlog.size)
                 if time.perf_counter() - begin >= seconds:

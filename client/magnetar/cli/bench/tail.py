@@ -73,7 +73,9 @@ class Tail:
 
     async def receive(self) -> None:
         """Runs until it is cancelled."""
-        async for batch in self._consumer.batches():
+        from magnetar.client._tooling.consumers import batches_until_outage
+
+        async for batch in batches_until_outage(self._consumer):
             now = time.perf_counter()
             tally = self._tally
             for payload in batch.payloads:

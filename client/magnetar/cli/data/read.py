@@ -115,6 +115,7 @@ async def print_topic(
 ) -> None:
     """Prints a topic's messages through a reader. `floors` gives the first offset to print in each shard."""
     from magnetar.client import LATEST
+    from magnetar.client._tooling.consumers import batches_until_outage
     from magnetar.wire.filters import matches
 
     stdout = Stdout()
@@ -125,7 +126,7 @@ async def print_topic(
         ) as reader,
         explaining_reads(client, topic),
     ):
-        batches = reader.batches()
+        batches = batches_until_outage(reader)
         while (batch := await stdout.while_read(anext(batches, None))) is not None:
             floor = (floors or {}).get(batch.shard, 0)
             messages = [message for message in batch if (message.id.offset or 0) >= floor]

@@ -101,7 +101,9 @@ class ConsumerCore(ConsumerStatus, ABC):
         """
         self.stopped = asyncio.Event()
         self.assignment = None if on_shards is None else AssignmentTask(on_shards, self._shard_released)
-        self.buffer_watch = BufferWatch(receive_queue, self._release_buffered) if releases_old else None
+        self.buffer_watch = (
+            BufferWatch(receive_queue, self._release_buffered, self._smallest_buffer) if releases_old else None
+        )
         self._drops_once = self._has_void = False
         self._shard_checks: dict[int, asyncio.Task[MagnetarError | None]] = {}
 
@@ -381,6 +383,9 @@ class ConsumerCore(ConsumerStatus, ABC):
         dropped = self.receive_queue.drop_offsets(fetcher, offsets)
         self.changed.set()  # Messages that another thread had fetched are in the queue again.
         return dropped
+
+    def _smallest_buffer(self) -> int:
+        return len(self.all_fetchers) * self.taken_at_once
 
     def _release_buffered(self) -> bool:
         """Releases all buffered messages.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Hashable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from contextvars import Context
 
@@ -34,19 +35,46 @@ class Job:
         slot: The slot that the job blocks. LEFT_RUNNING if its thread has outlasted the ack timeout.
         run: The run from which the job takes further messages. While it is set, a thread may change `message`.
         is_finished: Whether the message's acknowledgement is already posted.
+        is_in_thread: Whether a thread is calling the handler or is about to.
+        has_started: Whether the job's thread or task has begun.
+        task: The task that calls an async handler, or that awaits what a plain handler has returned.
+        work: The handler's `concurrent.futures.Future`, while the job waits for it.
         context: The context that a plain handler gets a copy of. With tracing, it holds the message's span.
     """
 
-    __slots__ = ("context", "has_started", "is_finished", "message", "run", "slot", "span", "task")
-    task: asyncio.Task[None]
+    __slots__ = (
+        "context",
+        "has_started",
+        "is_finished",
+        "is_in_thread",
+        "message",
+        "run",
+        "slot",
+        "span",
+        "task",
+        "work",
+    )
     context: Context
 
     def __init__(self, message: Message, slot: Hashable, run: Run | None) -> None:
         self.message = message
         self.slot = slot
         self.run = run
-        self.has_started = self.is_finished = False
+        self.has_started = self.is_finished = self.is_in_thread = False
         self.span: AbstractContextManager[object] | None = None
+        self.task: asyncio.Task[None] | None = None
+        self.work: Future[object] | None = None
+
+    @property
+    def has_thread(self) -> bool:
+        """Whether a thread is doing the job's work or has only just finished it."""
+        if self.work is not None:
+            return self.work.running() or self.work.done()
+        return self.is_in_thread and self.has_started
+
+    @property
+    def is_cancelling(self) -> bool:
+        return self.task is not None and self.task.cancelling() > 0
 
     def begin_span(self, context: Context) -> None:
         """Starts the span of a plain handler. It has its own context, because another thread may have to end it."""

@@ -22,6 +22,12 @@ from magnetar.client.message import BatchSource, Message, MessageBatch
 CHUNK_MESSAGES = 256
 """The number of `Message` objects that are created at once."""
 
+RUN_BYTES_MAX = 4 << 20
+"""Prefetching for a run ends once the batches of the prefetched messages have this many unpacked bytes."""
+
+TAKE_BYTES_MAX = 32 << 20
+"""Like RUN_BYTES_MAX, for the result of one `take`. It equals what a consumer buffers of uncompressed messages."""
+
 
 def chunk_for(prefetch: int) -> int:
     """Returns the chunk size for a prefetch limit.
@@ -86,6 +92,11 @@ class ReceiveQueue:
     def __bool__(self) -> bool:
         return bool(self._ready or self.fetched) or self._current is not None or length_hint(self.messages) > 0
 
+    def count(self) -> int:
+        """Returns the number of messages that the application has not received."""
+        rest = 0 if self._current is None else len(self._current) - self._at
+        return len(self.fetched) + length_hint(self.messages) + rest + sum(map(len, self._ready))
+
     def load(self) -> bool:
         """Creates the next chunk of messages, and returns False if there are none.
 
@@ -110,9 +121,11 @@ class ReceiveQueue:
         if not taken:
             self._raise_failure()
         taken += islice(self.messages, messages_max - len(taken))
+        room = TAKE_BYTES_MAX
         try:
-            while len(taken) < messages_max and (chunk := self._next_chunk(messages_max - len(taken))):
+            while len(taken) < messages_max and room > 0 and (chunk := self._next_chunk(messages_max - len(taken))):
                 taken += chunk
+                room -= chunk[0]._batch._unpacked_bytes
         except MagnetarError as error:
             # The application first receives the messages that precede the failure.
             self._failure = error
@@ -189,8 +202,11 @@ class ReceiveQueue:
             return
         missing = max(0, count - len(self.fetched))
         found = list(islice(self.messages, missing))
+        held = {message._batch for message in self.fetched.copy()}
+        room = RUN_BYTES_MAX - sum(batch._unpacked_bytes for batch in held)
         with suppress(MagnetarError):  # `load` raises the error when it is that batch's turn.
-            while len(found) < missing and (batch := self._advance()) and not is_redelivery(batch) and batch.payloads:
+            while len(found) < missing and room > 0 and (batch := self._advance()) and not is_redelivery(batch):
+                room -= batch._unpacked_bytes
                 found += self._next_chunk(missing - len(found))
         self.fetched.extend(found)
 

@@ -9,12 +9,14 @@ The acknowledgements of these messages collect in the inbox, and leave together 
 4. A redelivered message is never part of a run. If the next job crashed the process before its acknowledgement had
    left, the message would share the blame again, and could become a dead letter.
 5. Prefetched messages stay in the receive queue, where a seek, a nack or a topic of higher priority finds them.
-6. An ack timeout starts when a message is prefetched, so the messages that a run leaves over are put back at its end.
+6. Prefetching unpacks messages, so it ends at a limit in unpacked bytes.
+7. An ack timeout starts when a message is prefetched, so the messages that a run leaves over are put back at its end.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from functools import cached_property
 
 from magnetar.client._consumer.receive_queue import ReceiveQueue, is_redelivery
@@ -75,6 +77,8 @@ class Runs:
         current: The latest run, which may have ended.
         messages_max: The maximum number of prefetched messages. With 0, there are no runs.
         length_s: How long a run lasts. An application that finishes a message within this time is *quick*.
+        is_stopped: Whether the consumer was asked to stop. The event loop may not have heard of that yet.
+        peers: The runs of the consumers that stop together with this one.
     """
 
     def __init__(self, queue: ReceiveQueue, status: ConsumerStatus, *, has_acks: bool, has_deadlines: bool) -> None:
@@ -83,7 +87,8 @@ class Runs:
         self._has_acks = has_acks
         self._has_deadlines = has_deadlines
         self._size = queue.chunk_messages - 1
-        self._is_stopped = False
+        self.is_stopped = False
+        self.peers: Sequence[Runs] = ()
         self.current = Run(queue, status)
         self.messages_max = RUN_MESSAGES_MAX
         self.length_s = RUN_S
@@ -96,7 +101,7 @@ class Runs:
     def join(self, message: Message) -> Run | None:
         """Prefetches the messages after one that a quick application is about to get. Returns their run, if any."""
         if is_redelivery(message.batch) or not self.messages_max:
-            self.current.ends = 0.0
+            self.current.end_early()
             return None
         run = self.refill()
         if self._has_acks:
@@ -126,8 +131,8 @@ class Runs:
         self.inbox.wake()
         run = self.current = Run(self._queue, self._status, has_deadlines=self._has_deadlines)
         run.open(self.inbox, self.length_s)
-        if self._is_stopped:  # This check comes last, because another thread may call `stop` at any time.
-            run.ends = 0.0
+        if self.is_stopped:  # This check comes last, because another thread may call `stop` at any time.
+            run.end_early()
         return run
 
     def slow_down(self) -> None:
@@ -136,5 +141,6 @@ class Runs:
 
     def stop(self) -> None:
         """Ends the current run and prevents further ones. Any thread and any signal handler may call this method."""
-        self._is_stopped = True
-        self.current.ends = 0.0
+        for runs in (self, *self.peers):
+            runs.is_stopped = True
+            runs.current.end_early()

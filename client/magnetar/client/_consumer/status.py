@@ -11,7 +11,7 @@ import asyncio
 
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._fetcher.shard_fetcher import ShardFetcher
-from magnetar.client.errors import MagnetarError
+from magnetar.client.errors import MagnetarError, RetriableError
 
 
 class ConsumerStatus:
@@ -37,9 +37,9 @@ class ConsumerStatus:
         """Raises `failure`, if any, and clears it.
 
         Args:
-            outages: Whether to raise a failure that only reports an unreachable shard.
+            outages: Whether to raise a failure that only reports an outage. If not, it is kept for a later call.
         """
-        if self._unreachable is not None and not outages:
+        if not outages and (self._unreachable is not None or isinstance(self.failure, RetriableError)):
             return
         failure, self.failure, self._unreachable = self.failure, None, None
         if failure is not None:

@@ -13,13 +13,16 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+STOP_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGTERM, signal.SIGINT)
+if sys.platform == "win32":
+    STOP_SIGNALS += (signal.SIGBREAK,)  # Windows delivers no SIGTERM, so other programs send Ctrl-Break.
 
 
 class _StopHandler:

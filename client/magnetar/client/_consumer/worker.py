@@ -22,11 +22,14 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Generic, TypeVar
 
 WAITING_MAX = 1000
 """Limit on messages that wait behind others in their slots. At the limit, the worker takes no more messages."""
+
+WAITING_BYTES_MAX = 64 << 20
+"""Like WAITING_MAX, for the payloads of these messages, which are unpacked."""
 
 SLOT_MESSAGES_MIN = 16
 """The lowest per-slot limit that a worker asks for.
@@ -49,11 +52,12 @@ TopicSlot = tuple[str, int]
 class Workload(Generic[MessageT]):
     """Tracks the running and waiting messages of one worker. A message's slot is None if order does not matter."""
 
-    def __init__(self, concurrency: int) -> None:
+    def __init__(self, concurrency: int, size_of: Callable[[MessageT], int] = lambda _: 0) -> None:
+        self._size_of = size_of
         self._concurrency = concurrency
         self.slot_messages_max = max(SLOT_MESSAGES_MIN, WAITING_MAX // concurrency)
         self._handled = 0
-        self._waiting = 0
+        self._waiting = self._waiting_bytes = 0
         self.left_running = 0
         """The number of handlers that are still running although their messages were released."""
         self._slots: dict[Hashable, deque[MessageT]] = {}
@@ -74,7 +78,7 @@ class Workload(Generic[MessageT]):
     @property
     def accepts_more(self) -> bool:
         """Whether a handler that already has its place may take another message."""
-        return not self._stopped and self._waiting < WAITING_MAX
+        return not self._stopped and self._waiting < WAITING_MAX and self._waiting_bytes < WAITING_BYTES_MAX
 
     @property
     def has_unblocked(self) -> bool:
@@ -101,6 +105,7 @@ class Workload(Generic[MessageT]):
             if slot in self._slots:
                 self._slots[slot].append(message)
                 self._waiting += 1
+                self._waiting_bytes += self._size_of(message)
                 return False
             self._slots[slot] = deque()
         return True
@@ -116,8 +121,7 @@ class Workload(Generic[MessageT]):
         """Returns the next message of an unblocked slot, for a handler that already has its place."""
         while self._unblocked:
             if behind := self._slots[slot := self._unblocked.popleft()]:
-                self._waiting -= 1
-                return behind.popleft()
+                return self._no_longer_waiting(behind.popleft())
             del self._slots[slot]
         return None
 
@@ -130,8 +134,7 @@ class Workload(Generic[MessageT]):
     def succeeded(self, slot: Hashable) -> MessageT | None:
         """Records that a message of this slot was handled. Returns the message to start next, if any."""
         if self._slots.get(slot):
-            self._waiting -= 1
-            return self._slots[slot].popleft()
+            return self._no_longer_waiting(self._slots[slot].popleft())
         self._end(slot)
         return None
 
@@ -141,10 +144,9 @@ class Workload(Generic[MessageT]):
 
     def release(self, slot: Hashable) -> list[MessageT]:
         """Records that a message was released while its handler runs. Returns the messages to release with it."""
-        behind = list(self._slots.get(slot, ()))
+        behind = list(map(self._no_longer_waiting, self._slots.get(slot, ())))
         if behind:
             self._slots[slot].clear()
-            self._waiting -= len(behind)
         return behind
 
     def leave_running(self, slot: Hashable) -> list[MessageT]:
@@ -163,13 +165,16 @@ class Workload(Generic[MessageT]):
         self._stopped = True
         waiting = [message for behind in self._slots.values() for message in behind]
         self._slots = {slot: deque() for slot in self._slots}
-        self._waiting = 0
+        self._waiting = self._waiting_bytes = 0
         return waiting
 
     def _end(self, slot: Hashable) -> list[MessageT]:
         self._handled -= 1
         if slot is LEFT_RUNNING:
             self.left_running -= 1
-        behind = self._slots.pop(slot, ()) if slot is not None else ()
-        self._waiting -= len(behind)
-        return list(behind)
+        return [] if slot is None else list(map(self._no_longer_waiting, self._slots.pop(slot, ())))
+
+    def _no_longer_waiting(self, message: MessageT) -> MessageT:
+        self._waiting -= 1
+        self._waiting_bytes -= self._size_of(message)
+        return message

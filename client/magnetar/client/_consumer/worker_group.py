@@ -16,6 +16,7 @@ from typing import Any, Generic, TypeVar
 
 from magnetar.client._consumer.core import ConsumerCore
 from magnetar.client._consumer.probes import serving_probes
+from magnetar.client._consumer.runs import Runs
 from magnetar.client._consumer.worker_task import Around, Handler, WorkerTask, check_worker, enclosed
 from magnetar.client.errors import InvalidArgument, RetriableError
 
@@ -28,7 +29,7 @@ log = logging.getLogger("magnetar.client")
 
 
 class WorkerGroup(Generic[ConsumerT]):
-    """Carries out one call of a client's `run`. Its methods must be called in the client's event loop."""
+    """Carries out one call of a client's `run`. Only `on_signal` and `on_stop` may be called outside its event loop."""
 
     def __init__(
         self,
@@ -56,7 +57,22 @@ class WorkerGroup(Generic[ConsumerT]):
         self._awaits_threads = awaits_threads
         self._workers: dict[WorkerTask, ConsumerCore] = {}
         self._opening: set[asyncio.Task[Any]] = set()
+        self._runs: list[Runs] = []
         self._is_stopping = False
+
+    def on_signal(self, post: Callable[[Callable[[], None]], object]) -> None:
+        """Starts no further handler, and uses `post` to call `signalled` in the event loop. For a signal handler."""
+        self._stop_runs()
+        post(self.signalled)
+
+    def on_stop(self, post: Callable[[Callable[[], None]], object]) -> None:
+        """Like `on_signal`, for `stop`."""
+        self._stop_runs()
+        post(self.stop)
+
+    def _stop_runs(self) -> None:
+        if self._runs:
+            self._runs[0].stop()  # The others are its peers.
 
     def signalled(self) -> None:
         """Handles a termination signal, as `WorkerTask.signalled` does."""
@@ -114,7 +130,9 @@ class WorkerGroup(Generic[ConsumerT]):
     async def _run_worker(self, core: ConsumerCore, handle: Handler, concurrency: int) -> None:
         worker = WorkerTask(core, handle, concurrency, self._grace_s, awaits_threads=self._awaits_threads)
         self._workers[worker] = core
-        if self._is_stopping:
+        core.runs.peers = self._runs
+        self._runs.append(core.runs)
+        if self._is_stopping or self._runs[0].is_stopped:
             self.stop()
         stopped = asyncio.create_task(core.stopped.wait())
         stopped.add_done_callback(lambda _: self.stop())

@@ -1,9 +1,10 @@
 """Runs a handler for each message of a queue consumer, until the consumer is stopped.
 
 `worker.py` decides which messages are handled concurrently. This module takes messages, calls the handler, and then
-acknowledges, nacks or releases them. Each call of an async handler has its own task. A plain handler runs in a thread,
-for which a task waits. That thread goes on with the messages of its run (see `jobs.py`), and returns to the task only
-with the last of them, or with one that has failed or has returned work.
+acknowledges, nacks or releases them. Each call of an async handler has its own task. A plain handler runs in a thread.
+That thread goes on with the messages of its run (see `jobs.py`), and returns to the event loop only with the last of
+them, or with one that has failed or has returned work. Such a job gets a task only if it has something to await,
+because a task costs several times as much as the rest of a job.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from contextvars import copy_context
 from functools import partial
@@ -25,10 +26,11 @@ from inspect import (
 from typing import Any
 
 from magnetar.client._consumer.core import ConsumerCore
+from magnetar.client._consumer.handler_threads import HandlerThreads, is_caused_by_exit
 from magnetar.client._consumer.jobs import Job, JobFeed, slot_of
 from magnetar.client._consumer.receive_queue import is_fresh
 from magnetar.client._consumer.returned_work import check_started, is_plain_value, work_in
-from magnetar.client._consumer.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, TopicSlot, Workload
+from magnetar.client._consumer.worker import LEFT_RUNNING, TopicSlot, Workload
 from magnetar.client._core import hooks
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.queue_fetcher import QueueFetcher
@@ -48,8 +50,8 @@ CANCEL_S = 5.0
 RETURNED_WORK_S = 10.0
 """How long a worker waits for the work that a handler has returned before it logs what it is waiting for."""
 
-THREAD_CHECK_S = 0.05
-"""The interval at which a worker checks on the handler threads that have outlasted the grace period."""
+CHECK_S = 0.05
+"""The interval at which a stopping worker checks on its handlers."""
 
 Handler = Callable[[Message], object]
 """A message handler. An `async def` runs as a task, and a plain `def` runs in a thread."""
@@ -127,15 +129,19 @@ class WorkerTask:
         self._awaits_returned = awaits_returned
         self._awaits_threads = awaits_threads
         self._has_reported_returned = False
-        self._workload: Workload[Message] = Workload(concurrency)
+        self._workload: Workload[Message] = Workload(concurrency, lambda message: len(message.payload))
         self._threads = (
-            None if self._is_async else ThreadPoolExecutor(concurrency + LEFT_RUNNING_MAX, "magnetar-worker")
+            None if self._is_async else HandlerThreads(concurrency, self._run_in_thread, self._thread_refused)
         )
         self._feed = JobFeed(core, self._workload, self._begin_unblocked, in_threads=not self._is_async)
         self._lock = self._feed.lock
         self._is_quick = False
         """Whether the handler that ended last was quick enough for a run."""
-        self._tasks: dict[asyncio.Task[None], Job] = {}
+        self._jobs: dict[Job, None] = {}
+        self._has_no_jobs = asyncio.Event()
+        self._returned_at: dict[Job, float] = {}
+        """The jobs that wait for the work that their handlers have returned, oldest first."""
+        self._returned_check: asyncio.TimerHandle | None = None
         self._by_id: dict[MessageId, list[Job]] = {}
         """The jobs of each message. There are several if a message was redelivered while its handler still runs."""
         self._unindexed: dict[Job, None] = {}
@@ -148,13 +154,16 @@ class WorkerTask:
         A handler's task may be started by the previous task of the same key, and would otherwise inherit that task's
         context variables.
         """
-        self._in_threads: dict[asyncio.Task[Any] | None, Future[object]] = {}
-        """Tasks whose handlers are running in a thread, where they cannot be cancelled, each with the thread's work."""
 
     @property
     def is_stuck(self) -> bool:
         """Whether no handler can start, because too many threads are still running after their ack timeout."""
         return self._workload.is_stuck
+
+    def on_signal(self, post: Callable[[Callable[[], None]], object]) -> None:
+        """Starts no further handler, and uses `post` to call `signalled` in the event loop. For a signal handler."""
+        self._core.runs.stop()
+        post(self.signalled)
 
     def signalled(self) -> None:
         """Handles a termination signal. The first signal stops the consumer, and the second cancels the handlers."""
@@ -192,6 +201,7 @@ class WorkerTask:
 
     async def _run(self) -> None:
         self._inbox = self._core.runs.inbox
+        self._call_soon = partial(self._inbox.loop.call_soon, context=self._context)
         self._core.behind.append(self._waiting_behind)
         self._core.on_overdue.append(self._cancel_overdue)
         try:
@@ -279,12 +289,20 @@ class WorkerTask:
         self._capacity.set()
 
     def _start(self, job: Job) -> None:
-        job.task = self._inbox.loop.create_task(self._work(job), name="worker", context=self._context.copy())
-        self._tasks[job.task] = job
-        self._unindexed[job] = None
+        self._jobs[job] = self._unindexed[job] = None
+        if self._threads is None:
+            self._start_task(job, None)
+        else:
+            job.begin_span(self._context)
+            job.is_in_thread = True
+            self._threads.put(job)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        if (job := self._tasks.pop(task, None)) is None:
+    def _start_task(self, job: Job, returned: object) -> None:
+        job.has_started = False
+        job.task = self._inbox.loop.create_task(self._work(job, returned), name="worker", context=self._context.copy())
+
+    def _ended(self, job: Job) -> None:
+        if self._jobs.pop(job, True):
             return
         if job in self._unindexed:
             del self._unindexed[job]
@@ -292,15 +310,20 @@ class WorkerTask:
             self._by_id[id := job.message.id].remove(job)
             if not self._by_id[id]:
                 del self._by_id[id]
+        if not self._jobs:
+            self._has_no_jobs.set()
 
-    async def _work(self, job: Job) -> None:
-        """Handles the job's message, and then passes the job's place on."""
-        if not hasattr(job, "task"):
-            await asyncio.sleep(0)  # An eager task factory runs this code before `_start` has recorded the task.
+    async def _work(self, job: Job, returned: object) -> None:
+        """Calls an async handler, or follows what a plain handler has returned. Then passes the job's place on."""
+        if job.task is None:
+            await asyncio.sleep(0)  # An eager task factory runs this code before `_start_task` has recorded the task.
         job.has_started = True
+        if returned is None and self._core.runs.is_stopped:
+            self._abandon(job)
+            return
         try:
-            if self._threads is not None:
-                await self._call_in_thread(self._threads, job)
+            if returned is not None:
+                await self._follow_thread(job, returned)
             elif hooks.messages is None:
                 await self._call(job)
             else:
@@ -323,7 +346,7 @@ class WorkerTask:
             else:
                 self._succeeded(following if following.is_finished else job)
         finally:
-            self._ended(job.task)
+            self._ended(job)
 
     def _succeeded(self, job: Job) -> None:
         self._finish(job)
@@ -342,40 +365,49 @@ class WorkerTask:
         if isawaitable(result):
             result = await result
         if result is not None:
-            await self._follow_result(job.message, result)
+            await self._follow_result(job, result)
         self._is_quick = self._inbox.clock() - began < self._core.runs.length_s
 
-    async def _follow_result(self, message: Message, result: object) -> None:
-        if self._awaits_returned and (isinstance(result, Future | asyncio.Future | Receipt) or work_in(result)):
-            await self._wait_for_returned(message, result)
-        else:
-            check_started(result)
+    # --- work that a handler has returned ---
 
-    async def _wait_for_returned(self, message: Message, result: object) -> None:
-        report = asyncio.get_running_loop().call_later(RETURNED_WORK_S, self._report_returned, message)
+    async def _follow_result(self, job: Job, result: object) -> None:
+        if not (self._awaits_returned and (isinstance(result, Future | asyncio.Future | Receipt) or work_in(result))):
+            check_started(result)
+            return
+        self._note_returned(job)
         try:
-            result = await self._final_result(result)
+            result = await self._final_result(job, result)
             check_started(result)
             if parts := work_in(result):
-                await self._wait_for_all(parts)
+                await self._wait_for_all(job, parts)
         finally:
-            report.cancel()
+            del self._returned_at[job]
 
-    def _report_returned(self, message: Message) -> None:
-        if not self._has_reported_returned:
-            self._has_reported_returned = True
-            log.warning(
-                "a handler returned a task or future %g s ago, and its message waits for that work and counts towards "
-                "the concurrency: if the work should outlive the message, return None or pass await_returned=False to "
-                "run() (subscription=`%s` message=`%s`)", RETURNED_WORK_S, self._core.subscription, message.id,
-            )  # fmt: skip
+    def _note_returned(self, job: Job) -> None:
+        self._returned_at[job] = self._inbox.loop.time()
+        if self._returned_check is None and not self._has_reported_returned:
+            self._returned_check = self._inbox.loop.call_later(RETURNED_WORK_S, self._check_returned)
 
-    async def _wait_for_all(self, parts: list[object]) -> None:
+    def _check_returned(self) -> None:
+        self._returned_check = None
+        if (job := next(iter(self._returned_at), None)) is None:
+            return
+        if (left_s := self._returned_at[job] + RETURNED_WORK_S - self._inbox.loop.time()) > 0:
+            self._returned_check = self._inbox.loop.call_later(left_s, self._check_returned)
+            return
+        self._has_reported_returned = True
+        log.warning(
+            "a handler returned a task or future %g s ago, and its message waits for that work and counts towards "
+            "the concurrency: if the work should outlive the message, return None or pass await_returned=False to "
+            "run() (subscription=`%s` message=`%s`)", RETURNED_WORK_S, self._core.subscription, job.message.id,
+        )  # fmt: skip
+
+    async def _wait_for_all(self, job: Job, parts: list[object]) -> None:
         """Raises the first failure only after every part has ended, so that a retry does not overlap with them."""
         failures: list[BaseException] = []
         for part in parts:
             try:
-                check_started(await self._final_result(part))
+                check_started(await self._final_result(job, part))
             except (Exception, asyncio.CancelledError) as error:
                 if isinstance(error, asyncio.CancelledError) and is_cancelled():
                     for other in parts:
@@ -386,17 +418,18 @@ class WorkerTask:
         if failures:
             raise failures[0]
 
-    async def _final_result(self, result: object) -> object:
+    async def _final_result(self, job: Job, result: object) -> object:
         """Waits for work that the handler has started and returned, and for any work that this work returns.
 
         Other awaitables, such as the lazy query of an ORM, are mere values. Awaiting them would start something new.
         """
         for _ in range(NESTED_FUTURES_MAX):
             if isinstance(result, Future):
-                result = await self._result_of(result)
+                result = await self._result_of(job, result)
             elif isinstance(result, asyncio.Future) and _is_in_other_loop(result):
                 if not result.done():
-                    await self._result_of(asyncio.run_coroutine_threadsafe(asyncio.wait([result]), result.get_loop()))
+                    ended = asyncio.run_coroutine_threadsafe(asyncio.wait([result]), result.get_loop())
+                    await self._result_of(job, ended)
                 result = _call_for_loop(result.result)
             elif isinstance(result, asyncio.Future | Receipt):
                 result = await result
@@ -404,51 +437,38 @@ class WorkerTask:
                 return result
         raise TypeError("the handler returned futures that keep returning other futures: await them in the handler")
 
-    async def _result_of(self, work: Future[object]) -> object:
+    async def _result_of(self, job: Job, work: Future[Any]) -> object:
         """Waits for a future that the handler has returned, as `lambda message: pool.submit(handle, message)` does.
 
         Like a thread, the future is never cancelled: it belongs to the application, and messages may share it.
         """
-        loop, task, ended = asyncio.get_running_loop(), asyncio.current_task(), asyncio.Event()
+        loop, ended = asyncio.get_running_loop(), asyncio.Event()
 
         def notify(_: Future[object]) -> None:
             with suppress(RuntimeError):  # The loop is closed.
                 loop.call_soon_threadsafe(ended.set)
 
         work.add_done_callback(notify)
-        self._in_threads[task] = work
+        job.work = work
         try:
             await ended.wait()
         finally:
-            del self._in_threads[task]
+            job.work = None
         return _call_for_loop(work.result)
 
-    async def _call_in_thread(self, threads: ThreadPoolExecutor, job: Job) -> None:
-        """Calls a plain function. It may return a coroutine, as `lambda message: handle(message, db)` does."""
-        job.begin_span(self._context)
-        try:
-            result = await self._wait_for_thread(threads.submit(self._handle_run, job), job)
-            if job.slot is LEFT_RUNNING and iscoroutine(result):
-                result.close()
-                raise TimeoutError("the ack timeout expired before the handler's coroutine started")
-            if result is not None:
-                job.adopt_span()
-                await self._follow_result(job.message, await result if isawaitable(result) else result)
-        except BaseException as error:
-            job.end_span(error)
-            raise
-        job.end_span()
+    # --- plain handlers ---
 
-    async def _wait_for_thread(self, work: Future[object], job: Job) -> object:
-        self._in_threads[job.task] = work
+    def _run_in_thread(self, job: Job) -> None:
+        if self._core.runs.is_stopped or job not in self._jobs:
+            self._post(self._abandon, job)
+            return
+        job.has_started = True
         try:
-            running = asyncio.wrap_future(work)
-            if running.done():
-                await asyncio.sleep(0)  # A nack that the handler has passed to the loop must precede the ack.
-            return await running
-        finally:
-            del self._in_threads[job.task]
-            self._feed.detach(job)
+            result = self._handle_run(job)
+        except BaseException as error:
+            self._post(self._conclude, job, error)
+        else:
+            self._post(self._thread_returned, job, result)
 
     def _handle_run(self, job: Job) -> object:
         """Calls the handler for each message that the job gets, in a thread. Returns any work of the last call."""
@@ -463,15 +483,98 @@ class WorkerTask:
             if not (is_quick and (feed.advance(job, self._context) or feed.advance_in_next_run(job, self._context))):
                 return None
 
+    def _post(self, function: Callable[..., None], *arguments: object) -> None:
+        """Has the event loop call a function. Any thread may call this method.
+
+        The call does not run while the inbox is drained, but in a later callback. It therefore follows a nack that the
+        handler has passed to `call_soon_threadsafe`, and interrupts no other method of the worker.
+        """
+        self._inbox.post(self._call_soon, function, *arguments)
+
+    def _thread_returned(self, job: Job, result: object) -> None:
+        if result is None:
+            self._conclude(job, None)
+        elif job not in self._jobs:
+            if iscoroutine(result):
+                result.close()
+        else:
+            job.is_in_thread, job.run = False, None
+            if self._awaits_returned and isinstance(result, Future):
+                job.work = result
+                self._note_returned(job)
+                result.add_done_callback(partial(self._post, self._work_ended, job))
+            else:
+                self._start_task(job, result)
+
+    def _work_ended(self, job: Job, work: Future[object]) -> None:
+        if job not in self._jobs:
+            return
+        job.work = None
+        del self._returned_at[job]
+        try:
+            is_final = is_plain_value(_call_for_loop(work.result))
+        except BaseException as error:
+            self._conclude(job, error)
+        else:
+            if is_final:
+                self._conclude(job, None)
+            else:
+                self._start_task(job, work)
+
+    async def _follow_thread(self, job: Job, result: object) -> None:
+        """A plain function may return a coroutine, as `lambda message: handle(message, db)` does."""
+        try:
+            if job.slot is LEFT_RUNNING and iscoroutine(result):
+                result.close()
+                raise TimeoutError("the ack timeout expired before the handler's coroutine started")
+            job.adopt_span()
+            await self._follow_result(job, await result if isawaitable(result) else result)
+        except BaseException as error:
+            job.end_span(error)
+            raise
+        job.end_span()
+
+    def _conclude(self, job: Job, error: BaseException | None) -> None:
+        """Ends a job that has no task, unless it was abandoned."""
+        if job in self._jobs:
+            job.end_span(error)
+            self._ended(job)
+            if error is None:
+                self._succeeded(job)
+            else:
+                self._failed(job, error)
+
+    def _thread_refused(self, error: RuntimeError) -> None:
+        self._core.runs.stop()
+        self._post(self._stop_for, error)
+
+    def _stop_for(self, error: BaseException) -> None:
+        """Stops a worker that cannot start handlers. That is no fault of the messages, which keep their attempts."""
+        if self._core.lifetime.is_open and not self._core.stopped.is_set():
+            log.error(
+                "the worker stops and releases its messages, because Python starts no more threads: if the program is "
+                "exiting, call stop() and wait for run() before the main thread ends (subscription=`%s` error=`%s`)",
+                self._core.subscription, error,
+            )  # fmt: skip
+            self._core.stop_delivery()
+        for job in self._threads.take_queued() if self._threads else ():
+            self._abandon(job)
+
+    # --- outcomes ---
+
     def _failed(self, job: Job, error: BaseException) -> None:
+        if is_caused_by_exit(error):
+            self._stop_for(error)
+            self._release_with_rest(job)
+            return
         message = job.message
         source = message.batch.source
         letters = source.letters if isinstance(source, QueueFetcher) else None
         given_up = letters is not None and message.batch.failed_attempts(message.index) + 1 >= letters.after
-        log.exception(
+        log.error(
             "a message could not be handled, and %s (topic=`%s` subscription=`%s` message=`%s` redelivery_count=`%d`)",
             "becomes a dead letter" if given_up else "will be delivered again",
-            message.topic, self._core.subscription, message.id, message.redelivery_count,
+            message.topic, self._core.subscription, message.id, message.redelivery_count, exc_info=error,
         )  # fmt: skip
         self._finish(job, error)
         with self._lock:
@@ -489,15 +592,34 @@ class WorkerTask:
             self._core.release([*(() if job.is_finished else (job.message,)), *self._workload.failed(job.slot)])
         self._begin_unblocked()
 
+    def _abandon(self, job: Job) -> None:
+        """Releases the message of a job whose code is not running in a task. A thread may continue regardless."""
+        if job in self._jobs:
+            self._feed.detach(job)
+            job.end_span(asyncio.CancelledError())
+            self._returned_at.pop(job, None)
+            self._ended(job)
+            self._release_with_rest(job)
+
     # --- shutdown ---
 
     async def _let_end(self, seconds: float) -> None:
         """Waits until no handler is running, for at most `seconds`."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while self._tasks:
-                    for task in (await asyncio.wait(self._tasks))[0]:
-                        self._ended(task)  # A task that was cancelled before its start has not done this itself.
+                while self._jobs:
+                    await self._check_jobs_soon()
+
+    async def _check_jobs_soon(self) -> None:
+        """Waits for the end of all jobs, or for CHECK_S."""
+        self._has_no_jobs.clear()
+        timer = self._inbox.loop.call_later(CHECK_S, self._has_no_jobs.set)
+        try:
+            await self._has_no_jobs.wait()
+        finally:
+            timer.cancel()
+        for job in [job for job in self._jobs if job.task is not None and job.task.done()]:
+            self._ended(job)  # A task that was cancelled before its start has not done this itself.
 
     async def _let_threads_end(self) -> None:
         """Cancels the handlers that can be cancelled, and waits for those that are running in a thread.
@@ -513,45 +635,30 @@ class WorkerTask:
                 len(threads), self._core.subscription,
             )  # fmt: skip
         while threads and self._core.lifetime.over is None:
-            for task in self._tasks.keys() - threads:
-                if not task.cancelling():
-                    self._cancel_one(task)
-            await asyncio.wait(threads, timeout=THREAD_CHECK_S)
+            for job in [job for job in self._jobs if job not in threads and not job.is_cancelling]:
+                self._cancel_one(job)
+            await self._check_jobs_soon()
             threads = self._held_by_threads()
 
-    def _held_by_threads(self) -> set[asyncio.Task[None]]:
-        """Returns the tasks that still hold their message, and whose thread is running or has only just returned."""
-        return {
-            task
-            for task, job in self._tasks.items()
-            if job.slot is not LEFT_RUNNING
-            and (work := self._in_threads.get(task)) is not None
-            and (work.running() or work.done())
-            and not task.cancelling()
-        }
+    def _held_by_threads(self) -> set[Job]:
+        """Returns the jobs that still hold their message, and whose thread is running or has only just returned."""
+        return {job for job in self._jobs if job.slot is not LEFT_RUNNING and job.has_thread and not job.is_cancelling}
 
     def _cancel(self) -> None:
-        for task, work in self._in_threads.items():
-            if (
-                task is not None
-                and work.running()
-                and not task.cancelling()
-                and self._tasks[task].slot is not LEFT_RUNNING
-            ):
+        for job in self._held_by_threads():
+            if job.work is None or job.work.running():
                 log.warning(
                     "a handler thread cannot be cancelled, so it continues while its message goes to another consumer "
-                    "(subscription=`%s` message=`%s`)", self._core.subscription, self._tasks[task].message.id,
+                    "(subscription=`%s` message=`%s`)", self._core.subscription, job.message.id,
                 )  # fmt: skip
-        for task in list(self._tasks):
-            self._cancel_one(task)
+        for job in list(self._jobs):
+            self._cancel_one(job)
 
-    def _cancel_one(self, task: asyncio.Task[None]) -> None:
-        job = self._tasks[task]
+    def _cancel_one(self, job: Job) -> None:
         self._feed.detach(job)
-        if task.cancel() and not job.has_started:
-            # The coroutine will never start, so it cannot release the message itself.
-            self._ended(task)
-            self._release_with_rest(job)
+        # A task that is cancelled before its start cannot release the message itself.
+        if job.task is None or (job.task.cancel() and not job.has_started):
+            self._abandon(job)
 
     def _cancel_overdue(self, shard_id: int, offset: int) -> None:
         """Cancels the handler of this message. A thread keeps running and may still acknowledge the message."""
@@ -562,31 +669,37 @@ class WorkerTask:
         for job in list(self._by_id.get(MessageId(shard_id, offset), ())):
             if job.slot is LEFT_RUNNING:
                 continue
-            if job.task not in self._in_threads:
-                self._cancel_one(job.task)
+            if job.is_in_thread or job.work is not None:
+                self._leave_running(job)
             else:
-                with self._lock:
-                    self._core.release(self._workload.leave_running(job.slot))
-                job.slot = LEFT_RUNNING
-                self._begin_unblocked()
-                if self._workload.is_stuck:
-                    log.error(
-                        "the worker takes no more messages, because %d handlers are still running after their ack "
-                        "timeout and threads cannot be cancelled: set timeouts in the handler, and restart the "
-                        "worker (subscription=`%s`)",
-                        self._workload.left_running, self._core.subscription,
-                    )  # fmt: skip
+                self._cancel_one(job)
+
+    def _leave_running(self, job: Job) -> None:
+        with self._lock:
+            self._core.release(self._workload.leave_running(job.slot))
+        job.slot = LEFT_RUNNING
+        if self._threads is not None:
+            self._threads.allow_overdue()
+        self._begin_unblocked()
+        if self._workload.is_stuck:
+            log.error(
+                "the worker takes no more messages, because %d handlers are still running after their ack timeout and "
+                "threads cannot be cancelled: set timeouts in the handler, and restart the worker (subscription=`%s`)",
+                self._workload.left_running, self._core.subscription,
+            )  # fmt: skip
 
     def _give_up(self) -> None:
         """Abandons the handlers that are still running: tasks that ignored cancellation, and threads."""
-        if self._tasks:
+        if self._jobs:
             log.warning(
                 "%d cancelled handlers are still running; their messages are released to other consumers",
-                len(self._tasks),
+                len(self._jobs),
             )
-            self._core.release([job.message for job in self._tasks.values()])
+            self._core.release([job.message for job in self._jobs])
+        if self._returned_check is not None:
+            self._returned_check.cancel()
         if self._threads is not None:
-            self._threads.shutdown(wait=False, cancel_futures=True)
+            self._threads.close()
 
 
 def _is_in_other_loop(work: asyncio.Future[Any]) -> bool:

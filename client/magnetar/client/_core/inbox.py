@@ -82,7 +82,7 @@ class Window:
     """A short period during which calls collect in an inbox. A timer drains the inbox at its end.
 
     Attributes:
-        ends: The end of the period on the inbox's clock. Any thread may set it to 0, so that later calls do not wait.
+        ends: The end of the period on the inbox's clock.
     """
 
     __slots__ = ("_timer", "ends")
@@ -96,6 +96,10 @@ class Window:
         if self._timer is None:
             self.ends = inbox.clock() + seconds
             self._timer = inbox.loop.call_later(seconds, self._expire, inbox)
+
+    def end_early(self) -> None:
+        """Keeps later calls from waiting. Any thread may call this method."""
+        self.ends = 0.0
 
     def close(self) -> None:
         """Ends the period. Only the event loop may call this method, and it must then drain or wake the inbox."""

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from magnetar.client._core import forks
 from magnetar.client._core.inbox import Inbox
+from magnetar.client._core.interrupts import keeping_wakeup_descriptor, next_item, wait_for_future
 from magnetar.client._core.real_time import monotonic_clock
 from magnetar.client.errors import ClientClosed
 
@@ -25,7 +26,8 @@ class Portal:
     """Runs coroutines and functions in its loop. It starts and stops once, and does not work after a fork."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
+        with keeping_wakeup_descriptor():
+            self._loop = asyncio.new_event_loop()
         if isinstance(self._loop, asyncio.BaseEventLoop):
             self._loop.time = monotonic_clock()  # type: ignore[method-assign]
         self._loop.set_exception_handler(_report)
@@ -84,7 +86,7 @@ class Portal:
             _calls.reset(former)
         future.add_done_callback(lambda _: calls.put(None))
         try:
-            while (call := calls.get()) is not None:
+            while (call := next_item(calls)) is not None:
                 call()
             return self._result(future)
         except BaseException:
@@ -116,7 +118,7 @@ class Portal:
     def _result(self, future: Future[T]) -> T:
         """Returns the future's result. Raises ClientClosed if another thread has stopped the loop meanwhile."""
         try:
-            return future.result()
+            return future.result(wait_for_future(future))
         except CancelledError:
             if not self.inbox.is_closed:
                 raise
@@ -145,7 +147,8 @@ class Portal:
         asyncio.run_coroutine_threadsafe(_cancel_all(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
-        self._loop.close()
+        with keeping_wakeup_descriptor():
+            self._loop.close()
 
 
 def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

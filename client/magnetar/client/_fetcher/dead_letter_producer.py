@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -125,6 +126,7 @@ class DeadLetters:
         self._tasks = TaskSet()
         self._is_prepared = False
         self._at_once = asyncio.Semaphore(COPIES_AT_ONCE)
+        self._stored_at = -math.inf
 
     async def open(self) -> None:
         """Ensures that the topic exists, with a subscription that retains all its messages. Raises MagnetarError.
@@ -248,9 +250,13 @@ class DeadLetters:
         done: Completion,
     ) -> None:
         error: MagnetarError | None = _closed()
+        now = asyncio.get_running_loop().time
+        began = now()
         try:
-            async with asyncio.timeout(self._cluster.timeout_s), self._at_once:
+            # The wait for a place counts towards the timeout only since the last copy was stored.
+            async with self._at_once, asyncio.timeout_at(max(began, self._stored_at) + self._cluster.timeout_s):
                 await self.store_copy(batch, index, attempt, reason, deliveries)
+                self._stored_at = now()
             acknowledged = source.acknowledge_aside(batch, index)
             await EndOf(acknowledged)
             error = acknowledged.error

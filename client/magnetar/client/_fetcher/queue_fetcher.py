@@ -250,8 +250,14 @@ class QueueFetcher(SubscriptionFetcher):
         if self._adapts:
             self._core.expect(self._credits.messages)
         # On close, the broker takes back all unacknowledged messages, including those still in flight.
-        ranges = self._fill_nacks(request) if self._nacks and not self._finish_id else 0
+        may_nack = not self._finish_id and not self._nacks_would_overtake
+        ranges = self._fill_nacks(request) if self._nacks and may_nack else 0
         return ranges + super()._fill_more(request)
+
+    @property
+    def _nacks_would_overtake(self) -> bool:
+        """Whether acknowledgements of a key-ordered queue have to wait for a response, which wakes the fetcher."""
+        return self._core.key_ordered and self._acks.unsent and not self._acks.queued
 
     def _fill_close(self, request: broker_pb2.ConsumeRequest) -> None:
         if not self._nacks.queued:

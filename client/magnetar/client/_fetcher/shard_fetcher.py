@@ -9,6 +9,7 @@ the broker may deliver. The package docstring defines the other terms.
 
 from __future__ import annotations
 
+import logging
 from abc import abstractmethod
 from collections.abc import Callable, Sequence, Set
 from typing import Protocol
@@ -24,7 +25,7 @@ from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.broker_error import INVALID_ARGUMENT, BrokerError, unavailable
 from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import Layout, ShardLocation
-from magnetar.client._transport.reconnect import LinkContext, ShardLink
+from magnetar.client._transport.reconnect import SILENCE_S, LinkContext, ShardLink
 from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError
 from magnetar.client.message import Message, MessageBatch, SentPart
 from magnetar.client.positions import ShardPosition
@@ -32,6 +33,11 @@ from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire import selection
 from magnetar.wire.batch import COUNT_MAX, MalformedBatch, parse_header
 from magnetar.wire.filters import Filter
+
+BROKEN_DELIVERIES_MAX = 2
+"""A fetcher logs a warning after this many connections have broken while it was waiting for stored messages."""
+
+log = logging.getLogger("magnetar.client")
 
 
 class FetcherCore(Protocol):
@@ -200,6 +206,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         """Whether the broker has been told to stop delivering."""
         self._delivered_all = False
         """Whether the broker reported that everything stored is delivered, and nothing has arrived since."""
+        self._broken_deliveries = 0
         self._credits: CreditBudget = CreditBudget(messages, bytes_)
         self._is_without_credit = False
         """Whether the fetcher has sent its open request but no credit yet."""
@@ -497,7 +504,42 @@ class ShardFetcher(ShardLink[ConsumeStream]):
 
     def _timed_out(self, refused: BrokerError) -> None:
         self._consumer.fetcher_unreachable(self, self._not_reached(refused))
-        self._reopen(unavailable("the client's timeout has passed"))
+        self._reopen_after_timeout()
+
+    def _reopen_after_timeout(self) -> None:
+        """Reopens the shard, unless that would discard a delivery that is still crossing a slow link.
+
+        The broker would send the delivery again, and the next timeout would discard it again. If the broker of such a
+        link fails, gRPC's keepalive or a new layout ends the wait.
+        """
+        if self._stream is None or not self._stream.is_slow:
+            self._reopen(unavailable("the client's timeout has passed"))
+
+    def _cause(self) -> BrokerError:
+        if self._stream is None or not self._stream.is_slow:
+            return super()._cause()
+        return unavailable(
+            "the link to the broker is slow, and responses may be waiting behind large messages: raise the timeout "
+            f"(broker=`{self._stream.address}`)"
+        )
+
+    def ended(self, refused: BrokerError, sequence: int = -1) -> None:
+        stream = self._stream
+        is_expecting = self._is_open and not self.is_caught_up and not self._core.wants_nothing
+        if stream is not None and not stream.is_ready and is_expecting and self._credits.all_taken:
+            self._note_broken_delivery(self._loop.time() - stream.received_at, refused)
+        super().ended(refused, sequence)
+
+    def _note_broken_delivery(self, silence_s: float, refused: BrokerError) -> None:
+        """Explains why a consumer gets nothing although it reconnects at once, so that no timeout ever expires."""
+        self._broken_deliveries = self._broken_deliveries + 1 if silence_s >= SILENCE_S else 0
+        if self._broken_deliveries >= BROKEN_DELIVERIES_MAX:
+            self._broken_deliveries = 0
+            log.warning(
+                "the connection keeps breaking before the next message has arrived: the link may be too slow for large "
+                "messages, so check the timeouts of proxies and tunnels (topic=`%s` shard=`%d` error=`%s`)",
+                self.topic, self.shard_id, refused.message,
+            )  # fmt: skip
 
     def _not_reached(self, refused: BrokerError) -> ClusterUnavailable:
         return ClusterUnavailable(

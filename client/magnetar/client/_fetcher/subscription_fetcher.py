@@ -552,9 +552,10 @@ class SubscriptionFetcher(ShardFetcher):
                     f"an acknowledgement or seek was not confirmed, so it may or may not be durable: {error}"
                 )
             )
-        if not awaited:
+        # A blocking consumer listens to every ack group, even if the application ignores the futures.
+        if all(isinstance(request, AckGroup) and not request.is_awaited for request in awaited):
             self._consumer.fetcher_unreachable(self, error)
-        self._reopen(unavailable("the client's timeout has passed"))
+        self._reopen_after_timeout()
         self._finish_if_idle()
 
     def _give_up(self) -> list[Completion]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from typing import Any
 
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
@@ -14,7 +15,7 @@ from magnetar.client._fetcher.dead_letter_producer import EXPIRED
 from magnetar.client._fetcher.lease_fetcher import LeaseCall, LeaseFetcher, TooManyLeases
 from magnetar.client._fetcher.stream_fetcher import StreamFetcher
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
-from magnetar.client.consumer import Reader, core_of, topic_consumer_of
+from magnetar.client.consumer import Reader, Receiver, core_of, topic_consumer_of
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.table import LOAD_POLL_S, TableView, table_fetcher_of
 
@@ -31,6 +32,7 @@ __all__ = [
     "TooManyLeases",
     "TopicConsumer",
     "ancestors_of",
+    "batches_until_outage",
     "calling_on",
     "check_worker",
     "core_of",
@@ -43,6 +45,11 @@ __all__ = [
     "table_reader",
     "topic_consumer_of",
 ]
+
+
+def batches_until_outage(receiver: Receiver[Any]) -> AsyncIterator[MessageBatch[Any]]:
+    """Like `batches`, but raises ClusterUnavailable after the client's timeout, as a command should."""
+    return receiver._batches_until_outage()
 
 
 def subscription_of(message: Message[Any]) -> str | None:

@@ -75,6 +75,10 @@ RANGES_PER_FRAME = 40_000
 Brokers reject a frame with 100,000 ranges.
 """
 
+SLOW_FRAME_BYTES = 64 << 10
+SLOW_FRAME_S = 0.1
+"""A frame of at least this size, after a silence of at least this length, may have been delayed by a slow link."""
+
 HANDSHAKE_S_MAX = 5.0
 """The timeout for the handshake. After the handshake, gRPC's keepalive detects an unresponsive broker."""
 
@@ -536,6 +540,9 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
         """Handles to close, and whether each is opened again."""
         self._requests: dict[int, tuple[int, Callable[[broker_pb2.AckResult], None]]] = {}
         self._next_request = 1
+        self._previous_frame_at = math.inf
+        self.is_slow = False
+        """Whether a large delivery has arrived only after a long silence, when its handle was already closed."""
         super().__init__(rpc, address, ended)
 
     def wake(self, number: int) -> None:
@@ -601,6 +608,9 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
         for delivery in response.deliveries:
             if (handle := handles.get(delivery.handle)) is not None:
                 handle.delivered(delivery)
+            elif len(frame) >= SLOW_FRAME_BYTES and self.received_at - self._previous_frame_at >= SLOW_FRAME_S:
+                self.is_slow = True
+        self._previous_frame_at = self.received_at
         for result in response.acks:
             number, answered = self._requests.pop(result.request_id, (0, None))
             if answered is not None and number in handles:

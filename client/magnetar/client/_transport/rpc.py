@@ -42,10 +42,14 @@ CLOSE_S_MAX = 1.0
 PROBE_S = 2.0
 """The timeout for probing whether a server is a broker."""
 
+PING_TIMEOUT_MS = 600_000
+"""On a slow link, a ping waits behind large messages. The keepalive timeout detects a broker that sends nothing."""
+
 _OWN_OPTIONS = {
     # After a broker's restart, gRPC's delay uses up part of the second in which consumers must reconnect.
     "grpc.max_reconnect_backoff_ms": 250,
     "grpc.keepalive_timeout_ms": inherited_sockets.KEEPALIVE_TIMEOUT_MS,
+    "grpc.http2.ping_timeout_ms": PING_TIMEOUT_MS,
 }
 CLIENT_OPTIONS = tuple((dict(CHANNEL_OPTIONS) | _OWN_OPTIONS).items())
 

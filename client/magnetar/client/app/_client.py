@@ -138,8 +138,8 @@ class SharedClient:
         with self.connection() as client, ExitStack() as stack:
             portal = client._portal()
             for consumer in handlers:
-                stack.enter_context(consumer._reserved(partial(portal.post, group.stop)))
-            stack.enter_context(calling_on(stop_on, partial(portal.post, group.signalled)))
+                stack.enter_context(consumer._reserved(partial(group.on_stop, portal.post)))
+            stack.enter_context(calling_on(stop_on, partial(group.on_signal, portal.post)))
             portal.run(group.run(lambda consumer: consumer._opened(client), health_host, health_port))
 
     @contextmanager

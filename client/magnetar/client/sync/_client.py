@@ -45,6 +45,7 @@ from magnetar.client.positions import (
 )
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression, KeyHash
 from magnetar.client.schema import SchemaOf, SentT, ValueT
+from magnetar.client.sync._classes import exported
 from magnetar.client.sync._consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client.sync._facade import OnlyBlocking, R
 from magnetar.client.sync._periodic import Periodic
@@ -69,7 +70,7 @@ class Client(OnlyBlocking):
         """The admin API."""
         from magnetar.client.sync._admin import Admin
 
-        return Admin(self._portal, self._inner.admin)
+        return exported(Admin)(self._portal, self._inner.admin)
 
     def __enter__(self) -> Self:
         """Opens the client. No connection is made until the first request."""
@@ -133,7 +134,7 @@ class Client(OnlyBlocking):
             timeout=timeout,
             key_hash=key_hash,
         )
-        return Producer(self._portal, inner)
+        return exported(Producer)(self._portal, inner)
 
     def periodic(
         self,
@@ -158,7 +159,7 @@ class Client(OnlyBlocking):
             catch_up=catch_up,
             schema=schema,
         )
-        return Periodic(self._portal, inner)
+        return exported(Periodic)(self._portal, inner)
 
     def stream_consumer(
         self,
@@ -190,7 +191,7 @@ class Client(OnlyBlocking):
             schema=schema,
             timeout=timeout,
         )
-        return StreamConsumer(self._portal, inner)
+        return exported(StreamConsumer)(self._portal, inner)
 
     def queue_consumer(
         self,
@@ -225,7 +226,7 @@ class Client(OnlyBlocking):
             schema=schema,
             timeout=timeout,
         )
-        queue: QueueConsumer[ValueT] = QueueConsumer(self._portal, inner)
+        queue: QueueConsumer[ValueT] = exported(QueueConsumer)(self._portal, inner)
         queue._client = self._inner
         return queue
 
@@ -254,7 +255,7 @@ class Client(OnlyBlocking):
             schema=schema,
             timeout=timeout,
         )
-        return Reader(self._portal, inner)
+        return exported(Reader)(self._portal, inner)
 
     def table(
         self,
@@ -267,11 +268,11 @@ class Client(OnlyBlocking):
     ) -> TableView:
         """Creates a table view to use in a `with` block. See `magnetar.client.Client.table`."""
         inner = self._inner.table(topic, schema=schema, max_bytes=max_bytes, create=create, timeout=timeout)
-        return TableView(self._portal, inner)
+        return exported(TableView)(self._portal, inner)
 
     def transaction(self, *, timeout: float | None = None) -> Transaction:
         """Creates a transaction to use in a `with` block. See `magnetar.client.Client.transaction`."""
-        return Transaction(self._portal, self._inner.transaction(timeout=timeout))
+        return exported(Transaction)(self._portal, self._inner.transaction(timeout=timeout))
 
     def run(
         self,
@@ -293,7 +294,7 @@ class Client(OnlyBlocking):
                 raise InvalidArgument("a consumer belongs to another client: call run() on its own client")
             consumer._core.lifetime.check_open()
             consumer._before_worker()
-        with calling_on(stop_on, lambda: portal.post(group.signalled)):
+        with calling_on(stop_on, lambda: group.on_signal(portal.post)):
             portal.run(group.run(lambda consumer: nullcontext(consumer._core), health_host, health_port))
 
     def _portal(self) -> Portal:
@@ -317,6 +318,6 @@ def connect(
     context: PathLike | None = None,
 ) -> Client:
     """Creates a client to use in a `with` block. See `magnetar.client.connect` for the arguments."""
-    return Client(
+    return exported(Client)(
         aio.connect(servers, timeout=timeout, tls=tls, ca=ca, token=token, certificate=certificate, context=context)
     )

@@ -55,6 +55,8 @@ class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
     def __init__(self, portal: Callable[[], Portal], inner: ReceiverT) -> None:
         super().__init__(portal, inner)
         self._core = aio_consumer.core_of(inner)
+        # An acknowledgement is sent again after an outage, and closing raises an error if it is still unconfirmed.
+        self._outcomes.keeps_outages = False
         self._runs = self._core.runs
         self._inbox = self._runs.inbox = portal().inbox
         self._queue = self._core.receive_queue
@@ -150,7 +152,7 @@ class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
                 if self._core.stopped.is_set():
                     self._core.release(messages)
                 else:
-                    self._runs.current.ends = 0.0
+                    self._runs.current.end_early()
                     self._queue.fetched.extendleft(reversed(messages))
                     self._core.changed.set()
 
@@ -253,7 +255,7 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
         """Acknowledges or nacks the message of a `with` block."""
         run = self._runs.current
         if error is not None:
-            run.ends = 0.0  # The nack has to withdraw the key's later messages before this thread takes one.
+            run.end_early()  # The nack has to withdraw the key's later messages before this thread takes one.
         self._inbox.add((Message._finish, (message, error)), run if message in run.messages else CLOSED_WINDOW)
 
     def run(
@@ -275,7 +277,7 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
             self._core, handle, concurrency, grace, awaits_returned=await_returned, awaits_threads=await_threads
         )
         self._before_worker()
-        with calling_on(stop_on, lambda: portal.post(worker.signalled)):
+        with calling_on(stop_on, lambda: worker.on_signal(portal.post)):
             portal.run(worker.run())
 
     def _before_worker(self) -> None:

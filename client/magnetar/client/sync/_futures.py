@@ -16,10 +16,11 @@ from typing import Any, TypeVar
 
 from magnetar.client._core.completion import Completion
 from magnetar.client._core.inbox import Inbox
+from magnetar.client._core.interrupts import wait_for_future
 from magnetar.client._core.portal import Portal
 from magnetar.client._producer.batching import Batch
 from magnetar.client._producer.receipts import Receipt
-from magnetar.client.errors import MagnetarError
+from magnetar.client.errors import MagnetarError, RetriableError
 
 T = TypeVar("T")
 
@@ -103,11 +104,11 @@ class LazyFuture(Future[T]):
         if self._state == "FINISHED" and not self._is_built:  # A failure would have built the future.
             return self._value()  # type: ignore[no-any-return]
         self._see()
-        return super().result(timeout)
+        return super().result(wait_for_future(self, timeout))
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         self._see()
-        return super().exception(timeout)
+        return super().exception(wait_for_future(self, timeout))
 
     def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
         if self._outcomes.callbacks_hurry:
@@ -124,6 +125,7 @@ class Outcomes:
         failures: The failed futures that the application had not checked, each with its error.
         on_failure: If set, the event loop passes failures to this function instead of keeping them.
         callbacks_hurry: Whether adding a callback counts as waiting for the outcome.
+        keeps_outages: Whether `failures` includes those that an outage has caused.
     """
 
     def __init__(self, portal: Callable[[], Portal]) -> None:
@@ -131,7 +133,7 @@ class Outcomes:
         self.building = threading.RLock()
         self.failures = deque[tuple[LazyFuture[Any], MagnetarError]]()
         self.on_failure: Callable[[MagnetarError], None] | None = None
-        self.callbacks_hurry = True
+        self.callbacks_hurry = self.keeps_outages = True
         self._pending: dict[Completion, list[LazyFuture[Any]]] = {}
 
     @property
@@ -185,7 +187,8 @@ class Outcomes:
     def _record(self, futures: list[LazyFuture[Any]], error: MagnetarError) -> None:
         """Keeps a failure before its futures are done, so that any call after that moment raises it."""
         if self.on_failure is None:
-            self.failures.extend([(future, error) for future in futures if not future._is_seen])
+            if self.keeps_outages or not isinstance(error, RetriableError):
+                self.failures.extend([(future, error) for future in futures if not future._is_seen])
         elif not all(future.cancelled() for future in futures):
             self.on_failure(error)
 

@@ -1,0 +1,88 @@
+"""The threads in which a worker calls a plain handler.
+
+Jobs wait in one queue, and only one thread is being woken at a time. A thread that takes a job wakes the next thread if
+more jobs wait. Handlers that block therefore get a thread each, whereas one thread runs a whole burst of quick ones.
+
+The threads belong to an executor, so the process waits for running handlers when it exits.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+from magnetar.client._consumer.jobs import Job
+from magnetar.client._consumer.worker import LEFT_RUNNING_MAX
+
+THREAD_NAME = "magnetar-worker"
+
+
+class HandlerThreads:
+    """Runs jobs in at most `concurrency` threads, until `allow_overdue` is called.
+
+    Args:
+        run: Runs one job. It must not raise.
+        on_refused: Is called in any thread if Python starts no thread, as after the end of the main thread.
+    """
+
+    def __init__(
+        self, concurrency: int, run: Callable[[Job], None], on_refused: Callable[[RuntimeError], None]
+    ) -> None:
+        self._concurrency = concurrency
+        self._run = run
+        self._on_refused = on_refused
+        self._executors = [ThreadPoolExecutor(concurrency, THREAD_NAME)]
+        self._queue = deque[Job]()
+        self._is_waking = False
+
+    def put(self, job: Job) -> None:
+        self._queue.append(job)
+        if not self._is_waking:
+            self._wake()
+
+    def take_queued(self) -> list[Job]:
+        """Removes and returns the jobs that no thread has taken."""
+        jobs = []
+        with suppress(IndexError):
+            while True:
+                jobs.append(self._queue.popleft())
+        return jobs
+
+    def allow_overdue(self) -> None:
+        """Makes room for handlers that outlast their ack timeout. An executor cannot grow, so a larger one is added."""
+        if len(self._executors) == 1:
+            self._executors.append(ThreadPoolExecutor(self._concurrency + LEFT_RUNNING_MAX, THREAD_NAME))
+            self._wake()  # An earlier request may be waiting behind the overdue handler.
+
+    def close(self) -> None:
+        """Lets the threads end after their current jobs."""
+        self._queue.clear()
+        for executor in self._executors:
+            executor.shutdown(wait=False, cancel_futures=True)
+
+    def _wake(self) -> None:
+        self._is_waking = True
+        try:
+            self._executors[-1].submit(self._serve)
+        except RuntimeError as error:
+            self._is_waking = False
+            self._on_refused(error)
+
+    def _serve(self) -> None:
+        self._is_waking = False  # This comes first, so that this thread finds any job for which nobody was woken.
+        while True:
+            try:
+                job = self._queue.popleft()
+            except IndexError:
+                return
+            if self._queue and not self._is_waking:
+                self._wake()
+            self._run(job)
+
+
+def is_caused_by_exit(error: BaseException) -> bool:
+    """Returns whether an executor, such as that of `asyncio.to_thread`, has refused work because the program exits."""
+    return isinstance(error, RuntimeError) and "shutdown" in str(error) and getattr(threading, "_SHUTTING_DOWN", False)

@@ -1,0 +1,13 @@
+"""Lets `mock.patch("magnetar.client.sync.Producer")` and similar patches change the objects that the client creates."""
+
+from __future__ import annotations
+
+import sys
+from typing import TypeVar, cast
+
+ClassT = TypeVar("ClassT", bound=type)
+
+
+def exported(kind: ClassT) -> ClassT:
+    """Returns what the package exports under the name of this class. That is the class, unless a test patched it."""
+    return cast(ClassT, vars(sys.modules["magnetar.client.sync"]).get(kind.__name__, kind))
