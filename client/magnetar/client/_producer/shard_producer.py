@@ -385,6 +385,14 @@ class ShardProducer(ShardLink[ProduceStream]):
         self.quota = None
         super()._progressed()
 
+    def _cause(self) -> BrokerError:
+        if self._stream is not None and self._stream.waits_for_turn(self._number):
+            return unavailable(
+                "a large batch waits for its turn behind others that the broker has not stored: see `magnetar cluster "
+                f"health` (broker=`{self._stream.address}`)"
+            )
+        return super()._cause()
+
     def _timed_out(self, refused: BrokerError) -> None:
         """Fails all batches for this shard. Failing only the first batch would let later batches overtake it."""
         in_flight = bool(self.chain)

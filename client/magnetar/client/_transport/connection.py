@@ -344,6 +344,10 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         self._work.notify()
         self._answered.set()
 
+    def waits_for_turn(self, number: int) -> bool:
+        """Returns whether the handle has asked to send a large batch, and the broker has not allowed that yet."""
+        return self._turns.get(number) is False
+
     def close(self, number: int) -> None:
         if number in self._handles:
             self.remove(number)
