@@ -247,6 +247,11 @@ class PolicyAdmin:
             raise InvalidPolicy(
                 f"max_message_bytes can only raise the brokers' limit: choose at least {default_bytes} bytes, or 0"
             )
+        if namespace and size_bytes > max(before_bytes, ceiling := self._sizes.ceiling(namespace)):
+            raise operation_refused(
+                "max_message_bytes is above the namespace's limit: ask an operator to raise it with `magnetar limits "
+                f"namespace {namespace} --max-message-bytes SIZE` (limit=`{ceiling}`)"
+            )
         if size_bytes > max(before_bytes, default_bytes) and (why := await self._sizes.obstacle(namespace, record)):
             raise operation_refused(f"max_message_bytes cannot be raised, because {why}")
 
