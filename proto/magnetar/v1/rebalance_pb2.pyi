@@ -46,20 +46,24 @@ class RebalanceMove(_message.Message):
     def __init__(self, ledger_id: _Optional[int] = ..., source: _Optional[str] = ..., target: _Optional[str] = ..., size_bytes: _Optional[int] = ..., state: _Optional[_Union[_metadata_pb2.MoveState, str]] = ..., reason: _Optional[str] = ..., shard_id: _Optional[int] = ..., load: _Optional[float] = ...) -> None: ...
 
 class BookieShare(_message.Message):
-    __slots__ = ("bookie_id", "before", "after", "even", "used_before", "used_after")
+    __slots__ = ("bookie_id", "before", "after", "even", "used_before", "used_after", "rack", "disk_total_bytes")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     EVEN_FIELD_NUMBER: _ClassVar[int]
     USED_BEFORE_FIELD_NUMBER: _ClassVar[int]
     USED_AFTER_FIELD_NUMBER: _ClassVar[int]
+    RACK_FIELD_NUMBER: _ClassVar[int]
+    DISK_TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     before: int
     after: int
     even: float
     used_before: float
     used_after: float
-    def __init__(self, bookie_id: _Optional[str] = ..., before: _Optional[int] = ..., after: _Optional[int] = ..., even: _Optional[float] = ..., used_before: _Optional[float] = ..., used_after: _Optional[float] = ...) -> None: ...
+    rack: str
+    disk_total_bytes: int
+    def __init__(self, bookie_id: _Optional[str] = ..., before: _Optional[int] = ..., after: _Optional[int] = ..., even: _Optional[float] = ..., used_before: _Optional[float] = ..., used_after: _Optional[float] = ..., rack: _Optional[str] = ..., disk_total_bytes: _Optional[int] = ...) -> None: ...
 
 class BrokerBalance(_message.Message):
     __slots__ = ("broker_id", "shards_before", "shards_after", "load_before", "load_after")

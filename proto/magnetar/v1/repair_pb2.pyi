@@ -8,12 +8,14 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class DrainBookieRequest(_message.Message):
-    __slots__ = ("bookie_id", "dry_run")
+    __slots__ = ("bookie_id", "dry_run", "bookie_ids")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    BOOKIE_IDS_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     dry_run: bool
-    def __init__(self, bookie_id: _Optional[str] = ..., dry_run: bool = ...) -> None: ...
+    bookie_ids: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, bookie_id: _Optional[str] = ..., dry_run: bool = ..., bookie_ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DrainBookieResponse(_message.Message):
     __slots__ = ("changed", "ledgers", "warning")

@@ -130,6 +130,22 @@ async def test_a_drain_that_leaves_ledgers_in_fewer_racks_warns_and_is_recorded(
     assert not (await world.drain("only", dry_run=True)).warning, "three racks are left, for three copies"
 
 
+async def test_drains_are_checked_together_and_start_together(world: World) -> None:
+    await world.add("a1", "a2", rack="a")
+    await world.add("b1", "b2", rack="b")
+    await world.store.txn([], [Put(KEYS.index(name, 1), b"") for name in ("a1", "a2")])
+    for dry_run in (True, False):
+        with pytest.raises(RpcError, match="too few bookies"):
+            await world.admin.drain(pb.DrainBookieRequest(bookie_ids=["a1", "a2"], dry_run=dry_run), None)
+    assert not (await world.store.range(KEYS.bookie_drains_prefix())).items
+    await world.add("b3", rack="b")
+    for is_new in (True, False):
+        response = await world.admin.drain(pb.DrainBookieRequest(bookie_ids=["a1", "a2"]), None)
+        assert (response.changed, response.ledgers) == (is_new, 2)
+        assert response.warning.count("no other bookie of rack a accepts copies") == 1
+    assert len((await world.store.range(KEYS.bookie_drains_prefix())).items) == 2
+
+
 async def test_a_drain_is_refused_if_it_does_not_fit_beside_other_drains_and_open_segments(world: World) -> None:
     await world.add(*"abcde")
     for name in "cde":

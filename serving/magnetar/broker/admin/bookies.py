@@ -8,7 +8,7 @@ continues even if that broker exits.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -55,6 +55,8 @@ from magnetar.repair.rebalance.planner import FREE_SHARE_MIN
 from magnetar.v1 import admin_pb2, repair_pb2
 
 MAINTENANCE_S_MAX = 7 * 24 * 3600
+DRAINS_AT_ONCE_MAX = 32
+"""The drains of one request start in one transaction."""
 
 
 class BookieAdmin:
@@ -139,16 +141,26 @@ class BookieAdmin:
 
     @rpc("DrainBookie", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def drain(self, request: repair_pb2.DrainBookieRequest, _context: Context) -> repair_pb2.DrainBookieResponse:
-        """Drains a bookie. Unless the bookie is already drained, this fails if `check_drain` does."""
-        bookie, key = request.bookie_id, self._drain_key(request.bookie_id)
-        await self._check_known(bookie)
-        changed = await self._store.get(key) is None or await self._read(key, request.dry_run) is None
-        compares, warnings = await self.check_drain([bookie]) if changed else ([], await self._rack_warnings([bookie]))
-        ledgers = await self._count_ledgers(bookie)
-        if changed and not request.dry_run:
-            await self._change(compares, [Put(key, encode_drain(Drain(bookie, self._now_us())))])
+        """Drains one or more bookies. This fails if `check_drain` does for those that are not drained yet."""
+        bookies, new = sorted(set(request.bookie_ids)) or [request.bookie_id], []
+        if len(bookies) > DRAINS_AT_ONCE_MAX:
+            raise invalid_argument(
+                f"at most {DRAINS_AT_ONCE_MAX} drains can start together: drain some of the bookies by their ids "
+                f"(bookies=`{len(bookies)}`)"
+            )
+        for bookie in bookies:
+            key = self._drain_key(bookie)
+            await self._check_known(bookie)
+            if await self._store.get(key) is None or await self._read(key, request.dry_run) is None:
+                new.append(bookie)
+        compares, warnings = await self.check_drain(new) if new else ([], await self._rack_warnings(bookies))
+        ledgers = sum([await self._count_ledgers(bookie) for bookie in bookies])
+        if new and not request.dry_run:
+            await self._change(
+                compares, [Put(self._drain_key(one), encode_drain(Drain(one, self._now_us()))) for one in new]
+            )
         warning = "; ".join(warnings) if ledgers else ""
-        return repair_pb2.DrainBookieResponse(changed=changed, ledgers=ledgers, warning=warning)
+        return repair_pb2.DrainBookieResponse(changed=bool(new), ledgers=ledgers, warning=warning)
 
     async def check_drain(self, bookies: Sequence[str]) -> tuple[list[Compare], list[str]]:
         """Raises RpcError if the other bookies would be too few for new ledgers, or have no room for the copies.
@@ -202,8 +214,13 @@ class BookieAdmin:
         registered = await self._registered()
         staying = await self._staying(registered, bookies)
         scopes = await replication_scopes(self._store, self._keyspace, self._replicas)
-        ensemble_size = max(wanted.replicas.ensemble_size for wanted in scopes)
-        return [text for name in bookies if (text := self._rack_warning(registered, name, staying, ensemble_size))]
+        racks, leaving = {registered[name].rack for name in staying}, dict[str, list[str]]()
+        if len(racks) >= max(wanted.replicas.ensemble_size for wanted in scopes):
+            return []
+        for name in bookies:
+            if name in registered and registered[name].rack not in racks:
+                leaving.setdefault(registered[name].rack, []).append(name)
+        return [_rack_warning(rack, names) for rack, names in leaving.items()]
 
     @rpc("UndrainBookie", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def undrain(
@@ -362,20 +379,6 @@ class BookieAdmin:
         excluded = {*await self._drained(), *bookies}
         return sorted(n for n, one in registered.items() if one.state is BookieState.WRITABLE and n not in excluded)
 
-    def _rack_warning(
-        self, registered: Mapping[str, BookieRegistration], bookie: str, staying: Collection[str], ensemble_size: int
-    ) -> str:
-        """Returns a warning if draining the bookie would leave its ledgers in fewer racks, and otherwise ""."""
-        racks = {registered[name].rack for name in staying}
-        if bookie not in registered or registered[bookie].rack in racks or len(racks) >= ensemble_size:
-            return ""
-        rack = registered[bookie].rack
-        return (
-            f"{bookie} is the only bookie {f'of rack {rack}' if rack else 'without a rack'} that accepts copies: its "
-            "segments will be spread over fewer racks; when this rack has a bookie again, `magnetar rebalance plan` "
-            "shows the moves that restore the spread"
-        )
-
     async def _count_ledgers(self, bookie: str) -> int:
         count = 0
         async for _ in self._records.under(self._keyspace.index_prefix(bookie)):
@@ -392,6 +395,19 @@ class BookieAdmin:
 def _has_last_copy(record: LedgerRecord, bookie: str, running: Container[str]) -> bool:
     """Returns whether one of the ledger's write sets has the bookie, but no bookie that is running."""
     return any(bookie in one and not any(member in running for member in one) for one in record.write_sets())
+
+
+def _rack_warning(rack: str, bookies: Sequence[str]) -> str:
+    """Returns the warning for a drain of the last bookies of a rack."""
+    where = f"of rack {rack}" if rack else "without a rack"
+    if len(bookies) == 1:
+        cause = f"{bookies[0]} is the only bookie {where} that accepts copies: its"
+    else:
+        cause = f"no other bookie {where} accepts copies: its"
+    return (
+        f"{cause} segments will be spread over fewer racks; when this rack has a bookie again, `magnetar rebalance "
+        "plan` shows the moves that restore the spread"
+    )
 
 
 def _needed_for(wanted: Replication, scope: str, staying: Sequence[BookieRegistration], drained: str) -> list[str]:
