@@ -6,7 +6,8 @@ Terms:
 - even share: A bookie's load in the best distribution that the rules allow. By bytes, that distribution minimises the
   used fraction of the fullest disk, including the files of other programs.
 - skew: The largest difference between a load and its even share, as a fraction of that share. It is 0 if the loads are
-  even, and 1 if a bookie is empty.
+  even, and 1 if a bookie is empty. An excess over a tiny share would give a meaningless figure, so an excess is
+  compared with at least the load or the average share, whichever is smaller.
 
 Every plan follows these rules:
 
@@ -75,6 +76,8 @@ class PlannedBookie:
     even: float
     used_before: float | None = None
     used_after: float | None = None
+    rack: str = ""
+    disk_total_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,8 +167,16 @@ class Draft:
         return Plan(self._snapshot.revision, self._goal, moves, self._shares(moves), self.skew_before, skew, notes)
 
     def _skew(self, loads: Sequence[int]) -> float:
-        pairs = zip(loads, (node.even for node in self.layout.nodes), strict=True)
-        return max((abs(load - even) / (even or load) for load, even in pairs if even or load), default=0.0)
+        shares = [float(node.even) for node in self.layout.nodes]
+        average = sum(shares) / max(1, sum(map(bool, shares)))
+        return max(
+            (
+                abs(load - even) / (max(even, min(load, average)) if even else load)
+                for load, even in zip(loads, shares, strict=True)
+                if even or load
+            ),
+            default=0.0,
+        )
 
     def _moves_of(self, segment: Segment) -> Iterator[CopyMove]:
         nodes, snapshot = self.layout.nodes, self._snapshot
@@ -196,14 +207,20 @@ class Draft:
             for name in names
         }
         return tuple(
-            PlannedBookie(node.name, before, node.load, float(node.even), *used[node.name])
+            PlannedBookie(
+                node.name, before, node.load, float(node.even), *used[node.name],
+                bookies[node.name].rack, bookies[node.name].disk_total_bytes,
+            )
             for node, before in zip(self.layout.nodes, self._before, strict=True)
-        )
+        )  # fmt: skip
 
     def _skipped_notes(self) -> Iterator[str]:
         survey, layout = self._survey, self.layout
-        for name in sorted(self._snapshot.bookies.keys() - survey.numbers.keys()):
-            yield f"bookie {name} is draining and not counted"
+        draining = sorted(self._snapshot.bookies.keys() - survey.numbers.keys())
+        if len(draining) > REASONS_MAX:
+            yield f"{len(draining)} bookies are draining and not counted"
+        else:
+            yield from (f"bookie {name} is draining and not counted" for name in draining)
         for name, brokers in sorted(self._snapshot.unreachable.items()):
             yield f"{not_reached(name, brokers)}, so it receives nothing: check its address and the firewall"
         for why, count in survey.busy.most_common(REASONS_MAX):
@@ -219,9 +236,11 @@ class Draft:
                 f"{open_bytes / max(open_bytes, sum(self._before)):.0%} of the data is in open segments, which cannot "
                 "move until they are closed (see the broker settings segment_bytes and segment_s)"
             )
-        for bookie, node in enumerate(layout.nodes):
-            if node.load and not layout.staying >> bookie & 1:
-                yield f"the drain of {node.name} moves its remaining segments after the moves of this plan"
+        leaving = [one.name for bookie, one in enumerate(layout.nodes) if one.load and not layout.staying >> bookie & 1]
+        if len(leaving) > REASONS_MAX:
+            yield f"the drains of {len(leaving)} bookies move their remaining segments after the moves of this plan"
+        else:
+            yield from (f"the drain of {n} moves its remaining segments after the moves of this plan" for n in leaving)
         staying = [layout.nodes[bookie] for bookie in members_of(layout.staying)]
         for node in sorted(staying, key=lambda node: -node.offset / node.weight)[:REASONS_MAX]:
             if node.offset:

@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Any
 from magnetar.cli.framework.output import Size, emit_facts, emit_table, human_bytes, human_seconds, note, number_of
 from magnetar.cli.framework.progress import progress_bar
 from magnetar.cli.framework.quantities import human_rate
+from magnetar.text.plans import RackShare, estimated_time, rack_shares
 from magnetar.text.throttles import human_throttle
 
 if TYPE_CHECKING:
     from magnetar.client import (
         AutoBalancing,
+        BookieShare,
         LedgerVerification,
         RebalanceOperation,
         RebalancePlan,
@@ -24,23 +26,25 @@ if TYPE_CHECKING:
 
 PROBLEMS_SHOWN_MAX = 20
 REASONS_SHOWN_MAX = 3
+ROWS_SHOWN_MAX = 8
+"""Without --moves, a plan lists at most this many bookies, and pairs of servers, so that it fits a screen."""
 
 
 # Plans.
 
 
 def show_plan(found: RebalancePlan, throttle: int, moves: bool) -> None:
-    """Prints a plan. With `moves`, also lists every move."""
+    """Prints a plan. With `moves`, lists every server and every move."""
     if found.of_brokers:
         to_move = [("to move", number_of(len(found.moves), "shard"))]
     else:
-        time = f"{human_seconds(found.seconds_at(throttle))} at {human_rate(throttle)}"
+        time = estimated_time(found, throttle)
         to_move = [("to move", f"{number_of(len(found.moves), 'segment')}, {human_bytes(found.bytes)}"), ("time", time)]
     emit_facts(
         [
             ("revision", str(found.revision)),
             ("goal", found.goal),
-            *(("drain", name) for name in found.drain),
+            *([("drain", ", ".join(found.drain))] if found.drain else []),
             *to_move,
             ("skew before", _percent(found.skew_before)),
             ("skew after", _percent(found.skew_after)),
@@ -68,10 +72,10 @@ def _show_broker_plan(found: RebalancePlan, moves: bool) -> None:
     for move in found.moves:
         shards[move.source, move.target] += 1
         loads[move.source, move.target] += move.load
-    print()
-    emit_table(
-        ["from", "to", "shards", "load"], [(*pair, shards[pair], _percent(loads[pair])) for pair in sorted(shards)]
-    )
+    if moves or len(shards) <= ROWS_SHOWN_MAX:
+        print()
+        rows = [(*pair, shards[pair], _percent(loads[pair])) for pair in sorted(shards)]
+        emit_table(["from", "to", "shards", "load"], rows)
     if moves:
         print()
         emit_table(
@@ -79,32 +83,46 @@ def _show_broker_plan(found: RebalancePlan, moves: bool) -> None:
         )
 
 
-def _show_bookie_plan(found: RebalancePlan, moves: bool) -> None:
+def _show_shares(found: RebalancePlan, *, is_whole: bool) -> None:
+    """Prints the totals of the racks, and the bookies that gain and lose the most, or all of them."""
     amount: Callable[[float], object] = (lambda n: Size(round(n))) if found.goal == "bytes" else round
+    columns = ["before", "after", "even share", "disk used", "disk after"]
+
+    def cells(one: BookieShare | RackShare) -> tuple[object, ...]:
+        used = _percent(one.used_before), _percent(one.used_after)
+        return amount(one.before), amount(one.after), amount(one.even), *used
+
+    shown, racks = list(found.bookies), rack_shares(found.bookies)
+    if len(shown) > ROWS_SHOWN_MAX:
+        emit_table(
+            ["rack", "bookies", *columns[:3], "fullest disk", "after"],
+            [(one.rack or "(none)", one.bookies, *cells(one)) for one in racks],
+        )
+        print()
+        if not is_whole:
+            shown.sort(key=lambda one: one.after - one.before)
+            del shown[ROWS_SHOWN_MAX // 2 : -ROWS_SHOWN_MAX // 2]
+    has_racks = len(racks) > 1
     emit_table(
-        ["bookie", "before", "after", "even share", "disk used", "disk after"],
-        [
-            (
-                b.bookie,
-                amount(b.before),
-                amount(b.after),
-                amount(b.even),
-                _percent(b.used_before),
-                _percent(b.used_after),
-            )
-            for b in found.bookies
-        ],
+        ["bookie", *["rack"] * has_racks, *columns],
+        [(one.bookie, *[one.rack] * has_racks, *cells(one)) for one in shown],
     )
+    if hidden := len(found.bookies) - len(shown):
+        print(f"and {number_of(hidden, 'bookie')} between these: --moves lists all")
+
+
+def _show_bookie_plan(found: RebalancePlan, moves: bool) -> None:
+    _show_shares(found, is_whole=moves)
     if not found.moves:
         return
     segments, sizes = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
     for move in found.moves:
         segments[move.source, move.target] += 1
         sizes[move.source, move.target] += move.bytes
-    print()
-    emit_table(
-        ["from", "to", "segments", "bytes"], [(*pair, segments[pair], Size(sizes[pair])) for pair in sorted(segments)]
-    )
+    if moves or len(segments) <= ROWS_SHOWN_MAX:
+        print()
+        rows = [(*pair, segments[pair], Size(sizes[pair])) for pair in sorted(segments)]
+        emit_table(["from", "to", "segments", "bytes"], rows)
     if moves:
         print()
         emit_table(

@@ -15,6 +15,9 @@ from magnetar.v1 import metadata_pb2, rebalance_pb2
 THROTTLE_DEFAULT = 50_000_000
 """The total copy rate of a saved plan, and the rate below which clients cannot slow down any operator's rebalance."""
 
+MOVES_PER_S = 500
+"""About how many segments a cluster moves in a second, however small they are. Each needs two metadata changes."""
+
 _GOALS: dict[str, metadata_pb2.Goal] = {
     "bytes": metadata_pb2.GOAL_BYTES,
     "segments": metadata_pb2.GOAL_SEGMENTS,
@@ -55,7 +58,7 @@ class BookieShare:
     """A bookie's usage before and after a plan, and the usage that it would have in the best possible distribution.
 
     The unit is bytes or replicas, depending on the plan's goal. `used_before` and `used_after` are the used fractions
-    of the bookie's disk, or None if they are not known.
+    of the bookie's disk, or None if they are not known. `disk_total_bytes` is 0 if it is not known.
     """
 
     bookie: str
@@ -64,6 +67,8 @@ class BookieShare:
     even: float
     used_before: float | None = None
     used_after: float | None = None
+    rack: str = ""
+    disk_total_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,8 +114,11 @@ class RebalancePlan:
         return self.goal == "brokers"
 
     def seconds_at(self, throttle: int) -> float:
-        """Returns how many seconds the plan takes at this rate in bytes per second."""
-        return self.bytes / throttle
+        """Returns about how many seconds the plan takes with this limit in bytes per second.
+
+        Small segments take longer than their bytes suggest, because a cluster moves only about 500 in a second.
+        """
+        return 0.0 if self.of_brokers else max(self.bytes / throttle, len(self.moves) / MOVES_PER_S)
 
     def as_json(self, throttle: int = THROTTLE_DEFAULT) -> dict[str, Any]:
         """Returns the plan in the documented JSON format, which can be saved and read back with `from_json`."""
@@ -296,7 +304,9 @@ def plan_of(plan: rebalance_pb2.PlanRebalanceResponse) -> RebalancePlan:
 
 def _share_of(share: rebalance_pb2.BookieShare) -> BookieShare:
     used = (share.used_before, share.used_after) if share.HasField("used_before") else (None, None)
-    return BookieShare(share.bookie_id, share.before, share.after, share.even, *used)
+    return BookieShare(
+        share.bookie_id, share.before, share.after, share.even, *used, share.rack, share.disk_total_bytes
+    )
 
 
 def balancing_of(response: rebalance_pb2.ConfigureBalancingResponse) -> AutoBalancing:

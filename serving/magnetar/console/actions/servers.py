@@ -16,7 +16,8 @@ from magnetar.console.widgets.page import (
     number,
     operation_path,
 )
-from magnetar.text.format import human_bytes, human_seconds, number_of
+from magnetar.text.format import human_bytes, number_of
+from magnetar.text.plans import estimated_time
 from magnetar.text.quantities import human_rate
 from magnetar.text.throttles import parse_throttle
 
@@ -164,5 +165,5 @@ def _plan_text(plan: RebalancePlan, throttle: int | Literal["auto"]) -> str:
     if plan.of_brokers:
         return f"{number_of(len(plan.moves), 'shard')} would move between brokers"
     rate = ESTIMATE_BYTES_PER_S if throttle == "auto" else throttle
-    time = f"{human_seconds(plan.seconds_at(rate))} at {human_rate(rate)}"
+    time = estimated_time(plan, rate)
     return f"{number_of(len(plan.moves), 'replica')} ({human_bytes(plan.bytes)}) would move, which takes {time}"

@@ -135,7 +135,8 @@ def storage_page(
         actions=[("Rebalance", "/cluster/change/rebalance")] if may_change else [],
         remarks=missing([bookies, repair, moves, traffic, usage, tier]),
         sections=[
-            bookies_section(bookies, "", may_change=may_change),
+            *(racks := racks_sections(found)),
+            bookies_section(bookies, "Bookies" if racks else "", may_change=may_change),
             *_archive(tier.value),
             usage_section(usage, LARGEST_SHOWN, found),
             kept_section(traffic, is_complete=_are_sizes_complete(found)),
@@ -145,6 +146,33 @@ def storage_page(
         ],
         command=command("bookies", "list"),
     )
+
+
+def racks_sections(bookies: Sequence[BookieDescription]) -> list[Section]:
+    """Returns the totals of each rack, or nothing if there is only one."""
+    racks: dict[str, list[BookieDescription]] = {}
+    for one in bookies:
+        racks.setdefault(one.rack, []).append(one)
+    if len(racks) < 2:
+        return []
+    is_complete, rows = _are_sizes_complete(bookies), []
+    for rack, members in sorted(racks.items()):
+        down = sum(one.state == "LOST" for one in members)
+        size_bytes = sum(one.disk_total_bytes for one in members)
+        row = (
+            Cell(rack or "-"),
+            number(len(members)),
+            number(down, tone="bad" if down else ""),
+            _used(max(members, key=lambda one: used_percent(one) or 0)),
+            measured(at_least(human_bytes(size_bytes), is_complete=not down))
+            if size_bytes
+            else Cell("-", is_number=True),
+            measured(at_least(human_bytes(sum(one.bytes for one in members)), is_complete=is_complete)),
+            number(sum(one.ledgers for one in members)),
+        )
+        rows.append(row)
+    columns = "rack", "bookies", "down", "fullest disk", "disk size", "stored", "replicas"
+    return [Section("Racks", columns, rows, note="A disk that bookies share counts once for each of them.")]
 
 
 def bookies_section(

@@ -18,9 +18,10 @@ from magnetar.console.widgets.page import (
     number,
 )
 from magnetar.text.format import human_bytes
+from magnetar.text.plans import RackShare, rack_shares
 
 if TYPE_CHECKING:
-    from magnetar.client import RebalanceMove, RebalancePlan
+    from magnetar.client import BookieShare, RebalanceMove, RebalancePlan
 
 PREVIEWED_MOVES = 10
 NEW_REPLICA = "(new)"
@@ -29,31 +30,57 @@ NEW_REPLICA = "(new)"
 
 def plan_sections(plan: RebalancePlan) -> list[Section]:
     """Shows each server before and after a plan, with all bars on the same scale, and the plan's first moves."""
-    shares = _broker_shares(plan) if plan.of_brokers else _bookie_shares(plan)
+    shares = [_broker_shares(plan)] if plan.of_brokers else [*_rack_shares(plan), _bookie_shares(plan)]
     if not plan.moves:
-        return [shares]
+        return shares
     shown = plan.moves[:PREVIEWED_MOVES]
     title = "Moves" if shown == plan.moves else f"The first {len(shown)} of {len(plan.moves):,} moves"
-    return [shares, moves_section(title, shown, of_brokers=plan.of_brokers)]
+    return [*shares, moves_section(title, shown, of_brokers=plan.of_brokers)]
+
+
+def _rack_shares(plan: RebalancePlan) -> list[Section]:
+    racks = rack_shares(plan.bookies)
+    if len(racks) < 2:
+        return []
+    rows = [
+        (Cell(one.rack or "-"), number(one.bookies), *cells)
+        for one, cells in zip(racks, _bars(plan, racks), strict=True)
+    ]
+    return [Section(f"{plan.goal.capitalize()} per rack", ("rack", "bookies", "before", "after", "change"), rows)]
 
 
 def _bookie_shares(plan: RebalancePlan) -> Section:
-    top = max((max(one.before, one.after, one.even) for one in plan.bookies), default=0)
+    bookies = sorted(plan.bookies, key=lambda one: one.rack)
+    rows = [
+        (
+            server_cell(one.bookie, of_brokers=False),
+            *cells,
+            Cell(one.rack or "-"),
+            measured(human_bytes(one.disk_total_bytes)) if one.disk_total_bytes else Cell("-", is_number=True),
+            Cell("-", is_number=True) if one.used_after is None else measured(f"{100 * one.used_after:.0f} %"),
+        )
+        for one, cells in zip(bookies, _bars(plan, bookies), strict=True)
+    ]
+    columns = "bookie", "before", "after", "change", "rack", "disk size", "disk used after"
+    note = "The vertical line marks the bookie's share in a perfectly balanced cluster."
+    return Section(f"{plan.goal.capitalize()} per bookie", columns, rows, note=note)
+
+
+def _bars(plan: RebalancePlan, shares: Sequence[BookieShare | RackShare]) -> list[tuple[Cell, Cell, Cell]]:
+    """Returns the amounts before and after, and the change, with all bars on the same scale."""
+    top = max((max(one.before, one.after, one.even) for one in shares), default=0)
 
     def amount(value: int) -> str:
         return human_bytes(value) if plan.goal == "bytes" else f"{value:,}"
 
-    rows = [
+    return [
         (
-            server_cell(one.bookie, of_brokers=False),
             bar(measured(amount(one.before), tone="muted"), one.before, top, one.even),
             bar(measured(amount(one.after)), one.after, top, one.even),
             measured(("-" if one.after < one.before else "+") + amount(abs(one.after - one.before))),
         )
-        for one in plan.bookies
+        for one in shares
     ]
-    note = "The vertical line marks the bookie's share in a perfectly balanced cluster."
-    return Section(f"{plan.goal.capitalize()} per bookie", ("bookie", "before", "after", "change"), rows, note=note)
 
 
 def _broker_shares(plan: RebalancePlan) -> Section:
