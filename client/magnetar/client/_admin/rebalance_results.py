@@ -303,9 +303,16 @@ def plan_of(plan: rebalance_pb2.PlanRebalanceResponse) -> RebalancePlan:
 
 
 def _share_of(share: rebalance_pb2.BookieShare) -> BookieShare:
-    used = (share.used_before, share.used_after) if share.HasField("used_before") else (None, None)
+    is_known = share.HasField("used_before")
     return BookieShare(
-        share.bookie_id, share.before, share.after, share.even, *used, share.rack, share.disk_total_bytes
+        share.bookie_id,
+        share.before,
+        share.after,
+        share.even,
+        used_before=share.used_before if is_known else None,
+        used_after=share.used_after if is_known else None,
+        rack=share.rack,
+        disk_total_bytes=share.disk_total_bytes,
     )
 
 
