@@ -6,6 +6,8 @@ Output:
     second consumer: shipped
 """
 
+from itertools import islice
+
 from magnetar.client.sync import EARLIEST, connect
 
 with connect() as client:
@@ -15,7 +17,6 @@ with connect() as client:
 
     for name, count in (("first", 1), ("second", 2)):
         with client.stream_consumer("order-events", subscription="audit", start=EARLIEST) as consumer:
-            for _ in range(count):
-                message = consumer.receive()
+            for message in islice(consumer, count):
                 print(f"{name} consumer: {message.payload.decode()}")
                 consumer.ack(message)  # Acknowledges this message and all earlier ones of its shard.

@@ -42,7 +42,7 @@ CLOSE_S_MAX = 1.0
 PROBE_S = 2.0
 """The timeout for probing whether a server is a broker."""
 
-PING_TIMEOUT_MS = 600_000
+PING_TIMEOUT_MS = 120_000
 """On a slow link, a ping waits behind large messages. The keepalive timeout detects a broker that sends nothing."""
 
 _OWN_OPTIONS = {
