@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from array import array
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -29,6 +29,7 @@ from magnetar.client._producer.batching import (
     TOMBSTONE,
     Batch,
     Batching,
+    OutgoingMessage,
     PendingBatches,
     cost_of,
     properties_size,
@@ -40,7 +41,14 @@ from magnetar.client._producer.outcomes import Span, SpansEnded, failure_of_call
 from magnetar.client._producer.pulsar_keys import HASHES
 from magnetar.client._producer.receipts import MessageIds, Receipt
 from magnetar.client._producer.router import Router
-from magnetar.client._producer.scheduled import SCHEDULED_BYTES_MAX, ScheduledSends, due_time_us, scheduled_properties
+from magnetar.client._producer.scheduled import (
+    SCHEDULED_BYTES_MAX,
+    DueTime,
+    ScheduledSends,
+    due_time_us,
+    scheduled_properties,
+    with_due_time,
+)
 from magnetar.client._producer.sequences import Numbering
 from magnetar.client._producer.throttled_timeout import wait_while_throttled
 from magnetar.client._producer.validation import (
@@ -100,9 +108,6 @@ _new = object.__new__
 Route: TypeAlias = tuple[bytes, int, PendingBatches]
 """A key's bytes, its slot, and the pending batches to which its messages are added."""
 
-
-OutgoingMessage: TypeAlias = tuple[bytes, bytes | None, int, Mapping[str, str] | None, int | None, int | None]
-"""Payload, key, slot of the key (-1 without one), properties, event time, sequence."""
 
 Chunk: TypeAlias = tuple[Sequence[bytes], "Sequence[bytes | None] | None", int]
 """Payloads, their keys, and their cost together."""
@@ -211,6 +216,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
                 schedule_of=self.topic,
             ),
             self._router.check_name,
+            lambda batch: self._router.failed.append(batch),
         )
         self._lingers = batching.linger > 0.0
         self._max_messages = batching.max_messages - self._lingers
@@ -305,6 +311,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         event_time: datetime | None = None,
         sequence: int | None = None,
         idempotency_key: IdempotencyKey | None = None,
+        deliver_at: datetime | str | None = None,
+        deliver_after: Duration | None = None,
     ) -> Receipt:
         """Adds one message to a batch without waiting.
 
@@ -327,6 +335,11 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         router = self._router
         if self._lifetime.over is not None or router.failed or get_ident() != self._time_slice.thread:
             self._raise_failure()
+        if deliver_at is not None or deliver_after is not None:
+            due = self._due_time(key, deliver_at, deliver_after)
+            message, cost = self._checked(payload, key, properties, event_time, sequence, idempotency_key)
+            self._check_capacity_with_schedule(cost)
+            return self._enqueue_when_due(message, cost, idempotency_key, due)
         if (
             properties is not None
             or event_time is not None
@@ -413,10 +426,10 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             MagnetarError: Any error that `send_nowait` raises, except QueueFull.
         """
         if deliver_at is not None or deliver_after is not None:
-            due_us = self._due_in_schedule(key, sequence, idempotency_key, deliver_at, deliver_after)
-            if due_us is not None:
+            due = self._due_time(key, deliver_at, deliver_after)
+            if self._is_for_schedule(due, sequence, idempotency_key):
                 options: dict[str, Any] = {"key": key, "properties": properties, "event_time": event_time}
-                return await self._schedule(payload, due_us, sequence, idempotency_key, options)
+                return await self._schedule(payload, due.time_us, sequence, idempotency_key, options)
         if self._deletions.waiting and cast("object", payload) is not TOMBSTONE:
             await self._deletions.wait()  # Otherwise an earlier `delete` could delete this message.
         if sequence is not None and self._numbering is None and self._router.has_counted():
@@ -453,6 +466,12 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         idempotency_key: IdempotencyKey | None,
         options: dict[str, Any],
     ) -> MessageId:
+        self._raise_failure()
+        if idempotency_key is not None:
+            checked_idempotency_key(idempotency_key, sequence)
+        if sequence is not None:
+            _check_sequence(sequence)
+        self._check_scheduled_key(options["key"])
         data, router = self._payload_of(payload), self._router
         if len(data) > SCHEDULED_BYTES_MAX and router.size_bytes_max == MESSAGE_BYTES_MAX:
             await router.is_limit_raised()
@@ -460,30 +479,40 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             data, due_us, router.size_bytes_max, sequence=sequence, idempotency_key=idempotency_key, **options
         )
 
-    def _due_in_schedule(
-        self,
-        key: Key | None,
-        sequence: int | None,
-        idempotency_key: IdempotencyKey | None,
-        deliver_at: datetime | str | None,
-        deliver_after: Duration | None,
-    ) -> int | None:
-        """Returns the due time of a message for the schedule, or None if the message goes directly to the topic."""
+    def _due_time(self, key: object, deliver_at: datetime | str | None, deliver_after: Duration | None) -> DueTime:
+        """Validates the options of a scheduled message, in any thread. Raises InvalidArgument."""
         if self._is_exclusive:
             raise InvalidArgument("an exclusive producer cannot schedule messages: send them when they are due")
-        due_us = due_time_us(deliver_at, deliver_after)
+        return DueTime(due_time_us(deliver_at, deliver_after), key is not None and deliver_at is not None)
+
+    def _is_for_schedule(self, due: DueTime, sequence: int | None, idempotency_key: IdempotencyKey | None) -> bool:
+        """Returns whether a message goes to the schedule instead of directly to the topic."""
         # A message that may be a resend goes to the schedule topic even if it is already due, because only the topic
         # that stored the original can recognize the duplicate.
-        may_be_resend = sequence is not None or idempotency_key is not None
-        if not (self._scheduled.takes(due_us, is_ordered=None not in (key, deliver_at)) or may_be_resend):
-            return None
-        self._raise_failure()
-        if idempotency_key is not None:
-            checked_idempotency_key(idempotency_key, sequence)
-        if sequence is not None:
-            _check_sequence(sequence)
-        self._check_scheduled_key(key)
-        return due_us
+        return self._scheduled.takes(due) or sequence is not None or idempotency_key is not None
+
+    def _check_capacity_with_schedule(self, cost: int) -> None:
+        if (pending := self.pending_bytes) and pending + cost > self.max_pending_bytes:
+            self._end_linger()
+            raise QueueFull(
+                "too many bytes are unconfirmed: await receipts, or use send(), which waits for capacity "
+                f"(pending_bytes=`{pending}` max_pending_bytes=`{self.max_pending_bytes}`)"
+            )
+
+    def _end_linger(self) -> None:
+        self._router.end_linger()
+        self._scheduled.end_linger()
+
+    def _enqueue_when_due(
+        self, message: OutgoingMessage, cost: int, idempotency_key: IdempotencyKey | None, due: DueTime
+    ) -> Receipt:
+        """Like `_enqueue`, for a message with a due time. It reserves the capacity, which the caller has checked."""
+        if not self._is_for_schedule(due, message[5], idempotency_key):
+            self._router.pending += cost
+            return self._enqueue(message, cost, idempotency_key)
+        self._check_scheduled_key(message[1])
+        message, cost = with_due_time(message, due.time_us, self._router.size_bytes_max)
+        return self._scheduled.send_nowait(message, cost, idempotency_key)
 
     async def delete(
         self,
@@ -526,6 +555,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         *,
         properties: Mapping[str, str] | Iterable[Mapping[str, str] | None] | None = None,
         sequence: int | None = None,
+        deliver_at: datetime | str | None = None,
+        deliver_after: Duration | None = None,
     ) -> Sequence[MessageId]:
         """Sends many messages and waits until all are durable. This is faster than sending them one by one.
 
@@ -537,6 +568,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             properties: One dict for all messages, or one dict (or None) for each payload.
             sequence: The sequence number of the first message, as for `send`. The other messages are numbered
                 consecutively. All are sent together, once there is capacity for all of them.
+            deliver_at: The time at which consumers receive all of the messages, as for `send`.
+            deliver_after: Like `deliver_at`, but relative to now.
 
         Returns:
             The message ids, in order.
@@ -546,7 +579,9 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             PartlyStored: The broker refused only some of the messages.
             MagnetarError: The first failure, as for `send`. Its `ids` attribute has None for each unconfirmed message.
         """
-        return await self._send_many(payloads, keys, properties, None, sequence)
+        is_scheduled = deliver_at is not None or deliver_after is not None
+        due = self._due_time(keys, deliver_at, deliver_after) if is_scheduled else None
+        return await self._send_many(payloads, keys, properties, None, sequence, due)
 
     async def _send_many(
         self,
@@ -555,6 +590,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         properties: Mapping[str, str] | Iterable[Mapping[str, str] | None] | None,
         event_times: Sequence[datetime | None] | None,
         sequence: int | None,
+        due: DueTime | None = None,
     ) -> MessageIds:
         """Validates all messages, and then sends them. The gateway also passes event times."""
         self._raise_failure()
@@ -579,10 +615,24 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             columns = values, encoded or repeat(None), column or repeat(None)
             if self._router.refusal(zip(*columns, strict=False)) is not None:
                 await self._check_rules(list(zip(*columns, strict=False)))
+            due_us = None if due is None or not values else await self._due_for_all(values, encoded, sequence, due)
         except MagnetarError as error:
             error.ids, error.errors = [None] * len(values), [error.again()] * len(values)
             raise
-        return await self._send_valid(values, encoded, chunks, each, sequence)
+        return await self._send_valid(values, encoded, chunks, each, sequence, due_us)
+
+    async def _due_for_all(
+        self, values: Sequence[bytes], keys: Sequence[bytes | None] | None, sequence: int | None, due: DueTime
+    ) -> int | None:
+        """Returns the due time of messages that go to the schedule, and otherwise None. Raises MagnetarError."""
+        if not self._is_for_schedule(due, sequence, None):
+            return None
+        for key in {key is None: key for key in keys or [None]}.values():  # Only the presence of a key matters.
+            self._check_scheduled_key(key)
+        if len(largest := max(values, key=len)) > SCHEDULED_BYTES_MAX:
+            await self._router.is_limit_raised()
+            scheduled_properties(largest, None, due.time_us, self._router.size_bytes_max)
+        return due.time_us
 
     async def _check_rules(self, messages: Sequence[tuple[bytes, bytes | None, Mapping[str, str] | None]]) -> None:
         """Raises the refusal of a message (payload, key and properties), unless the topic's rules have changed."""
@@ -608,8 +658,17 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         chunks: Sequence[Chunk],
         each: Sequence[tuple[OutgoingMessage, int]] | None,
         sequence: int | None,
+        due_us: int | None = None,
     ) -> MessageIds:
         """Sends the validated messages of one call: one by one if `each` has them, and otherwise as `chunks`."""
+        if due_us is not None:
+            each = each or with_properties(values, keys, None, None, sequence, self._router)
+            dated = [with_due_time(message, due_us, self._router.size_bytes_max) for message, _ in each]
+
+            def send_to(schedule: Producer[Any]) -> Awaitable[MessageIds]:
+                return schedule._send_valid(values, keys, chunks, dated, sequence)
+
+            return await self._scheduled.send_with(send_to, sequence, len(values))
         if self._deletions.waiting:
             await self._deletions.wait()  # See `send`.
         if self._numbering is not None and sequence is None:
@@ -1003,7 +1062,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
     @property
     def pending_bytes(self) -> int:
         """Unconfirmed bytes, as they count against `max_pending_bytes`."""
-        return self._router.pending
+        return self._router.pending + self._scheduled.pending_bytes
 
     @property
     def max_pending_bytes(self) -> int:

@@ -27,7 +27,7 @@ from magnetar.client._fetcher.stream_fetcher import StreamFetcher
 from magnetar.client._fetcher.transaction_acks import TransactionAcks
 from magnetar.client._producer.batching import TOMBSTONE
 from magnetar.client._producer.receipts import EndOf
-from magnetar.client._producer.scheduled import due_time_us
+from magnetar.client._producer.scheduled import DueTime, due_time_us
 from magnetar.client._producer.validation import Key, key_to_bytes
 from magnetar.client._senders.traced import TracedProducer
 from magnetar.client._senders.transaction_sends import TransactionSends
@@ -126,7 +126,7 @@ class Transaction(OnlyAsync):
             raise InvalidArgument("a message in a transaction cannot have an idempotency key: send it without one")
         due_us = 0 if deliver_at is None and deliver_after is None else due_time_us(deliver_at, deliver_after)
         has_time = bool(due_us) and isinstance(producer, Producer)
-        is_scheduled = has_time and producer._scheduled.takes(due_us, is_ordered=None not in (key, deliver_at))
+        is_scheduled = has_time and producer._scheduled.takes(DueTime(due_us, None not in (key, deliver_at)))
         sends = self._sends_of(producer, is_scheduled=is_scheduled)
         message, cost = sends.checked(payload, key, properties, event_time, due_us)
         self._count(sends, cost)

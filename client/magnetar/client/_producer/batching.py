@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from operator import add
+from typing import TypeAlias
 
 from magnetar.client._core.completion import Completion
 from magnetar.client.errors import InvalidArgument, MagnetarError
@@ -86,6 +87,10 @@ def properties_size(properties: Mapping[str, str]) -> int:
     for name, value in properties.items():
         size += PROPERTY_OVERHEAD + len(property_bytes(name)) + len(property_bytes(value))
     return size
+
+
+OutgoingMessage: TypeAlias = tuple[bytes, bytes | None, int, Mapping[str, str] | None, int | None, int | None]
+"""Payload, key, slot of the key (-1 without one), properties, event time, sequence."""
 
 
 class Batch(Completion):
@@ -352,10 +357,14 @@ class Batch(Completion):
                 part.slots = own_slots
             part.seal()
             parts.append(part)
-        self.data, self.payloads = b"", []
-        self.moved = moved
-        self._notify()
+        self.move(moved)
         return parts
+
+    def move(self, places: list[tuple[Batch, int]]) -> None:
+        """Sends the receipts of this batch's messages on to other batches, each to a batch and an index."""
+        self.data, self.payloads = b"", []
+        self.moved = places
+        self._notify()
 
 
 def _message(

@@ -14,11 +14,15 @@ import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import Any, Protocol, Self
+from functools import partial
+from typing import Any, NamedTuple, Protocol, Self, TypeAlias, TypeVar
 
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.real_time import real_wall_clock_us
 from magnetar.client._core.text_forms import Duration, seconds_of
+from magnetar.client._producer.batching import Batch, OutgoingMessage, cost_of, properties_size
+from magnetar.client._producer.held_messages import HeldMessages
+from magnetar.client._producer.receipts import Receipt
 from magnetar.client._producer.router import Router
 from magnetar.client._producer.sequences import Numbering
 from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, IdempotencyKey, Key
@@ -40,6 +44,23 @@ from magnetar.wire.names import DUE_PROPERTY, NAME_LENGTH_MAX, SCHEDULE_SUBSCRIP
 AHEAD_MAX = timedelta(days=366)
 SCHEDULED_BYTES_MAX = 4 << 20
 
+T = TypeVar("T")
+
+_Outgoing: TypeAlias = tuple[OutgoingMessage, int, IdempotencyKey | None]
+"""A validated message, its cost and its idempotency key."""
+
+
+class DueTime(NamedTuple):
+    """When a message is to be delivered.
+
+    Attributes:
+        is_ordered: Whether the message has a key and a fixed due time. Even if it is due, it must then not overtake
+            its producer's scheduled messages with that time.
+    """
+
+    time_us: int
+    is_ordered: bool
+
 
 class ScheduleProducer(Protocol):
     """The parts of `Producer` that are used to write to a topic's schedule."""
@@ -58,6 +79,7 @@ class ScheduleProducer(Protocol):
         sequence: int | None,
         idempotency_key: IdempotencyKey | None,
     ) -> MessageId: ...
+    def _enqueue(self, message: OutgoingMessage, cost: int, idempotency_key: IdempotencyKey | None) -> Receipt: ...
     async def close(self) -> None: ...
     async def _drain(self) -> None: ...
     async def _stop(self) -> None: ...
@@ -97,12 +119,20 @@ def scheduled_properties(
     return {**(properties or {}), DUE_PROPERTY: str(max(0, due_us))}
 
 
+def with_due_time(message: OutgoingMessage, due_us: int, topic_bytes_max: int) -> tuple[OutgoingMessage, int]:
+    """Returns a validated message as it is stored in the schedule, and its cost. Raises MessageTooLarge."""
+    payload, key, slot, own, time_us, sequence = message
+    pairs = scheduled_properties(payload, own, due_us, topic_bytes_max)
+    return (payload, key, slot, pairs, time_us, sequence), cost_of(len(payload), key, properties_size(pairs), time_us)
+
+
 class ScheduledSends:
     """Sends one producer's scheduled messages to the topic's schedule.
 
     Args:
         new_producer: Returns a producer for the schedule, with the same settings as the main producer.
         check_name: Raises ProducerFenced if the main producer has been replaced.
+        on_failure: Is called with a failed batch for each message of `send_nowait` that the schedule never got.
     """
 
     def __init__(
@@ -111,12 +141,16 @@ class ScheduledSends:
         brokers: Brokers,
         new_producer: Callable[[], ScheduleProducer],
         check_name: Callable[[], Awaitable[None]],
+        on_failure: Callable[[Batch], None],
     ) -> None:
+        self._held: HeldMessages[_Outgoing] = HeldMessages(on_failure)
         self._check_name = check_name
         self._topic = topic
         self._brokers = brokers
         self._new_producer = new_producer
         self._opening: asyncio.Task[ScheduleProducer] | None = None
+        self._latest: ScheduleProducer | None = None
+        """The producer that was opened last. It is set before the held messages are released."""
         self._first_due_us, self._last_due_us = math.inf, -math.inf
         self._waiting = 0
         """The number of calls that are waiting for the schedule to open, or have not resumed since it opened.
@@ -129,13 +163,9 @@ class ScheduledSends:
         It also tracks the messages that were never sent because the schedule's producer could not be opened.
         """
 
-    def takes(self, due_us: int, *, is_ordered: bool) -> bool:
-        """Returns whether a message goes to the schedule instead of directly to its topic, and notes its due time.
-
-        Args:
-            is_ordered: Whether the message has a key and a fixed due time. Even if it is due, it must then not overtake
-                this producer's scheduled messages with that time.
-        """
+    def takes(self, due: DueTime) -> bool:
+        """Returns whether a message goes to the schedule instead of directly to its topic, and notes its due time."""
+        due_us, is_ordered = due
         is_ahead = due_us > real_wall_clock_us()
         if is_ahead and is_ordered:
             self._first_due_us, self._last_due_us = min(self._first_due_us, due_us), max(self._last_due_us, due_us)
@@ -169,20 +199,60 @@ class ScheduledSends:
                 idempotency_key=idempotency_key,
             )
 
-        producer = await self._ready(sequence)
+        return await self.send_with(send_to, sequence)
+
+    async def send_with(self, send_to: Callable[[Any], Awaitable[T]], sequence: int | None, count: int = 1) -> T:
+        """Calls `send_to` with the schedule's producer, for `count` messages that are numbered from `sequence`."""
+        producer = await self._ready(sequence, count)
         try:
             return await send_to(producer)
-        except TopicNotFound:
+        except TopicNotFound as error:
+            if any(error.ids):  # These messages may have been delivered before the deletion.
+                raise
             # The schedule was deleted in order to cancel all scheduled messages. This message creates it again.
             if self._producer is producer:
                 self._opening, self._numbering = None, Numbering()
             if sequence is not None:
                 self._numbering.cancelled(sequence)  # No higher sequence number may be sent until this one is resent.
         try:
-            return await send_to(await self._ready(sequence))
+            return await send_to(await self._ready(sequence, count))
         finally:
             with suppress(MagnetarError):
                 await producer.close()
+
+    def send_nowait(self, message: OutgoingMessage, cost: int, idempotency_key: IdempotencyKey | None) -> Receipt:
+        """Adds a result of `with_due_time` to a batch, or holds it until the schedule is open. Raises MagnetarError.
+
+        The caller checks the capacity.
+        """
+        if (producer := self._producer) is not None:
+            if (error := producer._unseen()) is not None:
+                raise error
+            if not isinstance(producer._lifetime.over, TopicNotFound):
+                return self._enqueue(producer, (message, cost, idempotency_key))
+            self._opening, self._numbering = None, Numbering()
+        self._begin_opening(deleted=producer)
+        return self._held.add((message, cost, idempotency_key), cost)
+
+    def _enqueue(self, producer: ScheduleProducer, outgoing: _Outgoing) -> Receipt:
+        producer._lifetime.check_open()
+        if (sequence := outgoing[0][5]) is not None:
+            self._numbering.send(sequence)
+        producer._router.pending += outgoing[1]
+        return producer._enqueue(*outgoing)
+
+    def _fail_held(self, error: MagnetarError) -> None:
+        def refuse(outgoing: _Outgoing) -> Receipt:
+            if (sequence := outgoing[0][5]) is not None:
+                self._numbering.cancelled(sequence)
+            raise error.again()
+
+        self._held.release(refuse)
+
+    @property
+    def pending_bytes(self) -> int:
+        """Unconfirmed bytes. Any thread may read them, because a released message is counted twice rather than not."""
+        return self._held.cost + (0 if self._latest is None else self._latest._router.pending)
 
     async def cancel(self, id: MessageId | str) -> bool:
         """Skips a message of the schedule, and returns whether it was still waiting. See `Producer.cancel`."""
@@ -212,7 +282,7 @@ class ScheduledSends:
             await deleted._stop()
         return await self._ready(None)
 
-    async def _ready(self, sequence: int | None) -> ScheduleProducer:
+    async def _ready(self, sequence: int | None, count: int = 1) -> ScheduleProducer:
         """Returns the schedule's producer. The caller must send the message with this sequence number next."""
         try:
             producer = (None if self._waiting else self._producer) or await self._opened()
@@ -221,7 +291,7 @@ class ScheduledSends:
                 self._numbering.cancelled(sequence)
             raise
         if sequence is not None:
-            self._numbering.send(sequence)
+            self._numbering.send(sequence, count)
         return producer
 
     @property
@@ -254,6 +324,7 @@ class ScheduledSends:
         """Stops the schedule's producer. Unconfirmed messages fail."""
         if self._opening is not None and not self._opening.done():
             self._opening.cancel()
+            self._fail_held(_closed_while_opening())
         if (producer := self._producer) is not None:
             await producer._stop()
 
@@ -267,23 +338,39 @@ class ScheduledSends:
         The first caller opens it while the others wait, and all resume in the order of their calls. After a failure,
         the next caller tries again.
         """
-        opening = self._opening
-        if opening is None or (opening.done() and self._producer is None):
-            opening = self._opening = asyncio.create_task(self._open(), name=f"open the schedule of {self._topic}")
+        opening = self._begin_opening()
         self._waiting += 1
         try:
             await asyncio.wait({opening})  # Waits even if the task has just finished, so that callers resume in order.
         finally:
             self._waiting -= 1
         if opening.cancelled():
-            raise ClientClosed(
-                "the producer was closed while it was opening the topic for scheduled messages, so the message is not "
-                "stored: create another producer"
-            )
+            raise _closed_while_opening()
         try:
             return opening.result()
         except MagnetarError as error:
             raise error.again() from None
+
+    def _begin_opening(self, deleted: ScheduleProducer | None = None) -> asyncio.Task[ScheduleProducer]:
+        """Returns the task that opens the schedule, after starting one if there is none or if the last has failed."""
+        opening = self._opening
+        if opening is None or (opening.done() and self._producer is None):
+            name = f"open the schedule of {self._topic}"
+            opening = self._opening = asyncio.create_task(self._open_and_release(deleted), name=name)
+            opening.add_done_callback(_opened_by)  # This retrieves the error, for which no call may be waiting.
+        return opening
+
+    async def _open_and_release(self, deleted: ScheduleProducer | None) -> ScheduleProducer:
+        try:
+            if deleted is not None:
+                await deleted._stop()
+            producer = await self._open()
+        except MagnetarError as error:
+            self._fail_held(error)
+            raise
+        self._latest = producer
+        self._held.release(partial(self._enqueue, producer))
+        return producer
 
     async def _open(self) -> ScheduleProducer:
         if len(schedule_of(self._topic).rsplit("/", 1)[-1]) > NAME_LENGTH_MAX:
@@ -300,6 +387,13 @@ class ScheduledSends:
             await producer._stop()
             raise
         return producer
+
+
+def _closed_while_opening() -> ClientClosed:
+    return ClientClosed(
+        "the producer was closed while it was opening the topic for scheduled messages, so the message is not "
+        "stored: create another producer"
+    )
 
 
 def _opened_by(opening: asyncio.Task[ScheduleProducer]) -> ScheduleProducer | None:

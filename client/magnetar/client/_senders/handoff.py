@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 
+from magnetar.client._producer.batching import OutgoingMessage
 from magnetar.client._producer.receipts import Receipt
+from magnetar.client._producer.scheduled import DueTime
 from magnetar.client._producer.validation import (
     IdempotencyKey,
 )
-from magnetar.client.producer import OutgoingMessage, Producer
+from magnetar.client.producer import Producer
 
 
 class ThreadHandoff:
@@ -19,6 +21,8 @@ class ThreadHandoff:
         self._router = producer._router
         self.checked = partial(producer._checked, routes=False)
         """Validates a message in any thread, and returns it with its cost."""
+        self.due_time = producer._due_time
+        """Validates `deliver_at` and `deliver_after` in any thread."""
 
     def fits(self, pending: int, cost: int) -> bool:
         """Returns whether a message may be accepted while `pending` bytes are unconfirmed."""
@@ -26,10 +30,14 @@ class ThreadHandoff:
 
     def end_linger(self) -> None:
         if self._router.batching.linger:
-            self._router.end_linger()
+            self._producer._end_linger()
 
-    def enqueue(self, message: OutgoingMessage, cost: int, idempotency_key: IdempotencyKey | None = None) -> Receipt:
+    def enqueue(
+        self, message: OutgoingMessage, cost: int, idempotency_key: IdempotencyKey | None, due: DueTime | None
+    ) -> Receipt:
         """Enqueues an accepted message, even if another thread has taken the capacity in the meantime."""
         self._producer._raise_failure()
+        if due is not None:
+            return self._producer._enqueue_when_due(message, cost, idempotency_key, due)
         self._router.pending += cost
         return self._producer._enqueue(message, cost, idempotency_key)

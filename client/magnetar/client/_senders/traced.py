@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from magnetar.client._producer.batching import (
+    OutgoingMessage,
     cost_of,
     properties_size,
 )
@@ -16,7 +17,7 @@ from magnetar.client._producer.validation import (
     checked_properties,
 )
 from magnetar.client.message_id import MessageId
-from magnetar.client.producer import Chunk, OutgoingMessage, Producer, with_properties
+from magnetar.client.producer import Chunk, Producer, with_properties
 
 
 class SendHooks(Protocol):
@@ -78,6 +79,7 @@ class TracedProducer(Producer[Any]):
         chunks: Sequence[Chunk],
         each: Sequence[tuple[OutgoingMessage, int]] | None,
         sequence: int | None,
+        due_us: int | None = None,
     ) -> MessageIds:
         each = each or with_properties(values, keys, None, None, sequence, self._router)
         own_links = [self._hooks.links(own) for (_, _, _, own, _, _), _ in each]
@@ -85,7 +87,7 @@ class TracedProducer(Producer[Any]):
         with self._hooks.sending(self.topic, links, adds_context=not (values and all(own_links)), count=len(values)):
             current = self._hooks.current_context()
             each = [one if own else self._adding(*one, current) for one, own in zip(each, own_links, strict=True)]
-            return await super()._send_valid(values, keys, chunks, each, sequence)
+            return await super()._send_valid(values, keys, chunks, each, sequence, due_us)
 
     def _checked(
         self, payload: Any, key: Any, properties: Mapping[str, str] | None, *others: Any, **options: Any

@@ -7,13 +7,12 @@ from datetime import datetime
 from typing import Any, cast
 
 from magnetar.client._producer.batching import (
-    cost_of,
-    properties_size,
+    OutgoingMessage,
     total_cost,
 )
 from magnetar.client._producer.outcomes import Span, SpansEnded
 from magnetar.client._producer.receipts import MessageIds
-from magnetar.client._producer.scheduled import scheduled_properties
+from magnetar.client._producer.scheduled import with_due_time
 from magnetar.client._producer.validation import (
     MESSAGE_BYTES_MAX,
     Key,
@@ -25,7 +24,7 @@ from magnetar.client.errors import (
     InvalidArgument,
 )
 from magnetar.client.message_id import MessageId
-from magnetar.client.producer import Chunk, OutgoingMessage, Producer, with_properties
+from magnetar.client.producer import Chunk, Producer, with_properties
 
 
 class TransactionSends:
@@ -61,11 +60,7 @@ class TransactionSends:
         message, cost = self._producer._checked(payload, key, properties, event_time, None, routes=False)
         if not self._is_scheduled:
             return message, cost
-        data, key_bytes, slot, pairs, time_us, _ = message
-        pairs = scheduled_properties(data, pairs, due_us, self._producer._router.size_bytes_max)
-        return (data, key_bytes, slot, pairs, time_us, None), cost_of(
-            len(data), key_bytes, properties_size(pairs), time_us
-        )
+        return with_due_time(message, due_us, self._producer._router.size_bytes_max)
 
     def checked_many(self, payloads: Iterable[Any], keys: Iterable[Key | None] | None) -> Chunk:
         """Like `checked`, for the arguments of `send_many`."""

@@ -27,14 +27,11 @@ from magnetar.client.sync._producer import Sender
 log = logging.getLogger("magnetar.client")
 
 
-class _MessageOptions(TypedDict, total=False):
+class _SendOptions(TypedDict, total=False):
     key: Key | None
     properties: Mapping[str, str] | None
     event_time: datetime | None
     idempotency_key: IdempotencyKey | None
-
-
-class _SendOptions(_MessageOptions, total=False):
     deliver_at: datetime | str | None
     deliver_after: Duration | None
 
@@ -82,7 +79,7 @@ class SharedProducer(Sender[ValueT_contra]):
             return producer.send_many(payloads, keys, **options)
 
     def send_nowait(
-        self, payload: ValueT_contra | Mapping[str, Any], **options: Unpack[_MessageOptions]
+        self, payload: ValueT_contra | Mapping[str, Any], **options: Unpack[_SendOptions]
     ) -> Future[MessageId]:
         """Sends one message without waiting for its confirmation. See `magnetar.client.Producer.send_nowait`.
 

@@ -17,6 +17,8 @@ from magnetar.client import producer as aio_producer
 from magnetar.client._core.inbox import Window
 from magnetar.client._core.portal import Portal
 from magnetar.client._core.text_forms import Duration
+from magnetar.client._producer.batching import OutgoingMessage
+from magnetar.client._producer.scheduled import DueTime
 from magnetar.client._producer.validation import IdempotencyKey, Key
 from magnetar.client._senders.handoff import ThreadHandoff
 from magnetar.client.errors import (
@@ -24,7 +26,6 @@ from magnetar.client.errors import (
     QueueFull,
 )
 from magnetar.client.message_id import MessageId
-from magnetar.client.producer import OutgoingMessage
 from magnetar.client.schema import ValueT_contra
 from magnetar.client.sync._facade import Scoped, blocking
 from magnetar.client.sync._futures import LazyFuture
@@ -76,6 +77,8 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
             *,
             properties: Mapping[str, str] | Iterable[Mapping[str, str] | None] | None = None,
             sequence: int | None = None,
+            deliver_at: datetime | str | None = None,
+            deliver_after: Duration | None = None,
         ) -> Sequence[MessageId]: ...
 
     else:
@@ -130,6 +133,8 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
         event_time: datetime | None = None,
         sequence: int | None = None,
         idempotency_key: IdempotencyKey | None = None,
+        deliver_at: datetime | str | None = None,
+        deliver_after: Duration | None = None,
     ) -> Future[MessageId]:
         """Sends one message without waiting. See `magnetar.client.Producer.send_nowait` for arguments and errors.
 
@@ -140,15 +145,16 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
         """
         message, cost = self._handoff.checked(payload, key, properties, event_time, sequence, idempotency_key)
         portal, router, outcomes = self._portal(), self._inner._router, self._outcomes
-        if (
-            2 * (self._posted_bytes - self._enqueued_bytes + router.pending + cost) > router.max_pending
-            or router.waiting
-        ):
+        if deliver_at is None and deliver_after is None:
+            due, pending = None, router.pending
+        else:
+            due, pending = self._handoff.due_time(key, deliver_at, deliver_after), self._inner.pending_bytes
+        if 2 * (self._posted_bytes - self._enqueued_bytes + pending + cost) > router.max_pending or router.waiting:
             self._brake(portal, cost)
         if outcomes.failures:
             outcomes.raise_unseen()
         future: LazyFuture[MessageId] = LazyFuture(outcomes)
-        if not portal.inbox.add((Producer._enqueue, (self, future, message, cost, idempotency_key)), self._window):
+        if not portal.inbox.add((Producer._enqueue, (self, future, message, cost, idempotency_key, due)), self._window):
             portal.check()
         # Python switches no threads within this statement. In Python 3.14, Ctrl-C could leave a lock held.
         self._posted_bytes += cost
@@ -167,11 +173,16 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
             )
 
     def _enqueue(
-        self, future: LazyFuture[MessageId], message: OutgoingMessage, cost: int, idempotency_key: IdempotencyKey | None
+        self,
+        future: LazyFuture[MessageId],
+        message: OutgoingMessage,
+        cost: int,
+        idempotency_key: IdempotencyKey | None,
+        due: DueTime | None,
     ) -> None:
         """Adds a message to its batch. In the caller's thread, Ctrl-C could leave a payload with another's key."""
         try:
-            receipt = self._handoff.enqueue(message, cost, idempotency_key)
+            receipt = self._handoff.enqueue(message, cost, idempotency_key, due)
         except MagnetarError as error:
             self._outcomes.refuse(future, error)
         else:
