@@ -1,7 +1,8 @@
 """The programs that `programs.py` measures. Each runs in a new process, which prints its figures as JSON.
 
-A name starts with the client, and continues with `send` or with the kind of consumer. Messages are real flights as JSON
-of about 280 bytes, with a key and two properties.
+A name starts with the client, and continues with `send`, with the kind of consumer, or with `service` for a program
+that consumes one topic and publishes to another. Messages are real flights as JSON of about 280 bytes, with a key and
+two properties.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from datetime import timedelta
 from functools import partial
 from itertools import cycle, islice, takewhile
 from pathlib import Path
@@ -30,6 +32,8 @@ from magnetar.client import EARLIEST, DeadLetter, connect, sync
 from magnetar.client.app import shared
 
 THREADS = 16
+IN_FLIGHT = 500
+SCHEDULED_AFTER = timedelta(hours=1)
 PENDING_BYTES_MAX = 8_000_000
 TASKS_MAX = 20_000
 SUBSCRIPTION = "s" + uuid.uuid4().hex
@@ -126,6 +130,14 @@ def native_send(run, schema=None):
         send_all(run, producer, is_typed=schema is not None)
 
 
+def native_send_scheduled(run):
+    with blocking(run, "producer") as producer:
+        producer.send(MESSAGES[0][0], deliver_after=SCHEDULED_AFTER)
+        for body, key, properties, _ in run.messages():
+            producer.send_nowait(body, key=key, properties=properties, deliver_after=SCHEDULED_AFTER)
+        producer.flush()
+
+
 async def native_send_asyncio(run, is_bare=False, is_idempotent=False):
     async with connect() as client, client.producer(run.topic) as producer:
         await producer.send(MESSAGES[0][0])
@@ -149,6 +161,14 @@ async def native_stream_asyncio(run):
         async for message in stream:
             _ = message.payload, message.key, message.properties
             stream.ack(message)
+            if not run.more():
+                break
+
+
+def native_stream_unacknowledged(run):
+    with blocking(run, "stream_consumer") as stream:
+        for message in stream:
+            _ = message.payload, message.key, message.properties
             if not run.more():
                 break
 
@@ -186,6 +206,43 @@ async def native_worker_asyncio(run):
 
     async with connect() as client, declared(client, "queue_consumer", run.topic) as queue:
         await queue.run(handle)
+
+
+@contextmanager
+def service(run, kind):
+    source, target = run.topics
+    with sync.connect() as client, client.producer(target) as producer, declared(client, kind, source) as consumer:
+        yield consumer, producer
+
+
+def native_service_futures(run):
+    def handle(message):
+        run.handled()
+        return producer.send_nowait(message.payload, key=message.key, properties=message.properties)
+
+    with service(run, "queue_consumer") as (queue, producer):
+        queue.run(handle, concurrency=IN_FLIGHT)
+
+
+def native_service_threads(run):
+    def handle(message):
+        producer.send(message.payload, key=message.key, properties=message.properties)
+        run.handled()
+
+    with service(run, "queue_consumer") as (queue, producer):
+        queue.run(handle, concurrency=THREADS)
+
+
+def native_service_batches(run):
+    with service(run, "stream_consumer") as (stream, producer):
+        while True:
+            messages = stream.receive_batch(IN_FLIGHT)
+            for message in messages:
+                producer.send_nowait(message.payload, key=message.key, properties=message.properties)
+            producer.flush()
+            for message in messages:
+                stream.ack(message)
+                run.handled()
 
 
 def django_worker(run):
@@ -243,10 +300,14 @@ def consume_command(run, kind):
 # --- confluent-kafka ---
 
 
-def kafka_send(run, is_typed=False):
+def kafka_producer(run):
     from confluent_kafka import Producer
 
-    producer = Producer({"bootstrap.servers": run.addresses["kafka"], "enable.idempotence": True, "log_level": 0})
+    return Producer({"bootstrap.servers": run.addresses["kafka"], "enable.idempotence": True, "log_level": 0})
+
+
+def kafka_send(run, is_typed=False):
+    producer = kafka_producer(run)
     producer.produce(run.topic, MESSAGES[0][0])
     producer.flush()
     for body, key, properties, flight in run.messages():
@@ -257,12 +318,17 @@ def kafka_send(run, is_typed=False):
     assert not producer.flush(60)
 
 
-def kafka_stream(run, is_typed=False):
+def kafka_consumer(run, **more):
     from confluent_kafka import Consumer
 
     settings = {"group.id": SUBSCRIPTION, "auto.offset.reset": "earliest", "fetch.queue.backoff.ms": 5}
-    consumer = Consumer({"bootstrap.servers": run.addresses["kafka"], **settings})
+    consumer = Consumer({"bootstrap.servers": run.addresses["kafka"], **settings, **more})
     consumer.subscribe([run.topic])
+    return consumer
+
+
+def kafka_stream(run, is_typed=False):
+    consumer = kafka_consumer(run)
     while True:
         message = consumer.poll(30)
         value = message.value()
@@ -272,13 +338,31 @@ def kafka_stream(run, is_typed=False):
             run.end()
 
 
+def kafka_service_batches(run):
+    producer = kafka_producer(run)
+    producer.produce(run.topics[1], MESSAGES[0][0])
+    producer.flush()
+    consumer = kafka_consumer(run, **{"enable.auto.commit": False})
+    while True:
+        messages = consumer.consume(IN_FLIGHT, 1)
+        for message in messages:
+            producer.produce(run.topics[1], message.value(), message.key(), headers=message.headers())
+        assert not producer.flush(60)
+        if messages:
+            consumer.commit(asynchronous=True)
+        for _ in messages:
+            run.handled()
+
+
 # --- pulsar-client ---
 
 
 def pulsar_client(run):
     import pulsar
 
-    run.client = pulsar.Client(run.addresses["pulsar"], logger=pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull))
+    if not hasattr(run, "client"):
+        logger = pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull)
+        run.client = pulsar.Client(run.addresses["pulsar"], logger=logger)
     return run.client
 
 
@@ -289,10 +373,10 @@ def pulsar_consumer(run, kind="Shared", **options):
     return pulsar_client(run).subscribe(run.topic, SUBSCRIPTION, **options)
 
 
-def pulsar_send(run):
+def pulsar_send(run, **options):
     producer = pulsar_client(run).create_producer(run.topic, batching_enabled=True, block_if_queue_full=True)
     for body, key, properties, _ in run.messages():
-        producer.send_async(body, lambda *_: None, properties, key)
+        producer.send_async(body, lambda *_: None, properties, key, **options)
     producer.flush()
 
 
@@ -321,6 +405,28 @@ def pulsar_worker(run, work=lambda message: message.data()):
     threading.Event().wait()
 
 
+def pulsar_service_callbacks(run):
+    producer = pulsar_client(run).create_producer(run.topics[1], batching_enabled=True, block_if_queue_full=True)
+    consumer = pulsar_consumer(run)
+    while True:
+        message = consumer.receive(30_000)
+        acknowledge = partial(lambda received, *_: consumer.acknowledge(received), message)
+        producer.send_async(message.data(), acknowledge, message.properties(), message.partition_key())
+        run.handled()
+
+
+def pulsar_service_threads(run):
+    def loop(_):
+        while True:
+            message = consumer.receive(30_000)
+            producer.send(message.data(), message.properties(), message.partition_key())
+            consumer.acknowledge(message)
+            run.handled()
+
+    producer, consumer = pulsar_client(run).create_producer(run.topics[1]), pulsar_consumer(run)
+    list(ThreadPoolExecutor(THREADS).map(loop, range(THREADS)))
+
+
 PROGRAMS = {
     "native_send_blocking": native_send,
     "native_send_typed": partial(native_send, schema=Flight),
@@ -332,6 +438,8 @@ PROGRAMS = {
     "kafka_send": kafka_send,
     "kafka_send_typed": partial(kafka_send, is_typed=True),
     "pulsar_send": pulsar_send,
+    "native_send_scheduled": native_send_scheduled,
+    "pulsar_send_scheduled": partial(pulsar_send, deliver_after=SCHEDULED_AFTER),
     "native_send_threads": partial(native_send_each, threads=THREADS),
     "pulsar_send_threads": partial(pulsar_send_each, threads=THREADS),
     "native_send_single": native_send_each,
@@ -340,6 +448,7 @@ PROGRAMS = {
     "pulsar_send_single_busy": partial(pulsar_send_each, is_busy=True),
     "native_stream_blocking": native_stream,
     "native_stream_receive": partial(native_stream, receives=True),
+    "native_stream_unacknowledged": native_stream_unacknowledged,
     "native_stream_typed": partial(native_stream, schema=Flight),
     "native_stream_asyncio": native_stream_asyncio,
     "native_stream_of_kafka": native_stream_asyncio,
@@ -367,6 +476,12 @@ PROGRAMS = {
     "native_worker_taskiq": taskiq_worker,
     "pulsar_worker": pulsar_worker,
     "pulsar_worker_busy": partial(pulsar_worker, work=lambda _: compute(0.001)),
+    "native_service_futures": native_service_futures,
+    "pulsar_service_callbacks": pulsar_service_callbacks,
+    "native_service_threads": native_service_threads,
+    "pulsar_service_threads": pulsar_service_threads,
+    "native_service_batches": native_service_batches,
+    "kafka_service_batches": kafka_service_batches,
 }
 
 

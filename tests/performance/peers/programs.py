@@ -46,6 +46,11 @@ GOALS = {
     "native_send_threads": (1.0, "pulsar_send_threads"),
     "native_send_single": (0.9, "pulsar_send_single"),
     "native_send_single_busy": (0.4, "pulsar_send_single_busy"),
+    "native_send_scheduled": (1.0, "pulsar_send_scheduled"),
+    "native_service_futures": (1.0, "pulsar_service_callbacks"),
+    "native_service_threads": (1.0, "pulsar_service_threads"),
+    "native_service_batches": (0.6, "kafka_service_batches"),
+    "native_stream_unacknowledged": (0.4, "kafka_stream"),
     "native_stream_blocking": (0.5, "kafka_stream"),
     "native_stream_receive": (0.8, "native_stream_blocking"),
     "native_stream_typed": (0.5, "kafka_stream_typed"),
@@ -93,6 +98,8 @@ class Side:
             topics = [self._new_topic()]
         else:
             topics = [self._backlog(clients_of(program)[1], number) for number in range(1 + ("_topics" in program))]
+        if "_service" in program:
+            topics.append(self._new_topic())
         return self._run(program, topics, self._options.seconds, self._options.messages)
 
     def _new_topic(self) -> str:
