@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.together, pytest.mark.skipif(os.geteuid() != 0, reason
 
 PAGE = ROOT / "docs/operations/addresses.md"
 DOCKER, TESTCONTAINERS, SSH, HAPROXY, LISTENER, NGINX = (block.text for block in blocks_of(PAGE))
+BROKER_OF_HOSTS = re.search(r"(?s)broker.toml' <<END\n(.*?)END", (PAGE.parent / "hosts.md").read_text())[1]
 BALANCER, BROKERS = "mq.example.com", ("broker0", "broker1")
 
 
@@ -83,7 +84,7 @@ def test_a_container_works_behind_other_port_numbers(tmp_path):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    """A cluster with TLS and tokens. The packets between the host `outside` and the brokers are dropped."""
+    """A cluster with the ports of `hosts.md`. The packets between the host `outside` and the brokers are dropped."""
     folder, authority = tmp_path_factory.mktemp("site"), new_authority("test", days=1)
 
     def secured(role, host, port, *names):
@@ -93,14 +94,16 @@ def site(tmp_path_factory):
     with Site(folder, "store", *BROKERS, BALANCER, "outside") as site:
         write_certificate(folder / "tls", authority, BALANCER, role="ingress")
         write_certificate(folder / "operator", authority, role="operator/ann")
+        (folder / "metrics.token").touch(0o600)
+        (folder / "metrics.token").write_text("made-up-for-this-test-0123456789")
         member = {"cluster": "test", "metadata": "etcds://store:2381", "lease_s": 30}
         site.serve("store", "metadata", data_dir="metadata", **secured("metadata", "store", 2381))
         site.serve("store", "bookie", id="bookie", data_dir="bookie", **member, **secured("bookie", "store", 7960))
         for number, name in enumerate(BROKERS):
-            settings = member | secured("broker", name, 7850, BALANCER, "localhost")
-            settings |= {"ensemble_size": 1, "write_quorum": 1, "ack_quorum": 1, "http_listen": "[::]:7651"}
-            settings |= {"tls_listen": "0.0.0.0:7750", "kafka_listen": "[::]:9092", "pulsar_listen": "[::]:6650"}
-            settings |= tomllib.loads(re.search(r"`(pulsar_relay_listen = .+?)`", PAGE.read_text())[1])
+            settings = tomllib.loads(BROKER_OF_HOSTS.replace("$1", name)) | member
+            settings["tls_dir"] = write_certificate(folder / f"{name}-broker", authority, name, BALANCER, "localhost")
+            settings |= {"audit_file": f"{name}.log", "metrics_token_file": "metrics.token"}
+            settings |= {"ensemble_size": 1, "write_quorum": 1, "ack_quorum": 1}
             settings |= tomllib.loads(LISTENER.replace("9100", str(9100 + number)))
             site.serve(name, "broker", id=name, **settings)
         operator = "--server broker0:7850 --ca tls/ca.crt --certificate operator"
