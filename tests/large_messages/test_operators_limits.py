@@ -1,6 +1,7 @@
 """Large messages follow an operator's rate limits and size ceilings, and senders that wait do not time out."""
 
 import asyncio
+from functools import partial
 
 import pytest
 from confluent_kafka import KafkaException, Producer
@@ -8,7 +9,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from magnetar.broker_api import turns as rules
 from magnetar.broker_api.turns import TURN_BYTES_MAX, Turn
-from magnetar.client import DeadLetter, InvalidArgument, MessageTooLarge, OrderRefused, connect
+from magnetar.client import ClusterUnavailable, DeadLetter, InvalidArgument, MessageTooLarge, OrderRefused, connect
 from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.store import Put
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, eventually
@@ -108,3 +109,20 @@ async def test_a_ceiling_that_would_have_no_effect_is_refused(world):
     await world.store.txn([], [Put(KEYSPACE.level(), encode_counter(11))])
     with pytest.raises(OrderRefused, match="--raise"):
         await world.admin.limits.namespace(NAMESPACE, max_message_bytes="8MiB")
+
+
+async def test_a_policy_above_the_ceiling_is_refused(world):
+    await world.admin.limits.namespace(NAMESPACE, max_message_bytes="10MiB")
+    for change in (world.policy, partial(world.admin.namespaces.policy, NAMESPACE)):
+        with pytest.raises(OrderRefused, match="ask an operator"):
+            await change(max_message_bytes="11MiB")
+        await change(max_message_bytes="10MiB")
+
+
+async def test_a_sender_behind_batches_that_are_not_stored_names_the_queue(world, payload):
+    turns = world.broker.api.publishing.turns
+    turns.request(stuck := Turn(2 * TURN_BYTES_MAX, lambda: None))
+    turns.arrived(stuck)
+    async with connect(world.broker.address, timeout=2) as client:
+        with pytest.raises(ClusterUnavailable, match=r"not stored.*waits for its turn"):
+            await send(client, payload)
