@@ -70,7 +70,7 @@ class Cluster(BookieCluster):
         merged.setdefault("clock_tolerance_s", 0)  # Tests let time pass by moving the clock.
         merged.setdefault("failure_detection", False)  # Tests choose when the session of a killed broker ends.
         merged.setdefault("merge_segments", False)  # After a jump of the clock, merges would race with the test.
-        context = encrypted and encrypted.context
+        context = encrypted and encrypted.login_context
         protocols = [KafkaServer(self.store, KEYSPACE, None, context)] if "kafka_listen" in settings else []
         if "pulsar_listen" in settings:
             from magnetar.pulsar.server import PulsarServer

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import AsyncExitStack
 from datetime import timedelta
+from pathlib import Path
 
 import httpx
 import pytest
@@ -35,8 +36,10 @@ class SharedBroker(AsyncExitStack):
         self.authority = new_authority("test", days=1)
         write_certificate(folder / "tls", self.authority, "127.0.0.1", "localhost")
 
-    async def start(self, certificate=None, **settings):
-        self.certificate = certificate or ServerCertificate(self.folder / "tls", CollectorRegistry())
+    async def start(self, **settings):
+        self.certificate = ServerCertificate(self.folder / "tls", CollectorRegistry())
+        if "client_ca_file" in settings:
+            self.certificate.trust_clients(Path(settings["client_ca_file"]))
         self.broker = await self.add_broker("broker0", **settings)
         self.kafka_address = f"127.0.0.1:{self.broker.protocols[0].port}"
         self.pulsar_address = address_of(self.broker)

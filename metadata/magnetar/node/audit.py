@@ -23,7 +23,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 from prometheus_client import CollectorRegistry, Counter
 
-from magnetar.node.authorization import Caller, Resource, Rule
+from magnetar.node.authorization import OF_RESOURCES, Caller, Resource, Rule
 
 REPEATED_S = 60.0
 KINDS_MAX = 1_000
@@ -97,20 +97,25 @@ class AuditLog:
         """Records a rejected call. With `observed`, the call was admitted because access is not yet enforced."""
         outcome = "observed" if observed else "refused"
         self._refused.labels(outcome).inc()
-        target = "" if resource is None else " ".join(filter(None, (resource.topic, resource.subscription)))
-        key = (outcome, caller.principal, caller.method, target, why if rule is None else rule.name)
+        target = _target(rule, resource or Resource())
+        key = (outcome, caller.principal, caller.token_id, caller.method, target, why if rule is None else rule.name)
         needs = "a valid token" if rule is None else rule.value
         self._count(key, {**_who(caller), "target": target, "decision": outcome, "needs": needs, "reason": why})
 
-    def administered(self, caller: Caller, request: Message | Mapping[str, Any], error: str = "") -> None:
+    def administered(
+        self, caller: Caller, request: Message | Mapping[str, Any], error: str = "", group: str = ""
+    ) -> None:
         """Writes what an administrator has changed, or may have changed before the `error`.
 
-        Skips RPCs that are dry runs or that a broker has forwarded.
+        Skips RPCs that are dry runs or that a broker has forwarded. `group` is the principal of the caller's group
+        that allowed the change, if its own permissions did not.
         """
         if getattr(request, "dry_run", False) or getattr(request, "passed_on", False):
             return
         shown = _shortened(request if isinstance(request, Mapping) else _fields(request))
         entry = {**_who(caller), "decision": "allowed", "request": shown}
+        if group:
+            entry["allowed_by"] = group
         if error:
             entry["error"] = error[:ERROR_CHARACTERS_MAX]
         if not error or not self._count(("failed", caller.principal, caller.method, str(shown)), entry):
@@ -210,4 +215,12 @@ def _ends_within_line(file: Path) -> bool:
 
 
 def _who(caller: Caller) -> dict[str, str]:
-    return {"principal": caller.principal, "peer": caller.peer, "method": caller.method}
+    proofs = {"token_id": caller.token_id, "certificate_serial": caller.certificate_serial}
+    known = {name: value for name, value in proofs.items() if value}
+    return {"principal": caller.principal, **known, "peer": caller.peer, "method": caller.method}
+
+
+def _target(rule: Rule | None, resource: Resource) -> str:
+    """Names what a rejected call was about. A caller without the permission on any topic is rejected unread."""
+    named = " ".join(filter(None, (resource.topic, resource.subscription, resource.transactional_id[:255])))
+    return named or ("*/*/*" if rule in OF_RESOURCES else "")

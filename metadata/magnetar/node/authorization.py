@@ -10,7 +10,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any, Protocol, TypeAlias
 
@@ -18,6 +18,8 @@ from magnetar.metadata.model.access_records import AclOperation, Action
 from magnetar.wire.names import ESCAPED_LENGTH_MAX, SCHEDULE_SUFFIX, InvalidName, TopicName
 
 ANONYMOUS = "anonymous"
+CERTIFICATE_PREFIX = "cert:"
+GROUP_PREFIX = "group:"
 SERVER_ROLES = frozenset({"broker", "bookie", "metadata"})
 
 
@@ -30,6 +32,14 @@ class PortKind(Enum):
     """`tls_listen`: the server has a certificate, callers have tokens."""
     SERVERS = "servers"
     """`internal_listen`: both sides have certificates of the cluster's own CA."""
+    CERTIFICATES = "certificates"
+    """`certificate_listen`: like CLIENTS, but each caller has a certificate of the CA for clients."""
+
+
+FOR_CLIENTS = frozenset({PortKind.CLIENTS, PortKind.CERTIFICATES})
+"""The encrypted ports for clients."""
+WITH_CERTIFICATES = frozenset({PortKind.SERVERS, PortKind.CERTIFICATES})
+"""The gRPC ports that demand a certificate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,12 +48,15 @@ class Caller:
 
     Attributes:
         principal: "user:<sub>" for a JWT; "token:<name>" for a static token; "operator:<name>", "broker", "bookie" or
-            "metadata" for a certificate; otherwise "anonymous".
+            "metadata" for a certificate of the cluster; "cert:<name>" for a client's certificate; otherwise
+            "anonymous".
         peer: The caller's address in gRPC's format.
         method: The method being called.
         token_id: The id of the token, if it can be revoked.
-        ends_us: When the token expires; 0 means never.
-        certificates: At `internal_listen`, the PEM certificate of the connection, followed by its intermediate CAs.
+        ends_us: When the token or the client's certificate expires; 0 means never.
+        certificates: The PEM certificate of the connection, followed by its intermediate CAs if they are known.
+        certificate_serial: The serial number of a client's certificate.
+        groups: The principals "group:<name>" of the user's groups at the identity provider.
     """
 
     principal: str = ANONYMOUS
@@ -53,6 +66,17 @@ class Caller:
     token_id: str = ""
     ends_us: int = 0
     certificates: bytes = field(default=b"", repr=False, compare=False)
+    certificate_serial: str = ""
+    groups: tuple[str, ...] = ()
+
+    @property
+    def is_certified(self) -> bool:
+        """Whether the principal is that of a client's certificate."""
+        return self.principal.startswith(CERTIFICATE_PREFIX)
+
+    def logged_in(self, principal: str, ends_us: int, token_id: str = "", groups: tuple[str, ...] = ()) -> Caller:
+        """Returns the caller with a new identity. Nothing of an earlier login on the same connection remains."""
+        return replace(self, principal=principal, ends_us=ends_us, token_id=token_id, groups=groups)
 
 
 class Rule(Enum):
@@ -137,6 +161,10 @@ class Resource:
 class TokenProblem(Exception):
     """A token is invalid. The reason goes to the audit log; the sender learns only that the token is invalid."""
 
+    def __init__(self, reason: str, token_id: str = "") -> None:
+        super().__init__(reason)
+        self.token_id = token_id
+
 
 Authenticate: TypeAlias = Callable[[str, Caller], Awaitable[Caller]]
 """Takes a call's token and the unauthenticated caller, and returns the caller with its principal.
@@ -195,6 +223,7 @@ class Authorizer:
         check_current: Raises RpcError(UNAVAILABLE) if the known tokens and grants are too old to admit any client.
         certificate_problem: Returns why the certificate of an open connection is no longer accepted, or "".
         has_acl: Returns whether a stored ACL, as opposed to a grant, allows the operation of a resource.
+        certified: Returns the caller as the holder of a verified client certificate, given as PEM. Raises RpcError.
     """
 
     cluster: str
@@ -206,6 +235,7 @@ class Authorizer:
     check_current: Callable[[], None] = lambda: None
     certificate_problem: Callable[[Caller], str] = lambda _: ""
     has_acl: Callable[[Caller, Resource], bool] = lambda *_: False
+    certified: Callable[[Caller, bytes], Caller] = lambda caller, _: caller
 
     def check_streams(self) -> None:
         """Rechecks the permissions of all open streams, after a change that affects all callers."""
@@ -215,7 +245,7 @@ class Authorizer:
     def check_certificates(self) -> None:
         """Ends the streams whose certificate is no longer accepted. Callers that have a newer one reconnect."""
         for stream in list(self.streams):
-            if stream.caller.port is PortKind.SERVERS and (problem := self.certificate_problem(stream.caller)):
+            if stream.caller.port in WITH_CERTIFICATES and (problem := self.certificate_problem(stream.caller)):
                 stream.start_over(problem)
 
 
@@ -247,8 +277,8 @@ def principal_of_certificate(uri: str, cluster: str) -> str:
 
 
 def is_offered(rule: Rule, port: PortKind) -> bool:
-    """Returns whether a port offers methods with this rule. Inter-server methods do not exist on the client port."""
-    return port is not PortKind.CLIENTS or rule not in BETWEEN_SERVERS
+    """Returns whether a port offers methods with this rule. Inter-server methods do not exist for clients."""
+    return port not in FOR_CLIENTS or rule not in BETWEEN_SERVERS
 
 
 def requirement(rule: Rule, request: Any) -> tuple[Rule, Resource]:

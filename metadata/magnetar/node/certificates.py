@@ -27,6 +27,7 @@ class Facts:
         hosts: The names and IP addresses by which clients may connect, such as `*.brokers.example`.
         identities: The URIs, such as `spiffe://magnetar/broker`.
         works_with_grpc: Whether gRPC can use the key. It supports RSA, P-256 and P-384, not RSA-PSS, P-521 or EdDSA.
+        serial: The serial number in hexadecimal digits.
     """
 
     subject: str
@@ -36,6 +37,8 @@ class Facts:
     begins: datetime
     ends: datetime
     works_with_grpc: bool = True
+    common_names: tuple[str, ...] = ()
+    serial: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +68,7 @@ def _facts(certificate: x509.Certificate) -> Facts:
         hosts += found.get_values_for_type(x509.DNSName)
         hosts += map(str, found.get_values_for_type(x509.IPAddress))
         identities += found.get_values_for_type(x509.UniformResourceIdentifier)
-    key = certificate.public_key()
+    key, serial = certificate.public_key(), f"{certificate.serial_number:X}"
     is_supported_curve = isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in ("secp256r1", "secp384r1")
     return Facts(
         certificate.subject.rfc4514_string(),
@@ -75,7 +78,16 @@ def _facts(certificate: x509.Certificate) -> Facts:
         certificate.not_valid_before_utc,
         certificate.not_valid_after_utc,
         is_supported_curve or certificate.public_key_algorithm_oid == PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5,
+        tuple(str(one.value) for one in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)),
+        serial.zfill(len(serial) + len(serial) % 2),
     )
+
+
+def authorities_in(pem: bytes) -> dict[bytes, bytes]:
+    """Returns each certificate of a file as PEM, with its public key. Raises ValueError."""
+    form = serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
+    found = x509.load_pem_x509_certificates(pem) if pem else []
+    return {one.public_bytes(serialization.Encoding.PEM): one.public_key().public_bytes(*form) for one in found}
 
 
 def trust_path(chain: bytes, trusted: bytes, now: datetime | None = None) -> list[Facts]:
@@ -173,7 +185,7 @@ def new_authority(cluster: str, days: int) -> KeyPair:
 
 
 def issue(authority: KeyPair, identity: str, hosts: Sequence[str], days: int) -> KeyPair:
-    """Issues a certificate for the server or operator identified by the URI `identity`. Raises ValueError."""
+    """Issues a certificate for the server, operator or client identified by the URI `identity`. Raises ValueError."""
     trusted = x509.load_pem_x509_certificates(authority.certificate)  # There are two while the CA is being replaced.
     ca_key = serialization.load_pem_private_key(authority.key, password=None)
     if not isinstance(ca_key, ec.EllipticCurvePrivateKey):

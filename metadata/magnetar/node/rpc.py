@@ -544,22 +544,30 @@ async def _read_in_time(context: GrpcContext, *, has_batches: bool = False) -> A
 
 async def _identified(caller: Caller, authorizer: Authorizer, context: GrpcContext) -> Caller:
     if caller.port is PortKind.SERVERS:
-        handshake = context.auth_context()
-        uris = handshake.get("peer_spiffe_id", [])
+        uris = context.auth_context().get("peer_spiffe_id", [])
         principal = principal_of_certificate(uris[0].decode() if uris else "", authorizer.cluster)
         if not principal:
             raise RpcError(
                 common_pb2.ERROR_REASON_UNAUTHENTICATED,
                 f"the certificate names no server or operator of this cluster: cluster=`{authorizer.cluster}`",
             )
-        chain = b"".join([*handshake.get("x509_pem_cert", ()), *handshake.get("x509_pem_cert_chain", ())])
-        caller = replace(caller, principal=principal, certificates=chain)
-        if problem := authorizer.certificate_problem(caller):
-            raise unavailable(problem)  # The caller may already have a newer certificate for its next connection.
-        return caller
+        return _still_trusted(replace(caller, principal=principal, certificates=_chain_of(context)), authorizer)
     authorizer.check_current()
+    if caller.port is PortKind.CERTIFICATES:
+        caller = _still_trusted(authorizer.certified(caller, _chain_of(context)), authorizer)
     token = bearer_token(context.invocation_metadata() or ())
     return await authorizer.authenticate(token, caller) if token else caller
+
+
+def _chain_of(context: GrpcContext) -> bytes:
+    handshake = context.auth_context()
+    return b"".join([*handshake.get("x509_pem_cert", ()), *handshake.get("x509_pem_cert_chain", ())])
+
+
+def _still_trusted(caller: Caller, authorizer: Authorizer) -> Caller:
+    if problem := authorizer.certificate_problem(caller):
+        raise unavailable(problem)  # The caller may already have a newer certificate for its next connection.
+    return caller
 
 
 def _unary(entrance: Entrance, handler: UnaryHandler) -> Callable[[Any, GrpcContext], Awaitable[bytes]]:

@@ -15,7 +15,7 @@ import grpc.aio
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from magnetar.node.authorization import Authorizer, Caller, PortKind, Rule
+from magnetar.node.authorization import FOR_CLIENTS, WITH_CERTIFICATES, Authorizer, Caller, PortKind, Rule
 from magnetar.node.host_limit import HostLimit
 from magnetar.node.rpc import (
     AddressFor,
@@ -81,6 +81,9 @@ class PortCertificate(Protocol):
     def credentials(self, *, for_servers: bool = False) -> grpc.ServerCredentials:
         """Returns the credentials for a port. With `for_servers`, callers must also present a certificate."""
 
+    def login_credentials(self) -> grpc.ServerCredentials:
+        """Returns the credentials for a port whose callers must present a certificate of the CA for clients."""
+
     def channel_tls(self) -> ChannelTls:
         """Returns the current TLS configuration for connections to other servers."""
 
@@ -139,7 +142,7 @@ async def serve(
         "grpc.max_allowed_incoming_connections": connections,
         "grpc.server_handshake_timeout_ms": HANDSHAKE_MS_MAX,
     }
-    if port_kind is PortKind.CLIENTS:
+    if port_kind in FOR_CLIENTS:
         limits["grpc.max_connection_idle_ms"] = IDLE_MS_MAX
     server = grpc.aio.server(options=tuple((dict(SERVER_OPTIONS) | limits | dict(options or {})).items()))
     names = [service.descriptor.full_name for service in services]
@@ -154,7 +157,7 @@ async def serve(
         raise _cannot_listen(listen) from None
     await server.start()
     tasks = [asyncio.create_task(HostLimit(port, per_host_max).run(), name="host limit")] if per_host_max else []
-    if port_kind is PortKind.SERVERS and authorizer is not None:
+    if port_kind in WITH_CERTIFICATES and authorizer is not None:
         tasks.append(asyncio.create_task(_check_certificates(authorizer), name="check certificates"))
     return RunningServer(server, port, health, tasks)
 

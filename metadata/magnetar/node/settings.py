@@ -344,6 +344,15 @@ class BrokerSettings(Joining):
         str, AfterValidator(_address_or_default), Field(description=("The TLS address for clients. Disabled if empty."))
     ] = ""
     tls_advertised_address: AdvertisedAddress = ""
+    client_ca_file: Annotated[
+        str, Field(description="The CA whose certificates log clients in. If empty, no certificate is a login.")
+    ] = ""
+    certificate_listen: Annotated[
+        str,
+        AfterValidator(_address_or_default),
+        Field(description="The TLS address for native clients that log in with a certificate. Disabled if empty."),
+    ] = ""
+    certificate_advertised_address: AdvertisedAddress = ""
     relay: bool = Field(
         default=True, description="Whether the broker relays clients to brokers that they cannot reach."
     )
@@ -423,6 +432,9 @@ class BrokerSettings(Joining):
     jwt_audience: Annotated[str, Field(description="The audience (aud) that tokens for this cluster must have.")] = ""
     jwt_keys_ca_file: Annotated[str, Field(description="The CA of the server at jwt_keys, if it is private.")] = ""
     jwt_keys_token_file: Annotated[str, Field(description="A file with the token that jwt_keys requires.")] = ""
+    jwt_groups_claim: Annotated[
+        str, Field(description="The claim with the user's groups, such as groups or realm_access.roles. Off if empty.")
+    ] = ""
     jwt_life_max_s: float = Field(default=25 * 3600.0, gt=0, description="The maximum lifetime of a token.")
     ensemble_size: int = Field(default=3, ge=1, le=16)
     write_quorum: int = Field(default=3, ge=1, le=16)
@@ -512,7 +524,24 @@ class BrokerSettings(Joining):
         return self
 
     @model_validator(mode="after")
+    def _client_certificates_have_what_they_need(self) -> Self:
+        if self.client_ca_file and not self.tls_dir:
+            raise ValueError("client_ca_file needs the broker's own certificate: set tls_dir too")
+        if self.certificate_listen and not self.client_ca_file:
+            raise ValueError("certificate_listen needs the CA of the clients' certificates: set client_ca_file too")
+        if self.certificate_listen and is_every_interface(self.certificate_host):
+            raise ValueError(
+                "a port that listens on all interfaces needs an address that clients can connect to: set "
+                f"certificate_advertised_address (certificate_listen=`{self.certificate_listen}`)"
+            )
+        return self
+
+    @model_validator(mode="after")
     def _identity_provider_is_complete(self) -> Self:
+        if self.jwt_groups_claim and not self.jwt_issuer:
+            raise ValueError(
+                "jwt_groups_claim needs an identity provider: set jwt_issuer, jwt_keys and jwt_audience too"
+            )
         named = {"jwt_issuer": self.jwt_issuer, "jwt_keys": self.jwt_keys, "jwt_audience": self.jwt_audience}
         missing = [key for key, value in named.items() if not value]
         if 0 < len(missing) < len(named):
@@ -578,3 +607,9 @@ class BrokerSettings(Joining):
     def tls_host(self) -> str:
         """The host by which clients reach `tls_listen`."""
         return split_address(self.tls_advertised_address or self.advertised_address or self.tls_listen)[0]
+
+    @property
+    def certificate_host(self) -> str:
+        """The host by which clients reach `certificate_listen`."""
+        advertised = self.certificate_advertised_address or self.tls_advertised_address or self.advertised_address
+        return split_address(advertised or self.certificate_listen)[0]

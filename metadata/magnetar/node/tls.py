@@ -7,6 +7,8 @@ by the CA in `ca.crt`.
 
 TLS verifies a caller only when it connects, and a connection can stay open forever. `caller_problem` therefore decides
 whether a caller that has connected is still trusted.
+
+The CA for clients (`client_certificates.py`) is reloaded and checked together with these files.
 """
 
 from __future__ import annotations
@@ -22,13 +24,16 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from pathlib import Path
 from typing import TypeVar
+from weakref import WeakSet
 
 import grpc
 import structlog
 from prometheus_client import CollectorRegistry, Gauge
 
-from magnetar.node.authorization import SERVER_ROLES, Caller, principal_of_certificate
+from magnetar.node.authorization import SERVER_ROLES, Caller, PortKind, principal_of_certificate
 from magnetar.node.certificates import Facts, facts_of, keeps_authorities, names, trust_path
+from magnetar.node.client_certificates import are_related, ask_for_certificates
+from magnetar.node.login_context import CLIENT_CA_REMOVED, LoginContext
 from magnetar.rpc.certificate_check import certificate_problems
 from magnetar.rpc.channel import ChannelTls, plain_pem
 from magnetar.rpc.renewed_roots import without_superseded
@@ -51,6 +56,15 @@ class TlsError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
+class _Logins:
+    """The CAs for clients, in the forms that the ports need."""
+
+    roots: bytes
+    context: LoginContext
+    configuration: grpc.ServerCertificateConfiguration
+
+
+@dataclass(frozen=True, slots=True)
 class _Loaded:
     """A snapshot of the certificate files, in the forms that the ports need."""
 
@@ -63,6 +77,7 @@ class _Loaded:
     """The reasons why peers would reject the certificate, by the name of the check that failed."""
     expires_first: Facts
     """The certificate itself, or one of its CAs if that expires earlier."""
+    logins: _Logins | None
 
 
 class ServerCertificate:
@@ -78,7 +93,9 @@ class ServerCertificate:
         self._folder = folder = folder.expanduser()
         self._loaded = _load(folder)
         self._problem = ""
-        self._has_removed_ca = False
+        self._has_removed_ca = self._has_removed_client_ca = False
+        self._client_ca: Path | None = None
+        self._login_contexts = WeakSet[LoginContext]()
         Gauge(
             "magnetar_certificate_expires_seconds",
             "Time until the certificate in tls_dir or its CA expires",
@@ -94,6 +111,15 @@ class ServerCertificate:
         """Returns the SSL context for a new connection."""
         return self._loaded.context
 
+    def trust_clients(self, ca_file: Path) -> None:
+        """Lets clients log in with certificates of the CAs in this file. Raises TlsError."""
+        self._client_ca = ca_file.expanduser()
+        self._loaded = _load(self._folder, self._client_ca)
+
+    def login_context(self) -> ssl.SSLContext:
+        """Like `context`, but asks the client for an optional certificate if `trust_clients` has been called."""
+        return self._loaded.context if self._loaded.logins is None else self._loaded.logins.context
+
     def channel_tls(self) -> ChannelTls:
         """Returns the TLS configuration for a connection to another server of the cluster."""
         return self._loaded.channel_tls
@@ -105,18 +131,30 @@ class ServerCertificate:
         Args:
             for_servers: Whether to accept only clients with a certificate from the cluster's CA.
         """
-        given = self._loaded
+        return self._credentials(lambda: self._loaded.configuration, requires_certificate=for_servers)
+
+    def login_credentials(self) -> grpc.ServerCredentials:
+        """Like `credentials`, for a port that accepts only clients with a certificate of the CA for clients."""
+        return self._credentials(lambda: self._logins.configuration, requires_certificate=True)
+
+    @property
+    def _logins(self) -> _Logins:
+        assert self._loaded.logins is not None, "trust_clients has been called"
+        return self._loaded.logins
+
+    def _credentials(
+        self, current: Callable[[], grpc.ServerCertificateConfiguration], *, requires_certificate: bool
+    ) -> grpc.ServerCredentials:
+        given = current()
 
         def newer() -> grpc.ServerCertificateConfiguration | None:
             nonlocal given
-            if given is self._loaded:
+            if given is current():
                 return None
-            given = self._loaded
-            return given.configuration
+            given = current()
+            return given
 
-        return grpc.dynamic_ssl_server_credentials(
-            given.configuration, newer, require_client_authentication=for_servers
-        )
+        return grpc.dynamic_ssl_server_credentials(given, newer, require_client_authentication=requires_certificate)
 
     def caller_problem(self, caller: Caller) -> str:
         """Returns why the certificate with which a caller has connected is no longer accepted, or "".
@@ -125,6 +163,9 @@ class ServerCertificate:
         the whole cluster at once.
         """
         # The handshake's verdict holds until a CA is removed.
+        if caller.port is PortKind.CERTIFICATES:
+            is_trusted = not self._has_removed_client_ca or _is_trusted(caller.certificates, self._logins.roots)
+            return "" if is_trusted else CLIENT_CA_REMOVED
         if self._has_removed_ca and not _is_trusted(caller.certificates, self._loaded.channel_tls.roots):
             return "the CA of this connection's certificate is no longer in ca.crt: connect with a new certificate"
         if caller.principal not in SERVER_ROLES and _expiry(caller.certificates) < _now():
@@ -209,20 +250,30 @@ class ServerCertificate:
     def reload(self) -> None:
         """Switches to the certificate in the files if it is usable."""
         try:
-            files = _read(self._folder)
+            files = _read(self._folder, self._client_ca)
             if files != self._loaded.files or self._loaded.channel_tls.has_expired:
                 new = copy(self)
-                new._loaded = _load(self._folder)
+                new._loaded = _load(self._folder, self._client_ca)
                 self.check(new)
                 self._check_not_worse(new._loaded)
                 self._has_removed_ca |= not keeps_authorities(self.channel_tls().roots, new.channel_tls().roots)
-                self._loaded = new._loaded
+                before, self._loaded = self._loaded.logins, new._loaded
+                if before is not None:
+                    self._follow_client_ca(before)
                 log.info("new certificate", ends=self._loaded.facts.ends.isoformat())
             self._problem = ""
         except TlsError as refused:
             if str(refused) != self._problem:
                 log.warning("the new certificate is not used", problem=str(refused))
             self._problem = str(refused)
+
+    def _follow_client_ca(self, before: _Logins) -> None:
+        """Withdraws the earlier contexts if a CA has been removed, so that their connections are verified again."""
+        self._login_contexts.add(before.context)
+        if not keeps_authorities(before.roots, self._logins.roots):
+            self._has_removed_client_ca = True
+            for context in self._login_contexts:
+                context.is_withdrawn = True
 
     def _check_not_worse(self, new: _Loaded) -> None:
         """Raises TlsError if the new certificate fails a check that the current one passed.
@@ -258,14 +309,16 @@ def _expiry(chain: bytes) -> datetime:
     return facts_of(chain).ends
 
 
-def _load(folder: Path) -> _Loaded:
-    files = _read(folder)
-    certificate, key, ca = files
+def _load(folder: Path, client_ca: Path | None = None) -> _Loaded:
+    files = _read(folder, client_ca)
+    certificate, key, ca, client_roots = files
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    login_context = None if client_ca is None else LoginContext(ssl.PROTOCOL_TLS_SERVER)
     try:
-        # Pass an empty password, or OpenSSL would prompt on the terminal for an encrypted key.
-        context.load_cert_chain(folder / CERTIFICATE_FILE, folder / KEY_FILE, password="")
+        for one in filter(None, (context, login_context)):
+            one.minimum_version = ssl.TLSVersion.TLSv1_2
+            # Pass an empty password, or OpenSSL would prompt on the terminal for an encrypted key.
+            one.load_cert_chain(folder / CERTIFICATE_FILE, folder / KEY_FILE, password="")
         facts = facts_of(certificate)
     except (OSError, ValueError) as error:
         raise TlsError(
@@ -278,7 +331,7 @@ def _load(folder: Path) -> _Loaded:
     problems = _reading(
         folder / CERTIFICATE_FILE, lambda: certificate_problems(folder / CERTIFICATE_FILE, folder / KEY_FILE, ca)
     )
-    if _read(folder) != files:
+    if _read(folder, client_ca) != files:
         raise TlsError(f"the certificate files changed while they were being read (tls_dir=`{folder}`)")
     channel_tls = ChannelTls(ca, certificate, key)  # This comes first, so that it expires no later than the rest.
     # gRPC aborts the process if it gets no root certificates.
@@ -286,7 +339,29 @@ def _load(folder: Path) -> _Loaded:
         [(key, certificate)], without_superseded(ca) or certificate
     )
     expires_first = min([facts, *trust_path(certificate, ca, _now())], key=lambda one: one.ends)
-    return _Loaded(files, facts, context, configuration, channel_tls, problems, expires_first)
+    logins = None
+    if client_ca is not None and login_context is not None:
+        _check_client_authority(client_ca, client_roots, ca)
+        usable = without_superseded(client_roots)
+        ask_for_certificates(login_context, usable)
+        logins = _Logins(
+            client_roots, login_context, grpc.ssl_server_certificate_configuration([(key, certificate)], usable)
+        )
+    return _Loaded(files, facts, context, configuration, channel_tls, problems, expires_first, logins)
+
+
+def _check_client_authority(file: Path, client_roots: bytes, cluster_roots: bytes) -> None:
+    """Refuses a CA for clients whose certificates the servers' own ports would accept, or the other way round."""
+    _check_authority(file, client_roots)
+    try:
+        is_related = are_related(client_roots, cluster_roots)
+    except ValueError as error:
+        raise TlsError(f"a CA's certificate cannot be parsed: replace it (file=`{file}` cause=`{error}`)") from None
+    if is_related:
+        raise TlsError(
+            "clients need a CA that is independent of the cluster's, or they could pose as servers: create one with "
+            f"`magnetar certs init` (client_ca_file=`{file}`)"
+        )
 
 
 def _check_authority(file: Path, ca: bytes) -> None:
@@ -296,16 +371,17 @@ def _check_authority(file: Path, ca: bytes) -> None:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=ca.decode("ascii", "ignore"))
     except (ssl.SSLError, ValueError):
         raise TlsError(
-            f"{CA_FILE} must contain only certificates in PEM format: begin each certificate on a new line "
+            f"{file.name} must contain only certificates in PEM format: begin each certificate on a new line "
             f"(file=`{file}`)"
         ) from None
 
 
-def _read(folder: Path) -> tuple[bytes, bytes, bytes]:
-    """Returns the contents of the certificate, key and CA files. The CA file may be missing."""
+def _read(folder: Path, client_ca: Path | None) -> tuple[bytes, bytes, bytes, bytes]:
+    """Returns the contents of the certificate, the key and the two CA files. The cluster's CA file may be missing."""
     _check_private(folder / KEY_FILE)
     ca = folder / CA_FILE
-    return _content(folder / CERTIFICATE_FILE), _content(folder / KEY_FILE), _content(ca) if ca.exists() else b""
+    own = _content(folder / CERTIFICATE_FILE), _content(folder / KEY_FILE)
+    return *own, _content(ca) if ca.exists() else b"", b"" if client_ca is None else _content(client_ca)
 
 
 def _content(file: Path) -> bytes:

@@ -9,6 +9,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
+import sys
 from base64 import urlsafe_b64decode
 from collections.abc import Mapping
 from contextlib import suppress
@@ -17,7 +18,7 @@ from typing import Any
 
 import jwt
 
-from magnetar.node.authorization import TokenProblem
+from magnetar.node.authorization import GROUP_PREFIX, TokenProblem
 
 SKEW_S = 30
 """The allowed clock skew. A token is accepted this long before it becomes valid and after it expires."""
@@ -26,6 +27,7 @@ KEYS_MAX = 100
 KEYS_OF_ID_MAX = 4
 """The maximum number of keys that are used for one key id. A token may cost a signature check for each of them."""
 SUBJECT_CHARACTERS_MAX = 250
+GROUPS_MAX = 1_000
 TIME_S_MAX = 1e12
 """An upper bound for the times in a token, needed because JSON numbers can be of any size."""
 
@@ -41,6 +43,7 @@ class JwtRules:
     issuer: str
     audience: str
     life_s_max: float
+    groups_claim: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +59,8 @@ class VerificationKey:
 class JwtClaims:
     """The claims of a token whose signature has not been checked yet.
 
-    `key_id` is empty if the token has no `kid`, and `issued_s` is 0 if it has no `iat`.
+    `key_id` is empty if the token has no `kid`, and `issued_s` is 0 if it has no `iat`. `groups` has the principals of
+    the user's groups.
     """
 
     key_id: str
@@ -64,6 +68,7 @@ class JwtClaims:
     subject: str
     ends_s: float
     issued_s: float = 0.0
+    groups: tuple[str, ...] = ()
 
 
 def read_keys(document: bytes) -> dict[str, VerificationKey]:
@@ -111,7 +116,9 @@ def claims_of(token: str, rules: JwtRules, now_s: float) -> JwtClaims:
         raise TokenProblem(f"the token is for another audience: aud=`{_shown(audience)}`")
     ends_s, begins_s = _time(claims, "exp"), _time(claims, "nbf", 0.0)
     if now_s > ends_s + SKEW_S:
-        raise TokenProblem("the token has expired")
+        token_id = claims.get("jti")
+        token_id = _shown(token_id)[1:-1] if isinstance(token_id, str) else ""
+        raise TokenProblem(f"the token has expired: sub=`{_shown(claims.get('sub'))}`", token_id)
     if now_s < begins_s - SKEW_S:
         raise TokenProblem("the token is not valid yet")
     if ends_s - min(now_s, _time(claims, "iat", now_s)) > rules.life_s_max + SKEW_S:
@@ -121,7 +128,22 @@ def claims_of(token: str, rules: JwtRules, now_s: float) -> JwtClaims:
         raise TokenProblem("the token has no subject, or its subject is not a valid name: sub")
     key_id = header.get("kid", "")
     issued_s = _time(claims, "iat", 0.0)
-    return JwtClaims(key_id if isinstance(key_id, str) else "", str(header.get("alg")), subject, ends_s, issued_s)
+    groups = _groups(claims, rules.groups_claim) if rules.groups_claim else ()
+    key_id = key_id if isinstance(key_id, str) else ""
+    return JwtClaims(key_id, str(header.get("alg")), subject, ends_s, issued_s, groups)
+
+
+def _groups(claims: Mapping[str, Any], claim: str) -> tuple[str, ...]:
+    """Returns the principals of the groups in a claim. Unless a claim has the whole name, dots lead into objects."""
+    value: Any = claims
+    for part in [claim] if claim in claims else claim.split("."):
+        value = value.get(part) if isinstance(value, dict) else None
+    names = [] if value is None else [value] if isinstance(value, str) else value
+    if not isinstance(names, list) or not all(isinstance(name, str) for name in names) or len(names) > GROUPS_MAX:
+        raise TokenProblem(f"the claim of jwt_groups_claim is not a list of at most {GROUPS_MAX} names: {claim}")
+    # No grant can name the other groups.
+    usable = {name for name in names if 0 < len(name) <= SUBJECT_CHARACTERS_MAX and name.isprintable()}
+    return tuple(sys.intern(GROUP_PREFIX + name) for name in sorted(usable))
 
 
 def check_signature(token: str, claims: JwtClaims, key: VerificationKey) -> None:

@@ -17,7 +17,7 @@ import urllib.error
 import urllib.request
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -132,7 +132,7 @@ class JwtTokens:
         if len(self._known) > REMEMBERED_MAX:
             del self._known[next(iter(self._known))]
         claims = known[0]
-        return replace(caller, principal=f"user:{claims.subject}", ends_us=int(claims.ends_s * 1e6))
+        return caller.logged_in(f"user:{claims.subject}", int(claims.ends_s * 1e6), groups=claims.groups)
 
     def _key(self, claims: JwtClaims) -> VerificationKey | None:
         """Returns the token's key. A token may omit the key id if the provider has only one key."""

@@ -24,19 +24,19 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18magnetar/v1/access.proto\x12\x0bmagnetar.v1\"\x8f\x01\n\x05Grant\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x0e\n\x06topics\x18\x02 \x01(\t\x12$\n\x07\x61\x63tions\x18\x03 \x03(\x0e\x32\x13.magnetar.v1.Action\x12\x15\n\rsubscriptions\x18\x04 \x01(\t\x12\x12\n\ngranted_by\x18\x05 \x01(\t\x12\x12\n\ngranted_us\x18\x06 \x01(\x03\"{\n\x08KafkaAcl\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x15\n\rresource_type\x18\x03 \x01(\r\x12\x11\n\toperation\x18\x04 \x01(\r\x12\x0c\n\x04name\x18\x05 \x01(\t\x12\x11\n\tis_prefix\x18\x06 \x01(\x08\"\xd1\x01\n\x05Token\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nexpires_us\x18\x03 \x01(\x03\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\x12\x12\n\ncreated_by\x18\x05 \x01(\t\x12\x12\n\ncreated_us\x18\x06 \x01(\x03\x12-\n\rscram_sha_256\x18\x07 \x01(\x0b\x32\x16.magnetar.v1.ScramKeys\x12-\n\rscram_sha_512\x18\x08 \x01(\x0b\x32\x16.magnetar.v1.ScramKeys\"Q\n\tScramKeys\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x0e\n\x06rounds\x18\x02 \x01(\r\x12\x12\n\nstored_key\x18\x03 \x01(\x0c\x12\x12\n\nserver_key\x18\x04 \x01(\x0c\"d\n\x0e\x41\x63\x63\x65ssSettings\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12+\n\ngroup_acls\x18\xb0\x04 \x01(\x0e\x32\x16.magnetar.v1.GroupAcls\"X\n\x12\x43hangeGrantRequest\x12!\n\x05grant\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Grant\x12\x0e\n\x06revoke\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"K\n\x13\x43hangeGrantResponse\x12\"\n\x06grants\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"\\\n\x15\x43hangeKafkaAclRequest\x12\"\n\x03\x61\x63l\x18\x01 \x01(\x0b\x32\x15.magnetar.v1.KafkaAcl\x12\x0e\n\x06revoke\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\")\n\x16\x43hangeKafkaAclResponse\x12\x0f\n\x07warning\x18\x01 \x01(\t\"|\n\x11ListGrantsRequest\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\r\n\x05topic\x18\x02 \x01(\t\x12\x12\n\ngranted_by\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\x12\r\n\x05limit\x18\x05 \x01(\r\x12\x13\n\nkafka_acls\x18\xf4\x03 \x01(\x08\"\x80\x01\n\x12ListGrantsResponse\x12\"\n\x06grants\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12\x0c\n\x04last\x18\x03 \x01(\t\x12*\n\nkafka_acls\x18\xf4\x03 \x03(\x0b\x32\x15.magnetar.v1.KafkaAcl\"\x8a\x01\n\x12\x43heckAccessRequest\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12#\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x13.magnetar.v1.Action\x12\r\n\x05topic\x18\x03 \x01(\t\x12\x14\n\x0csubscription\x18\x04 \x01(\t\x12\x17\n\x0eis_kafka_group\x18\xb0\x04 \x01(\x08\"\xb5\x01\n\x13\x43heckAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\x12!\n\x05grant\x18\x02 \x01(\x0b\x32\x12.magnetar.v1.Grant\x12)\n\tkafka_acl\x18\xb0\x04 \x01(\x0b\x32\x15.magnetar.v1.KafkaAcl\x12\x0f\n\x06reason\x18\xb1\x04 \x01(\t\x12\x15\n\x0ckafka_reason\x18\xb2\x04 \x01(\t\x12\x17\n\x0eis_kafka_group\x18\xb3\x04 \x01(\x08\"P\n\x16\x43onfigureAccessRequest\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"e\n\x17\x43onfigureAccessResponse\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\x11\n\tobstacles\x18\x02 \x03(\t\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"X\n\x19\x43onfigureGroupAclsRequest\x12*\n\ngroup_acls\x18\x01 \x01(\x0e\x32\x16.magnetar.v1.GroupAcls\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\xc5\x01\n\x1a\x43onfigureGroupAclsResponse\x12*\n\ngroup_acls\x18\x01 \x01(\x0e\x32\x16.magnetar.v1.GroupAcls\x12\x11\n\tobstacles\x18\x02 \x03(\t\x12\'\n\x06losses\x18\x03 \x03(\x0b\x32\x17.magnetar.v1.AccessLoss\x12\x16\n\x0eomitted_losses\x18\x04 \x01(\r\x12\x16\n\x0esilent_brokers\x18\x05 \x03(\t\x12\x0f\n\x07warning\x18\x06 \x01(\t\"\xb4\x01\n\nAccessLoss\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x0e\n\x06topics\x18\x02 \x01(\t\x12\x0c\n\x04kept\x18\x03 \x03(\t\x12*\n\x04lost\x18\x04 \x03(\x0b\x32\x1c.magnetar.v1.AccessLoss.Name\x12\x12\n\nlost_count\x18\x05 \x01(\r\x1a\x35\n\x04Name\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08is_group\x18\x03 \x01(\x08\"G\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nexpires_us\x18\x02 \x01(\x03\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"H\n\x13\x43reateTokenResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12!\n\x05token\x18\x02 \x01(\x0b\x32\x12.magnetar.v1.Token\"\x13\n\x11ListTokensRequest\"8\n\x12ListTokensResponse\x12\"\n\x06tokens\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Token\"7\n\x12RevokeTokenRequest\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"J\n\x13RevokeTokenResponse\x12!\n\x05token\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Token\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"\x0f\n\rWhoAmIRequest\"\xdb\x01\n\x0eWhoAmIResponse\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12%\n\x04mode\x18\x02 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\"\n\x06grants\x18\x03 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x12\n\nexpires_us\x18\x04 \x01(\x03\x12*\n\nkafka_acls\x18\xb0\x04 \x03(\x0b\x32\x15.magnetar.v1.KafkaAcl\x12+\n\ngroup_acls\x18\xb1\x04 \x01(\x0e\x32\x16.magnetar.v1.GroupAcls*p\n\nAccessMode\x12\x1b\n\x17\x41\x43\x43\x45SS_MODE_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x41\x43\x43\x45SS_MODE_OFF\x10\x01\x12\x17\n\x13\x41\x43\x43\x45SS_MODE_OBSERVE\x10\x02\x12\x17\n\x13\x41\x43\x43\x45SS_MODE_ENFORCE\x10\x03*Y\n\tGroupAcls\x12\x1a\n\x16GROUP_ACLS_UNSPECIFIED\x10\x00\x12\x17\n\x13GROUP_ACLS_OPTIONAL\x10\x01\x12\x17\n\x13GROUP_ACLS_REQUIRED\x10\x02*\x95\x01\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x41\x43TION_PRODUCE\x10\x01\x12\x12\n\x0e\x41\x43TION_CONSUME\x10\x02\x12\x10\n\x0c\x41\x43TION_ADMIN\x10\x03\x12\x12\n\x0e\x41\x43TION_OPERATE\x10\x04\x12\x0f\n\x0b\x41\x43TION_VIEW\x10\x05\x12\x14\n\x10\x41\x43TION_REPLICATE\x10\x06\x32\xd8\x06\n\rAccessService\x12P\n\x0b\x43hangeGrant\x12\x1f.magnetar.v1.ChangeGrantRequest\x1a .magnetar.v1.ChangeGrantResponse\x12M\n\nListGrants\x12\x1e.magnetar.v1.ListGrantsRequest\x1a\x1f.magnetar.v1.ListGrantsResponse\x12Y\n\x0e\x43hangeKafkaAcl\x12\".magnetar.v1.ChangeKafkaAclRequest\x1a#.magnetar.v1.ChangeKafkaAclResponse\x12P\n\x0b\x43heckAccess\x12\x1f.magnetar.v1.CheckAccessRequest\x1a .magnetar.v1.CheckAccessResponse\x12\\\n\x0f\x43onfigureAccess\x12#.magnetar.v1.ConfigureAccessRequest\x1a$.magnetar.v1.ConfigureAccessResponse\x12\x65\n\x12\x43onfigureGroupAcls\x12&.magnetar.v1.ConfigureGroupAclsRequest\x1a\'.magnetar.v1.ConfigureGroupAclsResponse\x12P\n\x0b\x43reateToken\x12\x1f.magnetar.v1.CreateTokenRequest\x1a .magnetar.v1.CreateTokenResponse\x12M\n\nListTokens\x12\x1e.magnetar.v1.ListTokensRequest\x1a\x1f.magnetar.v1.ListTokensResponse\x12P\n\x0bRevokeToken\x12\x1f.magnetar.v1.RevokeTokenRequest\x1a .magnetar.v1.RevokeTokenResponse\x12\x41\n\x06WhoAmI\x12\x1a.magnetar.v1.WhoAmIRequest\x1a\x1b.magnetar.v1.WhoAmIResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18magnetar/v1/access.proto\x12\x0bmagnetar.v1\"\x8f\x01\n\x05Grant\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x0e\n\x06topics\x18\x02 \x01(\t\x12$\n\x07\x61\x63tions\x18\x03 \x03(\x0e\x32\x13.magnetar.v1.Action\x12\x15\n\rsubscriptions\x18\x04 \x01(\t\x12\x12\n\ngranted_by\x18\x05 \x01(\t\x12\x12\n\ngranted_us\x18\x06 \x01(\x03\"{\n\x08KafkaAcl\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x15\n\rresource_type\x18\x03 \x01(\r\x12\x11\n\toperation\x18\x04 \x01(\r\x12\x0c\n\x04name\x18\x05 \x01(\t\x12\x11\n\tis_prefix\x18\x06 \x01(\x08\"\xd1\x01\n\x05Token\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nexpires_us\x18\x03 \x01(\x03\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\x12\x12\n\ncreated_by\x18\x05 \x01(\t\x12\x12\n\ncreated_us\x18\x06 \x01(\x03\x12-\n\rscram_sha_256\x18\x07 \x01(\x0b\x32\x16.magnetar.v1.ScramKeys\x12-\n\rscram_sha_512\x18\x08 \x01(\x0b\x32\x16.magnetar.v1.ScramKeys\"Q\n\tScramKeys\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x0e\n\x06rounds\x18\x02 \x01(\r\x12\x12\n\nstored_key\x18\x03 \x01(\x0c\x12\x12\n\nserver_key\x18\x04 \x01(\x0c\"d\n\x0e\x41\x63\x63\x65ssSettings\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12+\n\ngroup_acls\x18\xb0\x04 \x01(\x0e\x32\x16.magnetar.v1.GroupAcls\"X\n\x12\x43hangeGrantRequest\x12!\n\x05grant\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Grant\x12\x0e\n\x06revoke\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"K\n\x13\x43hangeGrantResponse\x12\"\n\x06grants\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"\\\n\x15\x43hangeKafkaAclRequest\x12\"\n\x03\x61\x63l\x18\x01 \x01(\x0b\x32\x15.magnetar.v1.KafkaAcl\x12\x0e\n\x06revoke\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\")\n\x16\x43hangeKafkaAclResponse\x12\x0f\n\x07warning\x18\x01 \x01(\t\"|\n\x11ListGrantsRequest\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\r\n\x05topic\x18\x02 \x01(\t\x12\x12\n\ngranted_by\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\x12\r\n\x05limit\x18\x05 \x01(\r\x12\x13\n\nkafka_acls\x18\xf4\x03 \x01(\x08\"\x80\x01\n\x12ListGrantsResponse\x12\"\n\x06grants\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12\x0c\n\x04last\x18\x03 \x01(\t\x12*\n\nkafka_acls\x18\xf4\x03 \x03(\x0b\x32\x15.magnetar.v1.KafkaAcl\"\x9e\x01\n\x12\x43heckAccessRequest\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12#\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x13.magnetar.v1.Action\x12\r\n\x05topic\x18\x03 \x01(\t\x12\x14\n\x0csubscription\x18\x04 \x01(\t\x12\x17\n\x0eis_kafka_group\x18\xb0\x04 \x01(\x08\x12\x12\n\tmember_of\x18\xb1\x04 \x03(\t\"\xb3\x01\n\x13\x43heckAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\x12!\n\x05grant\x18\x02 \x01(\x0b\x32\x12.magnetar.v1.Grant\x12)\n\tkafka_acl\x18\xb0\x04 \x01(\x0b\x32\x15.magnetar.v1.KafkaAcl\x12\x0f\n\x06reason\x18\xb1\x04 \x01(\t\x12\x15\n\x0ckafka_reason\x18\xb2\x04 \x01(\t\x12\x15\n\x0cknows_groups\x18\xb3\x04 \x01(\x08\"P\n\x16\x43onfigureAccessRequest\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"e\n\x17\x43onfigureAccessResponse\x12%\n\x04mode\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\x11\n\tobstacles\x18\x02 \x03(\t\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"X\n\x19\x43onfigureGroupAclsRequest\x12*\n\ngroup_acls\x18\x01 \x01(\x0e\x32\x16.magnetar.v1.GroupAcls\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\xc5\x01\n\x1a\x43onfigureGroupAclsResponse\x12*\n\ngroup_acls\x18\x01 \x01(\x0e\x32\x16.magnetar.v1.GroupAcls\x12\x11\n\tobstacles\x18\x02 \x03(\t\x12\'\n\x06losses\x18\x03 \x03(\x0b\x32\x17.magnetar.v1.AccessLoss\x12\x16\n\x0eomitted_losses\x18\x04 \x01(\r\x12\x16\n\x0esilent_brokers\x18\x05 \x03(\t\x12\x0f\n\x07warning\x18\x06 \x01(\t\"\xb4\x01\n\nAccessLoss\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x0e\n\x06topics\x18\x02 \x01(\t\x12\x0c\n\x04kept\x18\x03 \x03(\t\x12*\n\x04lost\x18\x04 \x03(\x0b\x32\x1c.magnetar.v1.AccessLoss.Name\x12\x12\n\nlost_count\x18\x05 \x01(\r\x1a\x35\n\x04Name\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08is_group\x18\x03 \x01(\x08\"G\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nexpires_us\x18\x02 \x01(\x03\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"H\n\x13\x43reateTokenResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12!\n\x05token\x18\x02 \x01(\x0b\x32\x12.magnetar.v1.Token\"\x13\n\x11ListTokensRequest\"8\n\x12ListTokensResponse\x12\"\n\x06tokens\x18\x01 \x03(\x0b\x32\x12.magnetar.v1.Token\"7\n\x12RevokeTokenRequest\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"J\n\x13RevokeTokenResponse\x12!\n\x05token\x18\x01 \x01(\x0b\x32\x12.magnetar.v1.Token\x12\x10\n\x07warning\x18\xfc\x02 \x01(\t\"\x0f\n\rWhoAmIRequest\"\xec\x01\n\x0eWhoAmIResponse\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12%\n\x04mode\x18\x02 \x01(\x0e\x32\x17.magnetar.v1.AccessMode\x12\"\n\x06grants\x18\x03 \x03(\x0b\x32\x12.magnetar.v1.Grant\x12\x12\n\nexpires_us\x18\x04 \x01(\x03\x12*\n\nkafka_acls\x18\xb0\x04 \x03(\x0b\x32\x15.magnetar.v1.KafkaAcl\x12+\n\ngroup_acls\x18\xb1\x04 \x01(\x0e\x32\x16.magnetar.v1.GroupAcls\x12\x0f\n\x06groups\x18\xb2\x04 \x03(\t*p\n\nAccessMode\x12\x1b\n\x17\x41\x43\x43\x45SS_MODE_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x41\x43\x43\x45SS_MODE_OFF\x10\x01\x12\x17\n\x13\x41\x43\x43\x45SS_MODE_OBSERVE\x10\x02\x12\x17\n\x13\x41\x43\x43\x45SS_MODE_ENFORCE\x10\x03*Y\n\tGroupAcls\x12\x1a\n\x16GROUP_ACLS_UNSPECIFIED\x10\x00\x12\x17\n\x13GROUP_ACLS_OPTIONAL\x10\x01\x12\x17\n\x13GROUP_ACLS_REQUIRED\x10\x02*\x95\x01\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x41\x43TION_PRODUCE\x10\x01\x12\x12\n\x0e\x41\x43TION_CONSUME\x10\x02\x12\x10\n\x0c\x41\x43TION_ADMIN\x10\x03\x12\x12\n\x0e\x41\x43TION_OPERATE\x10\x04\x12\x0f\n\x0b\x41\x43TION_VIEW\x10\x05\x12\x14\n\x10\x41\x43TION_REPLICATE\x10\x06\x32\xd8\x06\n\rAccessService\x12P\n\x0b\x43hangeGrant\x12\x1f.magnetar.v1.ChangeGrantRequest\x1a .magnetar.v1.ChangeGrantResponse\x12M\n\nListGrants\x12\x1e.magnetar.v1.ListGrantsRequest\x1a\x1f.magnetar.v1.ListGrantsResponse\x12Y\n\x0e\x43hangeKafkaAcl\x12\".magnetar.v1.ChangeKafkaAclRequest\x1a#.magnetar.v1.ChangeKafkaAclResponse\x12P\n\x0b\x43heckAccess\x12\x1f.magnetar.v1.CheckAccessRequest\x1a .magnetar.v1.CheckAccessResponse\x12\\\n\x0f\x43onfigureAccess\x12#.magnetar.v1.ConfigureAccessRequest\x1a$.magnetar.v1.ConfigureAccessResponse\x12\x65\n\x12\x43onfigureGroupAcls\x12&.magnetar.v1.ConfigureGroupAclsRequest\x1a\'.magnetar.v1.ConfigureGroupAclsResponse\x12P\n\x0b\x43reateToken\x12\x1f.magnetar.v1.CreateTokenRequest\x1a .magnetar.v1.CreateTokenResponse\x12M\n\nListTokens\x12\x1e.magnetar.v1.ListTokensRequest\x1a\x1f.magnetar.v1.ListTokensResponse\x12P\n\x0bRevokeToken\x12\x1f.magnetar.v1.RevokeTokenRequest\x1a .magnetar.v1.RevokeTokenResponse\x12\x41\n\x06WhoAmI\x12\x1a.magnetar.v1.WhoAmIRequest\x1a\x1b.magnetar.v1.WhoAmIResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'magnetar.v1.access_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ACCESSMODE']._serialized_start=2851
-  _globals['_ACCESSMODE']._serialized_end=2963
-  _globals['_GROUPACLS']._serialized_start=2965
-  _globals['_GROUPACLS']._serialized_end=3054
-  _globals['_ACTION']._serialized_start=3057
-  _globals['_ACTION']._serialized_end=3206
+  _globals['_ACCESSMODE']._serialized_start=2886
+  _globals['_ACCESSMODE']._serialized_end=2998
+  _globals['_GROUPACLS']._serialized_start=3000
+  _globals['_GROUPACLS']._serialized_end=3089
+  _globals['_ACTION']._serialized_start=3092
+  _globals['_ACTION']._serialized_end=3241
   _globals['_GRANT']._serialized_start=42
   _globals['_GRANT']._serialized_end=185
   _globals['_KAFKAACL']._serialized_start=187
@@ -60,37 +60,37 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTGRANTSRESPONSE']._serialized_start=1140
   _globals['_LISTGRANTSRESPONSE']._serialized_end=1268
   _globals['_CHECKACCESSREQUEST']._serialized_start=1271
-  _globals['_CHECKACCESSREQUEST']._serialized_end=1409
-  _globals['_CHECKACCESSRESPONSE']._serialized_start=1412
-  _globals['_CHECKACCESSRESPONSE']._serialized_end=1593
-  _globals['_CONFIGUREACCESSREQUEST']._serialized_start=1595
-  _globals['_CONFIGUREACCESSREQUEST']._serialized_end=1675
-  _globals['_CONFIGUREACCESSRESPONSE']._serialized_start=1677
-  _globals['_CONFIGUREACCESSRESPONSE']._serialized_end=1778
-  _globals['_CONFIGUREGROUPACLSREQUEST']._serialized_start=1780
-  _globals['_CONFIGUREGROUPACLSREQUEST']._serialized_end=1868
-  _globals['_CONFIGUREGROUPACLSRESPONSE']._serialized_start=1871
-  _globals['_CONFIGUREGROUPACLSRESPONSE']._serialized_end=2068
-  _globals['_ACCESSLOSS']._serialized_start=2071
-  _globals['_ACCESSLOSS']._serialized_end=2251
-  _globals['_ACCESSLOSS_NAME']._serialized_start=2198
-  _globals['_ACCESSLOSS_NAME']._serialized_end=2251
-  _globals['_CREATETOKENREQUEST']._serialized_start=2253
-  _globals['_CREATETOKENREQUEST']._serialized_end=2324
-  _globals['_CREATETOKENRESPONSE']._serialized_start=2326
-  _globals['_CREATETOKENRESPONSE']._serialized_end=2398
-  _globals['_LISTTOKENSREQUEST']._serialized_start=2400
-  _globals['_LISTTOKENSREQUEST']._serialized_end=2419
-  _globals['_LISTTOKENSRESPONSE']._serialized_start=2421
-  _globals['_LISTTOKENSRESPONSE']._serialized_end=2477
-  _globals['_REVOKETOKENREQUEST']._serialized_start=2479
-  _globals['_REVOKETOKENREQUEST']._serialized_end=2534
-  _globals['_REVOKETOKENRESPONSE']._serialized_start=2536
-  _globals['_REVOKETOKENRESPONSE']._serialized_end=2610
-  _globals['_WHOAMIREQUEST']._serialized_start=2612
-  _globals['_WHOAMIREQUEST']._serialized_end=2627
-  _globals['_WHOAMIRESPONSE']._serialized_start=2630
-  _globals['_WHOAMIRESPONSE']._serialized_end=2849
-  _globals['_ACCESSSERVICE']._serialized_start=3209
-  _globals['_ACCESSSERVICE']._serialized_end=4065
+  _globals['_CHECKACCESSREQUEST']._serialized_end=1429
+  _globals['_CHECKACCESSRESPONSE']._serialized_start=1432
+  _globals['_CHECKACCESSRESPONSE']._serialized_end=1611
+  _globals['_CONFIGUREACCESSREQUEST']._serialized_start=1613
+  _globals['_CONFIGUREACCESSREQUEST']._serialized_end=1693
+  _globals['_CONFIGUREACCESSRESPONSE']._serialized_start=1695
+  _globals['_CONFIGUREACCESSRESPONSE']._serialized_end=1796
+  _globals['_CONFIGUREGROUPACLSREQUEST']._serialized_start=1798
+  _globals['_CONFIGUREGROUPACLSREQUEST']._serialized_end=1886
+  _globals['_CONFIGUREGROUPACLSRESPONSE']._serialized_start=1889
+  _globals['_CONFIGUREGROUPACLSRESPONSE']._serialized_end=2086
+  _globals['_ACCESSLOSS']._serialized_start=2089
+  _globals['_ACCESSLOSS']._serialized_end=2269
+  _globals['_ACCESSLOSS_NAME']._serialized_start=2216
+  _globals['_ACCESSLOSS_NAME']._serialized_end=2269
+  _globals['_CREATETOKENREQUEST']._serialized_start=2271
+  _globals['_CREATETOKENREQUEST']._serialized_end=2342
+  _globals['_CREATETOKENRESPONSE']._serialized_start=2344
+  _globals['_CREATETOKENRESPONSE']._serialized_end=2416
+  _globals['_LISTTOKENSREQUEST']._serialized_start=2418
+  _globals['_LISTTOKENSREQUEST']._serialized_end=2437
+  _globals['_LISTTOKENSRESPONSE']._serialized_start=2439
+  _globals['_LISTTOKENSRESPONSE']._serialized_end=2495
+  _globals['_REVOKETOKENREQUEST']._serialized_start=2497
+  _globals['_REVOKETOKENREQUEST']._serialized_end=2552
+  _globals['_REVOKETOKENRESPONSE']._serialized_start=2554
+  _globals['_REVOKETOKENRESPONSE']._serialized_end=2628
+  _globals['_WHOAMIREQUEST']._serialized_start=2630
+  _globals['_WHOAMIREQUEST']._serialized_end=2645
+  _globals['_WHOAMIRESPONSE']._serialized_start=2648
+  _globals['_WHOAMIRESPONSE']._serialized_end=2884
+  _globals['_ACCESSSERVICE']._serialized_start=3244
+  _globals['_ACCESSSERVICE']._serialized_end=4100
 # @@protoc_insertion_point(module_scope)

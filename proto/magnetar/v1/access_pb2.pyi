@@ -179,34 +179,36 @@ class ListGrantsResponse(_message.Message):
     def __init__(self, grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., more: bool = ..., last: _Optional[str] = ..., kafka_acls: _Optional[_Iterable[_Union[KafkaAcl, _Mapping]]] = ...) -> None: ...
 
 class CheckAccessRequest(_message.Message):
-    __slots__ = ("principal", "action", "topic", "subscription", "is_kafka_group")
+    __slots__ = ("principal", "action", "topic", "subscription", "is_kafka_group", "member_of")
     PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     IS_KAFKA_GROUP_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_OF_FIELD_NUMBER: _ClassVar[int]
     principal: str
     action: Action
     topic: str
     subscription: str
     is_kafka_group: bool
-    def __init__(self, principal: _Optional[str] = ..., action: _Optional[_Union[Action, str]] = ..., topic: _Optional[str] = ..., subscription: _Optional[str] = ..., is_kafka_group: bool = ...) -> None: ...
+    member_of: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, principal: _Optional[str] = ..., action: _Optional[_Union[Action, str]] = ..., topic: _Optional[str] = ..., subscription: _Optional[str] = ..., is_kafka_group: bool = ..., member_of: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CheckAccessResponse(_message.Message):
-    __slots__ = ("allowed", "grant", "kafka_acl", "reason", "kafka_reason", "is_kafka_group")
+    __slots__ = ("allowed", "grant", "kafka_acl", "reason", "kafka_reason", "knows_groups")
     ALLOWED_FIELD_NUMBER: _ClassVar[int]
     GRANT_FIELD_NUMBER: _ClassVar[int]
     KAFKA_ACL_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     KAFKA_REASON_FIELD_NUMBER: _ClassVar[int]
-    IS_KAFKA_GROUP_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_GROUPS_FIELD_NUMBER: _ClassVar[int]
     allowed: bool
     grant: Grant
     kafka_acl: KafkaAcl
     reason: str
     kafka_reason: str
-    is_kafka_group: bool
-    def __init__(self, allowed: bool = ..., grant: _Optional[_Union[Grant, _Mapping]] = ..., kafka_acl: _Optional[_Union[KafkaAcl, _Mapping]] = ..., reason: _Optional[str] = ..., kafka_reason: _Optional[str] = ..., is_kafka_group: bool = ...) -> None: ...
+    knows_groups: bool
+    def __init__(self, allowed: bool = ..., grant: _Optional[_Union[Grant, _Mapping]] = ..., kafka_acl: _Optional[_Union[KafkaAcl, _Mapping]] = ..., reason: _Optional[str] = ..., kafka_reason: _Optional[str] = ..., knows_groups: bool = ...) -> None: ...
 
 class ConfigureAccessRequest(_message.Message):
     __slots__ = ("mode", "dry_run")
@@ -322,17 +324,19 @@ class WhoAmIRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class WhoAmIResponse(_message.Message):
-    __slots__ = ("principal", "mode", "grants", "expires_us", "kafka_acls", "group_acls")
+    __slots__ = ("principal", "mode", "grants", "expires_us", "kafka_acls", "group_acls", "groups")
     PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_US_FIELD_NUMBER: _ClassVar[int]
     KAFKA_ACLS_FIELD_NUMBER: _ClassVar[int]
     GROUP_ACLS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
     principal: str
     mode: AccessMode
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
     expires_us: int
     kafka_acls: _containers.RepeatedCompositeFieldContainer[KafkaAcl]
     group_acls: GroupAcls
-    def __init__(self, principal: _Optional[str] = ..., mode: _Optional[_Union[AccessMode, str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., expires_us: _Optional[int] = ..., kafka_acls: _Optional[_Iterable[_Union[KafkaAcl, _Mapping]]] = ..., group_acls: _Optional[_Union[GroupAcls, str]] = ...) -> None: ...
+    groups: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, principal: _Optional[str] = ..., mode: _Optional[_Union[AccessMode, str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., expires_us: _Optional[int] = ..., kafka_acls: _Optional[_Iterable[_Union[KafkaAcl, _Mapping]]] = ..., group_acls: _Optional[_Union[GroupAcls, str]] = ..., groups: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -14,6 +14,7 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any
 from urllib.parse import unquote
@@ -23,7 +24,7 @@ import structlog
 from magnetar.auth.acls import marker_of
 from magnetar.auth.grants import common_namespace
 from magnetar.auth.permissions import Permissions
-from magnetar.auth.static_tokens import presented
+from magnetar.auth.static_tokens import is_token_id, presented
 from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.metadata.model.access_codec import decode_acl, decode_known_permissions, decode_settings, decode_token
 from magnetar.metadata.model.access_records import (
@@ -41,6 +42,7 @@ from magnetar.metadata.watch_prefix import Follower
 from magnetar.node.audit import FLUSH_S, AuditLog
 from magnetar.node.authorization import (
     ANONYMOUS,
+    SUFFICIENT,
     Authenticate,
     Authorizer,
     Caller,
@@ -69,12 +71,17 @@ Record = GrantRecord | AclRecord | TokenRecord | AccessSettings | None
 
 STREAMS_CHECKED_S = 1.0
 EXPIRED = "the token has expired: use a new one"
+REVOKED = "the token was revoked: use another one"
+CERTIFICATE_EXPIRED = "the client's certificate has expired: connect with a new certificate"
 OUTDATED = (
     "the metadata store does not respond, and this broker's tokens and grants are older than access_max_age_s: use "
     "another broker, or check that the store is running"
 )
 LISTINGS_PER_MAX_AGE = 4
 CALLERS_CACHED_MAX = 10_000
+
+_allowing_group: ContextVar[str] = ContextVar("allowing_group", default="")
+"""The group that allowed the task's latest call, or "". A change is audited by the task that has just checked it."""
 
 log = structlog.get_logger("magnetar.access")
 
@@ -101,7 +108,7 @@ class AccessView:
         self._records: dict[str, Record] = {}
         self._grants: dict[str, list[GrantRecord]] = {}
         self._acls: dict[str, list[AclRecord]] = {}
-        self._permissions: dict[str, Permissions] = {}
+        self._permissions: dict[tuple[str, tuple[str, ...]], Permissions] = {}
         """The permissions of the callers that have needed them since the last change."""
         self._tokens: dict[str, TokenRecord] = {}
         self._store = store
@@ -128,6 +135,7 @@ class AccessView:
             self._administered,
             check_current=self._check_current,
             has_acl=lambda caller, resource: bool(self.permissions_of(caller).indexed_acls.allowing(resource)),
+            certified=self._certified,
         )
         self.identity_provider: Authenticate | None = None
         """Authenticates tokens that this cluster did not issue. Raises TokenProblem for an invalid token."""
@@ -204,6 +212,10 @@ class AccessView:
             problem = self._enforced(caller, rule, resource)
         if problem is not None:
             self._audit.refused(caller, problem, rule, resource, observed=observed)
+        elif caller.groups:
+            needed = Rule.OPERATE if rule is Rule.MOVE else rule
+            found = self.permissions_of(caller).allowance(needed, resource) if needed in SUFFICIENT else None
+            _allowing_group.set("" if found is None or found.principal == caller.principal else found.principal)
 
     def _administered(self, caller: Caller, request: Any, error: str) -> None:
         """Writes an administrative request to the audit log. Implements `authorizer.Administered`.
@@ -211,7 +223,8 @@ class AccessView:
         With access control off, callers cannot be told apart, so the request is logged only if there is an audit file.
         """
         if self.mode is not AccessMode.OFF or self._audit.has_file:
-            self._audit.administered(caller, request, error)
+            group = _allowing_group.get()
+            self._audit.administered(caller, request, error, group if group in caller.groups else "")
 
     def seen_namespace(self, caller: Caller) -> str:
         """Returns the `tenant/namespace` or `tenant` that contains all topics visible to the caller.
@@ -236,12 +249,14 @@ class AccessView:
         return self._acls.get(principal, ())
 
     def permissions_of(self, caller: Caller) -> Permissions:
-        if (found := self._permissions.get(caller.principal)) is None:
+        if (found := self._permissions.get(key := (caller.principal, caller.groups))) is None:
             if len(self._permissions) >= CALLERS_CACHED_MAX:
                 self._permissions.clear()
-            grants, acls = self.grants_of(caller.principal), self.acls_of(caller.principal)
+            holders = caller.principal, *caller.groups
+            grants = [grant for holder in holders for grant in self.grants_of(holder)]
+            acls = [acl for holder in holders for acl in self.acls_of(holder)]
             found = Permissions(caller.principal, grants, acls, requires_group_acls=self.requires_group_acls)
-            self._permissions[caller.principal] = found
+            self._permissions[key] = found
         return found
 
     def known_tokens(self) -> list[TokenRecord]:
@@ -257,19 +272,27 @@ class AccessView:
         try:
             return await self._identified(token, caller)
         except RpcError as refused:
-            if self.mode is not AccessMode.OFF:
-                why = str(refused.__cause__ or refused.message)
-                self._audit.refused(caller, why, None, None, observed=self.mode is AccessMode.OBSERVE)
+            self.login_failed(caller, refused)
             if self.mode is AccessMode.ENFORCE:
                 raise
             return caller
 
+    def login_failed(self, caller: Caller, refused: RpcError) -> None:
+        """Writes a rejected token or certificate to the audit log, with the id of the token if it is known."""
+        if isinstance(problem := refused.__cause__, TokenProblem):
+            caller = replace(caller, token_id=problem.token_id)
+        if self.mode is not AccessMode.OFF:
+            why = str(problem or refused.message)
+            self._audit.refused(caller, why, None, None, observed=self.mode is AccessMode.OBSERVE)
+
     async def _identified(self, text: str, caller: Caller) -> Caller:
-        if caller.port is PortKind.PLAIN:
-            raise _not_authenticated(
-                "the token was sent in plain text, where others can read it: revoke it, and connect to the TLS port"
-            )
         given = presented(text)
+        token_id = given.token_id if given is not None and is_token_id(given.token_id) else ""
+        if caller.port is PortKind.PLAIN:
+            raise _rejected(
+                "the token was sent in plain text, where others can read it: revoke it, and connect to the TLS port",
+                token_id,
+            )
         if given is None and self.identity_provider is not None:
             try:
                 return await self.identity_provider(text, caller)
@@ -277,7 +300,7 @@ class AccessView:
                 raise _not_authenticated("the token is not valid, or has expired: use another one") from problem
         token = None if given is None else await self.token(given.token_id)
         if given is None or token is None or not given.is_that_of(token):
-            raise _not_authenticated("the token is not valid, or was revoked: use another one")
+            raise _rejected("the token is not valid, or was revoked: use another one", token_id)
         return self.proven(token, caller)
 
     def proven(self, token: TokenRecord, caller: Caller) -> Caller:
@@ -286,9 +309,28 @@ class AccessView:
         Raises RpcError(UNAUTHENTICATED) if the token has expired.
         """
         if self._now_us() > token.expires_us + SKEW_US:
-            raise _not_authenticated(EXPIRED)
-        ends_us = 0 if token.is_password else token.expires_us
-        return replace(caller, principal=token.principal, token_id=token.token_id, ends_us=ends_us)
+            raise _not_authenticated(EXPIRED) from TokenProblem(
+                f"the token of {token.principal} has expired", token.token_id
+            )
+        return caller.logged_in(token.principal, 0 if token.is_password else token.expires_us, token.token_id)
+
+    def _certified(self, caller: Caller, chain: bytes) -> Caller:
+        """Implements `Authorizer.certified`."""
+        # Imported here so that processes without TLS need neither the library nor its memory.
+        from magnetar.node.client_certificates import holder_of
+
+        try:
+            holder = holder_of(chain)
+        except TokenProblem as problem:
+            self.login_failed(caller, refused := _not_authenticated(str(problem)))
+            raise refused from None
+        caller = replace(caller, certificates=chain, certificate_serial=holder.serial)
+        caller = caller.logged_in(holder.principal, holder.ends_us)
+        if self._now_us() > holder.ends_us:
+            # The error is retriable, because the client may already have a new certificate for its next connection.
+            self.login_failed(caller, refused := unavailable(CERTIFICATE_EXPIRED))
+            raise refused
+        return caller
 
     def left_ms(self, caller: Caller) -> int:
         """Returns the milliseconds until the caller's token expires (at least 1), or 0 if it never expires."""
@@ -331,10 +373,16 @@ class AccessView:
         now_us = self._now_us()
         for stream in streams:
             caller = stream.caller
-            if caller.ends_us and now_us > caller.ends_us + SKEW_US:
-                stream.end(EXPIRED)
+            if caller.is_certified and now_us > caller.ends_us:
+                self._audit.refused(caller, CERTIFICATE_EXPIRED, None, None, observed=False)
+                stream.start_over(CERTIFICATE_EXPIRED)
             elif caller.token_id and caller.token_id not in self._tokens:
-                stream.end("the token was revoked: use another one")
+                self._audit.refused(caller, REVOKED, None, None, observed=False)
+                stream.end(REVOKED)
+            elif caller.ends_us and now_us > caller.ends_us + SKEW_US:
+                if caller.token_id:  # The users of an identity provider replace their tokens all the time.
+                    self._audit.refused(caller, EXPIRED, None, None, observed=False)
+                stream.end(EXPIRED)
 
     def _check_streams(self, principals: set[str] | None) -> None:
         """Rechecks open streams after a change and closes whatever their callers are no longer permitted to use.
@@ -345,7 +393,7 @@ class AccessView:
         if self.mode is AccessMode.ENFORCE:
             self._end_unproven(streams)
         for stream in streams:
-            if principals is None or stream.caller.principal in principals:
+            if principals is None or not principals.isdisjoint((stream.caller.principal, *stream.caller.groups)):
                 stream.check_permissions()
 
     # --- following the store ---
@@ -408,3 +456,10 @@ def _differing(before: Mapping[str, object], after: Mapping[str, object]) -> set
 
 def _not_authenticated(message: str) -> RpcError:
     return RpcError(common_pb2.ERROR_REASON_UNAUTHENTICATED, message)
+
+
+def _rejected(message: str, token_id: str) -> RpcError:
+    """Returns the error for a token, with a cause from which the audit log takes the token's id."""
+    refused = _not_authenticated(message)
+    refused.__cause__ = TokenProblem(message, token_id)
+    return refused

@@ -15,7 +15,7 @@ from magnetar.metadata.model.access_codec import (
 )
 from magnetar.metadata.model.access_records import AclOperation, AclRecord, Action, GrantRecord
 from magnetar.metadata.model.codec import DamagedRecord
-from magnetar.node.authorization import Caller, Resource, Rule, of_certificate
+from magnetar.node.authorization import GROUP_PREFIX, Caller, Resource, Rule, of_certificate
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument
 from magnetar.v1 import access_pb2 as pb
@@ -49,16 +49,21 @@ class AccessChecks:
         if request.principal not in ("", caller.principal):
             context.check(Rule.GRANTS, Resource(resource.topic or ALL_TOPICS))
             caller = Caller(request.principal)
+        if request.member_of:
+            context.check(Rule.GRANTS, Resource(resource.topic or ALL_TOPICS))
+            if not caller.principal.startswith("user:"):
+                raise invalid_argument("only a user of the identity provider has groups: check user:SUBJECT")
+            caller = replace(
+                caller, groups=tuple(sorted(one for one in request.member_of if one.startswith(GROUP_PREFIX)))
+            )
         if request.is_kafka_group and not (rule is Rule.CONSUME and request.subscription):
             raise invalid_argument("only the action consume applies to a consumer group: check that action")
         if caller.principal.startswith("operator:"):
             problem = of_certificate(caller, rule, resource)
-            return pb.CheckAccessResponse(
-                allowed=problem is None, reason=problem, is_kafka_group=request.is_kafka_group
-            )
+            return pb.CheckAccessResponse(allowed=problem is None, reason=problem, knows_groups=True)
         as_group = replace(resource, operation=AclOperation.READ)
         response = self._decision(caller, rule, as_group if request.is_kafka_group else resource)
-        response.is_kafka_group = request.is_kafka_group
+        response.knows_groups = True
         is_kafka_topic = resource.topic.rpartition("/")[0] in ("", self._namespace)
         if response.allowed and rule is Rule.CONSUME and request.subscription and is_kafka_topic:
             response.kafka_reason = self._decision(caller, rule, as_group).reason
@@ -85,6 +90,7 @@ class AccessChecks:
             expires_us=caller.ends_us,
             kafka_acls=map(self._acl_message, permissions.acls),
             group_acls=group_acls_to_message(self._view.group_acls),
+            groups=caller.groups,
         )
 
     def _acl_message(self, acl: AclRecord) -> pb.KafkaAcl:

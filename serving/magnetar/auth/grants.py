@@ -10,16 +10,17 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable
 from functools import lru_cache
+from shlex import quote
 
 from magnetar.metadata.model.access_records import OF_THE_CLUSTER, Action, GrantRecord
 from magnetar.metadata.model.records import BrokerRegistration
-from magnetar.node.authorization import ANONYMOUS, SUFFICIENT, Resource, Rule
+from magnetar.node.authorization import ANONYMOUS, CERTIFICATE_PREFIX, SUFFICIENT, Resource, Rule
 from magnetar.wire.names import NAME_LENGTH_MAX, NON_DURABLE, SCHEDULE_SUFFIX, InvalidName, is_name
 
 PRINCIPAL_CHARACTERS_MAX = 300
 ALL_TOPICS = "*/*/*"
 
-_PRINCIPAL = re.compile(r"(user|token):.+")
+_PRINCIPAL = re.compile(r"(user|token|group|cert):.+")
 
 
 def allowing(grants: Iterable[GrantRecord], rule: Rule, resource: Resource | None) -> GrantRecord | None:
@@ -104,7 +105,7 @@ def checked_principal(text: str) -> str:
     is_principal = len(text) <= PRINCIPAL_CHARACTERS_MAX and text.isprintable() and _PRINCIPAL.fullmatch(text)
     if text != ANONYMOUS and not is_principal:
         raise InvalidName(
-            "invalid principal: use token:NAME, user:SUBJECT or anonymous "
+            "invalid principal: use token:NAME, user:SUBJECT, group:NAME, cert:NAME or anonymous "
             f"(principal=`{ascii(text[:PRINCIPAL_CHARACTERS_MAX])[1:-1]}`)"
         )
     return text
@@ -119,6 +120,8 @@ def denial_message(principal: str, rule: Rule, resource: Resource | None) -> str
         return f"this request needs a token: pass one with --token-file or connect(token=...){where}"
     sufficient = SUFFICIENT[rule]
     least = min(sufficient, key=_ORDER.index)
+    if least is Action.OPERATE and principal.startswith(CERTIFICATE_PREFIX):
+        return f"a client's certificate cannot operate the cluster: use an operator's certificate, or a token{where}"
     # Suggest the least powerful action. If either `produce` or `consume` would suffice, suggest both, because the right
     # choice depends on what the caller does next.
     actions = [Action.PRODUCE, Action.CONSUME] if {Action.PRODUCE, Action.CONSUME} <= sufficient else [least]
@@ -129,7 +132,7 @@ def denial_message(principal: str, rule: Rule, resource: Resource | None) -> str
         topics = "TENANT/NAMESPACE/*" if topics == "TOPIC" else f"{topics.rpartition('/')[0]}/*"
     if "*" in topics:
         topics = f"'{topics}'"  # A shell would expand the pattern.
-    commands = " or ".join(f"`magnetar access grant {principal} {action.value} {topics}`" for action in actions)
+    commands = " or ".join(f"`magnetar access grant {quote(principal)} {action.value} {topics}`" for action in actions)
     return (
         f"{principal} does not have permission for this request: an administrator can grant it with {commands}{where}"
     )

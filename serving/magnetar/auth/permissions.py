@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from shlex import quote
 from typing import TypeAlias
 from urllib.parse import unquote
 
@@ -113,6 +114,6 @@ def _missing_name_message(principal: str, resource: Resource) -> str:
     who = "a client without a token" if principal == ANONYMOUS else principal
     return (
         f"{who} has no permission for this subscription or group, and the cluster requires group ACLs: an "
-        f"administrator can allow READ on the group with kafka-acls, or run `magnetar access grant {principal} consume "
-        f"{topic} --subscription NAME` (subscription=`{name}`)"
+        f"administrator can allow READ on the group with kafka-acls, or run `magnetar access grant "
+        f"{quote(principal)} consume {topic} --subscription NAME` (subscription=`{name}`)"
     )

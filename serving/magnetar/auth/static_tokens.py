@@ -44,6 +44,11 @@ def presented(text: str) -> PresentedToken | None:
     return PresentedToken(token_id, secret) if token_id.isalnum() and token_id.isascii() and secret else None
 
 
+def is_token_id(text: str) -> bool:
+    """Returns whether a text has the form of a token's id. Any other text may be a misplaced secret."""
+    return len(text) == 2 * ID_BYTES and set(text) <= set("0123456789abcdef")
+
+
 def new_token(name: str, expires_us: int, created_by: str, created_us: int) -> tuple[str, TokenRecord]:
     """Creates a token. Returns its text, which is shown only once, and the record to store."""
     token_id, secret = secrets.token_hex(ID_BYTES), secrets.token_urlsafe(SECRET_BYTES)

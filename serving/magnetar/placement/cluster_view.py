@@ -31,11 +31,16 @@ class Reachable(Protocol):
     @property
     def internal_address(self) -> str: ...
 
+    @property
+    def certificate_address(self) -> str: ...
+
 
 def address_at(broker: Reachable, port: PortKind) -> str:
     """Returns the address to give to callers that connected through this kind of port, or "" if there is none."""
     if port is PortKind.CLIENTS:
         return broker.tls_address
+    if port is PortKind.CERTIFICATES:
+        return broker.certificate_address
     if port is PortKind.SERVERS:
         # A broker that has no TLS port for servers is reached through its plaintext port.
         return broker.internal_address or broker.address
@@ -44,7 +49,8 @@ def address_at(broker: Reachable, port: PortKind) -> str:
 
 def is_at(broker: Reachable, address: str) -> bool:
     """Returns whether one of the broker's ports has this address."""
-    return address != "" and address in (broker.address, broker.tls_address, broker.internal_address)
+    own = broker.address, broker.tls_address, broker.internal_address, broker.certificate_address
+    return address != "" and address in own
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +78,7 @@ class LiveBroker:
     end_reason: str = ""
     pulsar_address: str = ""
     kafka_listeners: tuple[tuple[str, str], ...] = ()
+    certificate_address: str = ""
 
     @property
     def is_stopping(self) -> bool:
@@ -282,6 +289,7 @@ class ClusterView:
             registration.end_reason,
             registration.pulsar_address,
             registration.kafka_listeners,
+            registration.certificate_address,
         )
 
     def _sessions_changed(self, brokers: Iterable[LiveBroker]) -> None:

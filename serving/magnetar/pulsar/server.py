@@ -100,7 +100,7 @@ class PulsarServer:
             getattr(broker.settings, setting),
             broker.tasks.group(),
             partial(Connection, shared, keeps_service_url=keeps_service_url),
-            None if self._certificate is None else self._certificate.context,
+            None if self._certificate is None else self._certificate.login_context,
             self._limits,
             broker.settings.pulsar_require_tls,
             setting=setting,

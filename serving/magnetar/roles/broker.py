@@ -166,7 +166,7 @@ def kafka_server(
     # Imported here to save memory in brokers that have no Kafka port.
     from magnetar.kafka.server import KafkaServer
 
-    return KafkaServer(store, keyspace, registry, None if certificate is None else certificate.context)
+    return KafkaServer(store, keyspace, registry, None if certificate is None else certificate.login_context)
 
 
 def pulsar_server(

@@ -15,6 +15,8 @@ from magnetar.node.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 
 CA_KEY_FILE = "ca.key"
 SECRET = (".key", ".token")
+CLIENT_ROLE = re.compile(r"client/\w[\w.-]{0,63}", re.ASCII)
+"""The name becomes the common name, which has at most 64 characters."""
 HOST_NAME = re.compile(r"(\*\.)?[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
 
 
@@ -35,13 +37,18 @@ def create_authority(folder: Path, cluster: str, days: int) -> dict[str, str]:
 
 
 def issue_certificate(folder: Path, role: str, hosts: Sequence[str], days: int, cluster: str) -> dict[str, str]:
-    """Issues a certificate into a server's or operator's directory, replacing its files. Raises CertificatesError."""
+    """Issues a certificate into the directory of its role, replacing its files. Raises CertificatesError."""
     identity = f"spiffe://{cluster}/{role}"
-    if not re.fullmatch(r"[\w./-]+", role) or ".." in role or not principal_of_certificate(identity, cluster):
+    is_client = CLIENT_ROLE.fullmatch(role) is not None
+    if (
+        not re.fullmatch(r"[\w./-]+", role)
+        or ".." in role
+        or not (is_client or principal_of_certificate(identity, cluster))
+    ):
         raise CertificatesError(
-            f"the certificate's role must be broker, bookie, metadata or operator/NAME (got=`{role}`)"
+            f"the certificate's role must be broker, bookie, metadata, operator/NAME or client/NAME (got=`{role}`)"
         )
-    if not hosts and not role.startswith("operator/"):
+    if not hosts and not (is_client or role.startswith("operator/")):
         raise CertificatesError("a server's certificate must name the hosts that others connect to: add --host HOST")
     for host in hosts:
         if not _is_host(host):
@@ -56,7 +63,9 @@ def issue_certificate(folder: Path, role: str, hosts: Sequence[str], days: int, 
         ) from None
     except (ValueError, TypeError) as error:
         raise CertificatesError(f"the CA cannot be used: {error} (directory=`{folder}`)") from None
-    write_files(folder / role, {CA_FILE: authority.certificate, KEY_FILE: made.key, CERTIFICATE_FILE: made.certificate})
+    # A client must trust the cluster's CA, which is not the one that issues its certificate.
+    trusted = {} if is_client else {CA_FILE: authority.certificate}
+    write_files(folder / role, {**trusted, KEY_FILE: made.key, CERTIFICATE_FILE: made.certificate})
     return {"directory": str(folder / role), "ends": _time(facts_of(made.certificate).ends)}
 
 

@@ -23,7 +23,7 @@ async def identity_provider(settings: BrokerSettings, registry: CollectorRegistr
     from magnetar.node.tokens import JwtRules
     from magnetar.node.tokens_task import JwtTokens, KeysAccess, KeysUnreadable
 
-    rules = JwtRules(settings.jwt_issuer, settings.jwt_audience, settings.jwt_life_max_s)
+    rules = JwtRules(settings.jwt_issuer, settings.jwt_audience, settings.jwt_life_max_s, settings.jwt_groups_claim)
     access = KeysAccess(settings.jwt_keys_ca_file, settings.jwt_keys_token_file)
     tokens = JwtTokens(rules, settings.jwt_keys, registry, wall_clock_us, access=access)
     if "://" not in settings.jwt_keys:

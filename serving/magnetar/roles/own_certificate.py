@@ -32,10 +32,23 @@ async def own_certificate(
         certificate.check(certificate)
     except TlsError as refused:
         raise RoleError(str(refused)) from None
+    if isinstance(settings, BrokerSettings):
+        trust_clients(certificate, settings)
     tasks = Supervisor(structlog.get_logger(__name__))
     tasks.keep_running(certificate.follow, "follow the certificate")
     parts.push_tasks("certificate", tasks)
     return certificate
+
+
+def trust_clients(certificate: ServerCertificate, settings: BrokerSettings) -> None:
+    """Lets clients log in with certificates, if `client_ca_file` is set. Raises RoleError."""
+    from magnetar.node.tls import TlsError
+
+    try:
+        if settings.client_ca_file:
+            certificate.trust_clients(Path(settings.client_ca_file))
+    except TlsError as refused:
+        raise RoleError(str(refused)) from None
 
 
 def _check(certificate: ServerCertificate, role: str, settings: Listening) -> None:
@@ -43,6 +56,9 @@ def _check(certificate: ServerCertificate, role: str, settings: Listening) -> No
     if isinstance(settings, BrokerSettings) and settings.tls_listen:
         certificate.check_key_type()
         certificate.check_names(settings.tls_host)
+    if isinstance(settings, BrokerSettings) and settings.certificate_listen:
+        certificate.check_key_type()
+        certificate.check_names(settings.certificate_host, "certificate_advertised_address")
     if isinstance(settings, Joining) and not settings.plain_metadata:
         certificate.check_authority()
     if settings.internal_listen:

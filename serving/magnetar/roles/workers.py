@@ -50,7 +50,8 @@ def worker_assignments(settings: BrokerSettings, number: int) -> list[str]:
     """Returns the settings in which worker `number` differs from the configured broker. Raises RoleError."""
     assignments = [f"id={settings.id}-{number}"]
     for key in (
-        "listen", "http_listen", "advertised_address", "tls_listen", "tls_advertised_address", "internal_listen"
+        "listen", "http_listen", "advertised_address", "tls_listen", "tls_advertised_address", "internal_listen",
+        "certificate_listen", "certificate_advertised_address",
     ):  # fmt: skip
         address = getattr(settings, key)
         if address:

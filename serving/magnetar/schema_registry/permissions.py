@@ -24,7 +24,7 @@ def isolated_tenants(access: AccessView, caller: Caller) -> Collection[str] | No
     """
     if not access.is_enforced or caller.port is PortKind.SERVERS:
         return None
-    return {grant.topics.partition("/")[0] for grant in access.grants_of(caller.principal)}
+    return {grant.topics.partition("/")[0] for grant in access.permissions_of(caller).grants}
 
 
 class SubjectPermissions:

@@ -489,7 +489,7 @@ async def test_what_would_be_refused_is_observed_before_it_is(
     await stranger.create("a/b/c")
     assert await stranger.with_token("nonsense").topics() == ["a/b/c"]
     found = [(line["method"], line["target"]) for line in audited() if line["decision"] == "observed"]
-    assert found == [("CreateTopic", "a/b/c"), ("ListTopics", ""), ("ListTopics", "")]
+    assert found == [("CreateTopic", "a/b/c"), ("ListTopics", ""), ("ListTopics", "*/*/*")]
 
 
 async def test_a_consumer_group_without_a_grant_is_observed(

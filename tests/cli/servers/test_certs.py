@@ -55,7 +55,10 @@ def test_show_lists_hosts_identity_and_end(pki: Path, capsys: pytest.CaptureFixt
         (["init", "PKI"], "already has a CA"),
         (["issue", "PKI", "broker"], "add --host HOST"),
         (["issue", "PKI", "broker", "--host", "a:7750"], "without a port"),
-        (["issue", "PKI", "../broker", "--host", "a"], "must be broker, bookie, metadata or operator/NAME"),
+        (
+            ["issue", "PKI", "../broker", "--host", "a"],
+            "must be broker, bookie, metadata, operator/NAME or client/NAME",
+        ),
         (["issue", "PKI/none", "broker", "--host", "a"], "`magnetar certs init"),
         (["show", "PKI/none"], "has no certificates"),
     ],

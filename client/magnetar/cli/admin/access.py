@@ -72,7 +72,7 @@ def _actions(text: str) -> list[str]:
     return actions
 
 
-PrincipalArgument = Annotated[str, typer.Argument(help="token:NAME, user:SUBJECT or anonymous.")]
+PrincipalArgument = Annotated[str, typer.Argument(help="token:NAME, user:SUBJECT, group:NAME, cert:NAME or anonymous.")]
 ActionsHelp = "Comma-separated list of produce, consume, admin, view and operate."
 TopicsHelp = "A topic name or tenant/namespace/topic. Each part may end in *."
 SubscriptionHelp = "The subscription to which the consume action applies. It may end in *."
@@ -226,6 +226,10 @@ def check(
     kafka_group: Annotated[
         str | None, typer.Option("--kafka-group", help="The consumer group to check, for a Kafka client.")
     ] = None,
+    member_of: Annotated[
+        list[str] | None,
+        typer.Option("--member-of", metavar="NAME", help="A group that the user's token names. Repeatable."),
+    ] = None,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
@@ -239,6 +243,7 @@ def check(
             topic,
             subscription=subscription,
             kafka_group=kafka_group,
+            member_of=member_of or (),
         )
 
     decision = run_with_client(server, timeout, body)
@@ -253,6 +258,8 @@ def check(
             note(f"the certificate of {principal} allows this")
         else:
             note(f"no grant allows {principal} to {action}" + (f" {topic}" if topic else ""))
+            if principal.startswith("user:") and not member_of:
+                note("the user may also have permissions of groups: name them with --member-of")
             if decision.reason and (subscription or kafka_group):
                 note(decision.reason)
         if decision.kafka_reason:
@@ -276,7 +283,10 @@ def whoami(
         return
     print(found.principal)
     if found.expires is not None:
-        note(f"the token expires at {_shown(found.expires)}")
+        proof = "certificate" if found.principal.startswith("cert:") else "token"
+        note(f"the {proof} expires at {_shown(found.expires)}")
+    if found.groups:
+        note(f"the token names these groups: {', '.join(found.groups)}")
     if found.mode != "enforce":
         note(f"grants are not enforced, because the access mode is {found.mode}")
     if found.grants:

@@ -116,4 +116,6 @@ add_list(
     lambda one: (one.scope, one.name, *(_shown(one, limit) for limit in Limit)),
 )
 _add_command("namespace", "Shows or changes the limits of a namespace, such as public/default.")
-_add_command("principal", "Shows or changes the limits of a principal: token:NAME, user:SUBJECT or anonymous.")
+_add_command(
+    "principal", "Shows or changes the limits of a principal: token:NAME, user:SUBJECT, cert:NAME or anonymous."
+)

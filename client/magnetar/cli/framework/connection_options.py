@@ -33,7 +33,7 @@ OPTIONS: Mapping[str, Any] = {
             "--certificate",
             envvar="MAGNETAR_CERTIFICATE",
             metavar="DIR",
-            help="Directory with an operator's tls.crt and tls.key.",
+            help="Directory with an operator's or a client's tls.crt and tls.key.",
         ),
     ],
 }

@@ -39,7 +39,9 @@ def init(
 @app.command()
 def issue(
     folder: Annotated[Path, typer.Argument(metavar="DIR", parser=directory, help="The CA's directory.")],
-    role: Annotated[str, typer.Argument(metavar="ROLE", help="broker, bookie, metadata, or operator/NAME.")],
+    role: Annotated[
+        str, typer.Argument(metavar="ROLE", help="broker, bookie, metadata, operator/NAME or client/NAME.")
+    ],
     host: Annotated[
         list[str] | None,
         typer.Option("--host", help="Comma-separated host names or IP addresses under which the server is reached."),

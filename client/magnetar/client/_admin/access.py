@@ -56,7 +56,7 @@ class AccessGrant:
     """The permissions that a principal has on a set of topics.
 
     Attributes:
-        principal: "token:NAME", "user:SUBJECT" or "anonymous".
+        principal: "token:NAME", "user:SUBJECT", "group:NAME", "cert:NAME" or "anonymous".
         topics: A "tenant/namespace/topic" pattern. Each part may end in `*`.
         actions: The allowed actions. For topics these are produce, consume and admin; admin includes the other two and
             allows changing topics. For the cluster they are view and operate; operate includes view.
@@ -76,7 +76,7 @@ class KafkaAcl:
     """One of Kafka's ACLs that is not a grant. It applies only to Kafka's protocol, unless group ACLs are required.
 
     Attributes:
-        principal: "token:NAME", "user:SUBJECT" or "anonymous".
+        principal: "token:NAME", "user:SUBJECT", "group:NAME", "cert:NAME" or "anonymous".
         operation: What is allowed, such as "read", "create" or "describe-configs". The operation "none" on the group
             "" allows nothing, and makes the principal need ACLs for groups and transactional ids.
         resource: "topic", "group", "transactional-id" or "cluster".
@@ -167,10 +167,11 @@ class AccessIdentity:
     """A client's identity, as the cluster sees it.
 
     Attributes:
-        principal: "token:NAME", "user:SUBJECT", "operator:NAME", or "anonymous" for a client without a token.
+        principal: "token:NAME", "user:SUBJECT", "cert:NAME", "operator:NAME" or "anonymous".
         mode: The cluster's access mode. Unless it is "enforce", every client may do everything.
-        expires: When the client's token expires. None if the client has no expiring token.
+        expires: When the client's token or certificate expires, or None.
         group_acls: The cluster's rule, as in `GroupAclStatus`.
+        groups: The user's groups at the identity provider, each as "group:NAME". Their grants and ACLs are included.
     """
 
     principal: str
@@ -179,6 +180,7 @@ class AccessIdentity:
     expires: datetime | None
     kafka_acls: tuple[KafkaAcl, ...] = ()
     group_acls: str = "undecided"
+    groups: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -389,6 +391,7 @@ class AccessControl(AdminCalls):
         *,
         subscription: str | None = None,
         kafka_group: str | None = None,
+        member_of: str | Iterable[str] = (),
     ) -> AccessDecision:
         """Checks whether the grants and ACLs allow a principal to perform an action, regardless of the access mode.
 
@@ -398,6 +401,8 @@ class AccessControl(AdminCalls):
             topic: The topic. Without one, checks whether the action is allowed on any topic.
             subscription: The subscription to consume with.
             kafka_group: The consumer group in which a Kafka client consumes, instead of a subscription.
+            member_of: The names of a user's groups at the identity provider, which the cluster learns only from tokens.
+                If one of them allows the action, it is the principal of the returned grant or ACL.
 
         Raises:
             OrderRefused: The broker is too old for this check.
@@ -410,10 +415,11 @@ class AccessControl(AdminCalls):
             topic="" if topic is None else full_topic(topic),
             subscription=subscription or kafka_group or "",
             is_kafka_group=bool(kafka_group),
+            member_of=[f"group:{name}" for name in ([member_of] if isinstance(member_of, str) else member_of)],
         )
         response = await self._ask("CheckAccess", request, access_pb2.CheckAccessResponse)
-        if request.is_kafka_group and not response.is_kafka_group:
-            raise OrderRefused("the broker cannot check consumer groups: upgrade it")
+        if (request.is_kafka_group or request.member_of) and not response.knows_groups:
+            raise OrderRefused("the broker cannot check groups: upgrade it")
         return AccessDecision(
             response.allowed,
             _grant(response.grant) if response.HasField("grant") else None,
@@ -436,6 +442,7 @@ class AccessControl(AdminCalls):
             from_microseconds(response.expires_us) if response.expires_us else None,
             tuple(map(_acl, response.kafka_acls)),
             _name_of(_GROUP_ACLS, response.group_acls),
+            tuple(response.groups),
         )
 
     async def mode(self, mode: AccessModeName | None = None, *, dry_run: bool = False) -> AccessStatus:

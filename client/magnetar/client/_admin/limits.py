@@ -91,11 +91,12 @@ class Limits(AdminCalls):
     ) -> LimitsDescription:
         """Reads or changes the limits that all clients of a principal share, in the same way as `namespace`.
 
-        `principal` is `token:NAME`, `user:SUBJECT`, `anonymous`, or `*` for the limits that each principal inherits.
+        `principal` is `token:NAME`, `user:SUBJECT`, `cert:NAME`, `anonymous`, or `*` for the limits that each principal
+        inherits.
         """
         if not isinstance(principal, str) or not principal or not principal.isprintable():
             raise InvalidArgument(
-                f"a principal must be token:NAME, user:SUBJECT or anonymous (principal=`{principal!r}`)"
+                f"a principal must be token:NAME, user:SUBJECT, cert:NAME or anonymous (principal=`{principal!r}`)"
             )
         request = limits_pb2.ConfigureLimitsRequest(principal=principal, dry_run=dry_run)
         return await self._configure(request, values, unset)

@@ -121,12 +121,14 @@ async def _refused_certificate(host: str, port: int, context: ssl.SSLContext, ce
     where = f"address=`{host}:{port}`"
     if certificate is None:
         return (
-            "this port is for servers and operators, who have certificates: connect to the broker's port for "
-            f"clients, or name the folder of a certificate with certificate= or --certificate ({where})"
+            "this port is for servers and operators, or for clients with certificates: connect to the broker's port "
+            "for clients with tokens, or name the folder of a certificate with certificate= or --certificate "
+            f"({where})"
         )
     return (
         "the server does not accept the client's certificate: issue a certificate with the CA of this cluster "
-        f"({where} certificate=`{certificate}` cause=`{cause.lower().replace('_', ' ')}`)"
+        f"or of its clients, and check the port and the expiry date ({where} certificate=`{certificate}` "
+        f"cause=`{cause.lower().replace('_', ' ')}`)"
     )
 
 

@@ -25,6 +25,7 @@ from magnetar.auth.grants import (
     is_locked_out,
     topics_cover,
 )
+from magnetar.auth.new_principals import check_storable_principal
 from magnetar.auth.static_tokens import PREFIX, new_token
 from magnetar.auth.stored_settings import change_settings
 from magnetar.broker.health.plaintext import read_plain_links
@@ -72,7 +73,7 @@ from magnetar.metadata.store import (
     absent,
     unchanged,
 )
-from magnetar.node.authorization import ANONYMOUS, Resource, Rule
+from magnetar.node.authorization import ANONYMOUS, CERTIFICATE_PREFIX, Resource, Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument
 from magnetar.node.settings import BrokerSettings
@@ -120,6 +121,7 @@ class AccessAdmin:
             changed, change = _named(request.grant, wanted, stored.values(), context), _without(wanted.actions)
         else:
             _check_may_give(wanted, context)
+            await check_storable_principal(self._store, self._keyspace, wanted.principal)
             for action, feature in _FEATURE_OF.items():
                 if action in wanted.actions and (why := await feature_blocker(self._store, self._keyspace, feature)):
                     raise operation_refused(f"the {action.value} permission cannot be granted yet: {why}")
@@ -366,6 +368,10 @@ def _checked(message: pb.Grant, *, is_revoked: bool) -> GrantRecord:
         return grant
     if not grant.actions or not message.topics:
         raise invalid_argument("a grant needs topics and at least one action: produce, consume, admin, view or operate")
+    if Action.OPERATE in grant.actions and grant.principal.startswith(CERTIFICATE_PREFIX):
+        raise invalid_argument(
+            "a client's certificate cannot operate the cluster: issue an operator's certificate from the cluster's CA"
+        )
     if grant.topics != ALL_TOPICS and (wide := sorted(one.value for one in OF_THE_CLUSTER & grant.actions)):
         raise invalid_argument(
             f"{wide[0]} applies to the whole cluster: grant it on '{ALL_TOPICS}' (topics=`{grant.topics}`)"

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping
 
 from magnetar.auth.grants import checked_principal
+from magnetar.auth.new_principals import check_storable_principal
 from magnetar.catalog.errors import namespace_name, operation_refused
 from magnetar.catalog.limit_records import LimitRecords, effective_limits
 from magnetar.metadata.cluster.feature_level import feature_blocker
@@ -21,7 +22,7 @@ from magnetar.metadata.model.limits import (
     limits_from_message,
 )
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.authorization import Rule
+from magnetar.node.authorization import GROUP_PREFIX, Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument
 from magnetar.rpc.message_sizes import DEFAULT_MESSAGE_BYTES, LARGEST_MESSAGE_BYTES
@@ -54,6 +55,8 @@ class LimitAdmin:
             raise invalid_argument(f"the request both sets and unsets {min(both)}: do only one of these")
         if values and (blocker := await feature_blocker(self._store, self._keyspace, LIMITS)):
             raise operation_refused(f"limits cannot be set yet: {blocker}")
+        if values:
+            await check_storable_principal(self._store, self._keyspace, request.principal)
         if "max_message_bytes" in values:
             await self._check_ceiling(scope, values["max_message_bytes"])
 
@@ -99,6 +102,8 @@ def _scope(request: pb.ConfigureLimitsRequest) -> Scope:
         return Scope(NAMESPACE, EACH if request.namespace == EACH else namespace_name(request.namespace))
     if request.principal.endswith("*") and request.principal != EACH:
         raise invalid_argument("limits do not support patterns: name one principal, or use '*' alone for all of them")
+    if request.principal.startswith(GROUP_PREFIX):
+        raise invalid_argument("a group cannot have limits: set them for its users, or for a namespace")
     try:
         return Scope(PRINCIPAL, EACH if request.principal == EACH else checked_principal(request.principal))
     except InvalidName as error:

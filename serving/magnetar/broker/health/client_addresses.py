@@ -1,4 +1,4 @@
-"""Reports client addresses that lead to the wrong broker.
+"""Reports client addresses that are missing, or that lead to the wrong broker.
 
 A client that is sent to a shared address reaches only one of the brokers, so the shards of the others fail for it.
 
@@ -8,7 +8,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from magnetar.broker.health.checks import Finding
 from magnetar.metadata.model.records import BrokerRegistration
@@ -30,10 +30,23 @@ def shared_addresses(brokers: Iterable[BrokerRegistration]) -> list[Finding]:
     return [_problem(address, settings) for address, settings in sorted(users.items()) if len(settings) > 1]
 
 
+def without_certificate_port(brokers: Collection[BrokerRegistration]) -> list[str]:
+    """Returns a notice for each broker that lacks the port for clients with certificates although another has it."""
+    if not any(broker.certificate_address for broker in brokers):
+        return []
+    return [
+        f"broker {broker.broker_id}: clients with a certificate cannot reach the shards that it serves: set "
+        "certificate_listen on this broker"
+        for broker in brokers
+        if not broker.certificate_address
+    ]
+
+
 def _advertised(broker: BrokerRegistration) -> Iterator[tuple[str, str]]:
     """Yields each address with the setting that changes it."""
     yield "advertised_address", broker.address
     yield "tls_advertised_address", broker.tls_address
+    yield "certificate_advertised_address", broker.certificate_address
     yield "kafka_advertised_address", broker.kafka_address
     for _, address in broker.kafka_listeners:
         yield "kafka_advertised_listeners", address

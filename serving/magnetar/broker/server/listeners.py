@@ -70,6 +70,12 @@ class Listeners:
             clients = await self._listen(services, settings.tls_listen, authorizer, PortKind.CLIENTS, address_for)
             self.tls_port = clients.port
             self.tls_address = settings.tls_advertised_address or f"{settings.tls_host}:{clients.port}"
+        if settings.certificate_listen:
+            kind = PortKind.CERTIFICATES
+            address_for = partial(self._address_for, kind)
+            certified = await self._listen(services, settings.certificate_listen, authorizer, kind, address_for)
+            derived = f"{settings.certificate_host}:{certified.port}"
+            self.certificate_address = settings.certificate_advertised_address or derived
 
     def notices(self, mode: AccessMode) -> list[str]:
         """Returns advice for the operator about the ports and their certificate."""
@@ -108,7 +114,10 @@ class Listeners:
         credentials = None
         if kind is not PortKind.PLAIN:
             assert self._certificate is not None, "a TLS port needs a certificate"
-            credentials = self._certificate.credentials(for_servers=kind is PortKind.SERVERS)
+            if kind is PortKind.CERTIFICATES:
+                credentials = self._certificate.login_credentials()
+            else:
+                credentials = self._certificate.credentials(for_servers=kind is PortKind.SERVERS)
             authorizer = replace(authorizer, certificate_problem=self._certificate.caller_problem)
         server = await self._serve(
             services,

@@ -28,7 +28,7 @@ from urllib.parse import unquote
 
 import grpc.aio
 
-from magnetar.node.authorization import Caller, PortKind, Resource, Rule, bearer_token
+from magnetar.node.authorization import WITH_CERTIFICATES, Caller, PortKind, Resource, Rule, bearer_token
 from magnetar.node.rpc import GONE, RpcError, RpcStatusError, ServerStream
 from magnetar.node.server import PortCertificate
 from magnetar.placement.cluster_view import ClusterView, address_at
@@ -103,7 +103,7 @@ class Relay:
     def _refusal(self, method: str, caller: Caller, address: str) -> str:
         if not self._is_enabled:
             return "relaying is turned off by the broker's setting `relay`"
-        if caller.port is PortKind.SERVERS:
+        if caller.port in WITH_CERTIFICATES:
             return "a caller with a certificate cannot be relayed: use a token and the port for clients"
         if method not in RELAYED_METHODS:
             return "this call is not relayed: send it to any broker"

@@ -13,13 +13,14 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import Any
+from typing import Any, cast
 
 import structlog
 
 from magnetar.broker_api.network.connection_limits import ConnectionLimits
-from magnetar.node.authorization import PortKind
-from magnetar.node.rpc import ListenError
+from magnetar.node.authorization import Authorizer, Caller, PortKind
+from magnetar.node.login_context import CLIENT_CA_REMOVED, LoginContext
+from magnetar.node.rpc import ListenError, RpcError
 from magnetar.node.settings import BrokerSettings
 from magnetar.rpc.address import split_address
 from magnetar.rpc.listening import bindable
@@ -36,6 +37,7 @@ CONNECTIONS_MAX = 10_000
 All ports together use at most half of the open file limit, so that the process can always open its data files.
 """
 RETRY_S = 0.1
+CERTIFICATES_CHECKED_S = 1.0
 REJECTION_LOG_S = 10.0
 """The minimum interval between two log lines about rejected connections."""
 SOCKET_OPTIONS = (
@@ -55,6 +57,26 @@ class ClientConnection(asyncio.Protocol):
     async def closed(self) -> None:
         """Waits until the socket is closed."""
         raise NotImplementedError
+
+    def start_over(self, why: str) -> None:
+        """Closes the connection, so that the client opens a new one."""
+        raise NotImplementedError
+
+
+def with_certificate(caller: Caller, transport: asyncio.BaseTransport, authorizer: Authorizer) -> Caller:
+    """Returns the caller as the holder of the certificate that it has presented, if any.
+
+    A client with an unusable certificate stays anonymous, because it may still log in with a token.
+    """
+    if certificate := _certificate_of(transport):
+        with suppress(RpcError):
+            return authorizer.certified(caller, ssl.DER_cert_to_PEM_cert(certificate).encode())
+    return caller
+
+
+def _certificate_of(transport: asyncio.BaseTransport) -> bytes | None:
+    tls = transport.get_extra_info("ssl_object")
+    return None if tls is None else cast("bytes | None", tls.getpeercert(binary_form=True))
 
 
 def connection_limits(protocol: str, per_host_max: int, settings: BrokerSettings) -> ConnectionLimits:
@@ -98,8 +120,11 @@ class ClientPort:
         self._new_connection = new_connection
         self._context = context
         self._clients = TaskSet()
+        self._certified: dict[ClientConnection, LoginContext] = {}
+        """The connections that have presented a certificate, each with the context that verified it."""
         self._tasks = tasks
         self._accepting: asyncio.Task[None] | None = None
+        self._checking: asyncio.Task[None] | None = None
         host, port = split_address(listen)
         try:
             family, kind, number, _name, address = socket.getaddrinfo(
@@ -125,9 +150,11 @@ class ClientPort:
                 f"cannot listen for {self._protocol} clients: give each listener its own port (port=`{self.number}`)"
             ) from None
         self._accepting = self._tasks.keep_running(self._accept, f"accept {self._protocol} clients")
+        if self._context is not None and isinstance(self._context(), LoginContext):
+            self._checking = self._tasks.keep_running(self._check_certificates, "check the certificates of clients")
 
     async def stop(self) -> None:
-        tasks = [*self._clients, *([self._accepting] if self._accepting else [])]
+        tasks = [*self._clients, *filter(None, (self._accepting, self._checking))]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -154,12 +181,22 @@ class ClientPort:
             else:
                 self._clients.spawn(self._hold(client, address[0]), name=f"hold a {self._protocol} connection")
 
+    async def _check_certificates(self) -> None:
+        while True:
+            await asyncio.sleep(CERTIFICATES_CHECKED_S)
+            for connection in [one for one, context in self._certified.items() if context.is_withdrawn]:
+                del self._certified[connection]
+                connection.start_over(CLIENT_CA_REMOVED)
+
     async def _hold(self, client: socket.socket, host: str) -> None:
         """Sets up a connection, and counts it against the limits until it is closed."""
+        protocol = None
         try:
             if (protocol := await self._connect(client)) is not None:
                 await protocol.closed()
         finally:
+            if protocol is not None:
+                self._certified.pop(protocol, None)
             self._limits.release(host)
 
     async def _connect(self, client: socket.socket) -> ClientConnection | None:
@@ -192,12 +229,14 @@ class ClientPort:
         return None
 
     async def _attach(self, client: socket.socket, kind: PortKind, context: ssl.SSLContext | None) -> ClientConnection:
-        _, protocol = await asyncio.get_running_loop().connect_accepted_socket(
+        transport, protocol = await asyncio.get_running_loop().connect_accepted_socket(
             lambda: self._new_connection(kind),
             client,
             ssl=context,
             ssl_handshake_timeout=HANDSHAKE_S if context else None,
         )
+        if isinstance(context, LoginContext) and not transport.is_closing() and _certificate_of(transport):
+            self._certified[protocol] = context
         return protocol
 
 

@@ -20,7 +20,7 @@ GRANT_COLUMNS = ("principal", "permissions", "topics", "subscriptions", "granted
 
 _BACK = ("Access", "/access")
 _FIELDS = (
-    FormField("principal", "principal", hint="token:NAME, user:SUBJECT or anonymous"),
+    FormField("principal", "principal", hint="token:NAME, user:SUBJECT, group:NAME, cert:NAME or anonymous"),
     FormField("actions", "permissions", hint="any of produce, consume, admin, view, operate"),
     FormField("topics", "topics", hint="a topic, or a pattern such as shop/eu/*"),
     FormField("subscriptions", "subscriptions", "*", hint="the subscriptions to which consume applies"),

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from magnetar.auth.static_tokens import is_token_id
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.sasl import Mechanism, SaslError, ScramServer, offered, token_in
@@ -57,23 +58,28 @@ class SaslHandler:
         exchange = self._exchanges.pop(connection, None)
         if exchange is None:
             return _refused(ErrorCode.ILLEGAL_SASL_STATE, "no SASL mechanism was selected: send SaslHandshake first")
-        message = request.body["auth_bytes"]
+        message, token_id = request.body["auth_bytes"], ""
         try:
             if isinstance(exchange, tuple):
                 scram, token = exchange
+                token_id = token.token_id
                 response = scram.last(message)
                 if await self._access.token(token.token_id) != token:
                     raise SaslError("the password or token was changed or revoked during the login: use the new one")
-                return self._admitted(connection, self._access.proven(token, connection.caller), response)
+                return self._admitted(connection, self._proven(token, connection.caller), response)
             if exchange.sends_token:
                 # Loopback traffic cannot be eavesdropped on, so it counts as encrypted.
                 caller = replace(connection.caller, port=PortKind.CLIENTS)
                 caller = await self._access.authenticate(token_in(exchange, message), caller)
                 return self._admitted(connection, caller, b"")
-            return await self._begin_scram(connection, ScramServer(exchange, message, secrets.token_hex(NONCE_BYTES)))
+            scram = ScramServer(exchange, message, secrets.token_hex(NONCE_BYTES))
+            token_id = scram.token_id if is_token_id(scram.token_id) else ""
+            return await self._begin_scram(connection, scram)
         except SaslError as refused:
             # Records the result in the audit log.
-            self._access.authorizer.decided(connection.caller, Rule.ANYONE, None, str(refused))
+            self._access.authorizer.decided(
+                replace(connection.caller, token_id=token_id), Rule.ANYONE, None, str(refused)
+            )
             return _refused(ErrorCode.SASL_AUTHENTICATION_FAILED, str(refused))
         except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
@@ -82,6 +88,13 @@ class SaslHandler:
                 connection.disconnect(refused.message)
                 return None
             return _refused(ErrorCode.SASL_AUTHENTICATION_FAILED, refused.message)
+
+    def _proven(self, token: TokenRecord, caller: Caller) -> Caller:
+        try:
+            return self._access.proven(token, caller)
+        except RpcError as expired:
+            self._access.login_failed(caller, expired)
+            raise
 
     async def _begin_scram(self, connection: KafkaConnection, scram: ScramServer) -> Response:
         """Looks up the token and responds to the client's first SCRAM message. Raises SaslError or RpcError."""

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias, cast
 
 import structlog
 
-from magnetar.broker_api.network.listener import ClientConnection, address_of
+from magnetar.broker_api.network.listener import ClientConnection, address_of, with_certificate
 from magnetar.kafka.network.flow import ConnectionFlow
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.request_memory import RequestMemory
@@ -153,6 +153,7 @@ class ConnectionProtocol(ClientConnection):
         self._connection = KafkaConnection(
             peer, local, self.disconnect, self._authorizer, self._port, self._flow, self._listener
         )
+        self._connection.caller = with_certificate(self._connection.caller, transport, self._authorizer)
         self._connections.add(self)
         self._authorizer.streams.add(self)
         if self._connection.must_log_in:

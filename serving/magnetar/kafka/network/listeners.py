@@ -65,6 +65,8 @@ class Listeners:
 
         try:
             certificate = ServerCertificate(Path(listener.tls_dir), CollectorRegistry())
+            if self._settings.client_ca_file:
+                certificate.trust_clients(Path(self._settings.client_ca_file))
             if not is_every_interface(listener.host):
                 certificate.check = lambda found: found.check_names(listener.host, "kafka_advertised_listeners")
             certificate.check(certificate)
@@ -72,4 +74,4 @@ class Listeners:
             raise ListenError(str(refused)) from None
         self._tasks.keep_running(certificate.follow, f"follow the certificate of the Kafka listener {listener.name}")
         self._certificate_notices.append(certificate.notices)
-        return certificate.context
+        return certificate.login_context

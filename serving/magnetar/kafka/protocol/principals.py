@@ -29,11 +29,11 @@ def principal_of(user: str) -> str:
         return ANONYMOUS
     if _is_token_name(user):
         return TOKEN + user
-    if user.startswith(("user:", TOKEN)) and user_of(checked_principal(user)) == user:
+    if user.startswith(("user:", "group:", "cert:", TOKEN)) and user_of(checked_principal(user)) == user:
         return user
     raise InvalidName(
-        "invalid user name: use the name of one token, user:SUBJECT for a user of the identity provider, or "
-        f"{ANONYMOUS_USER} (user=`{ascii(user[:100])[1:-1]}`)"
+        "invalid user name: use the name of one token, user:SUBJECT or group:NAME of the identity provider, cert:NAME "
+        f"for the common name of a certificate, or {ANONYMOUS_USER} (user=`{ascii(user[:100])[1:-1]}`)"
     )
 
 

@@ -58,10 +58,10 @@ async def _replace(call: Call, held: list[GrantRecord], wanted: frozenset[Action
 
 
 def _principal_of(role: str) -> str:
-    if role == ANONYMOUS or role.startswith(("token:", "user:")):
+    if role == ANONYMOUS or role.startswith(("token:", "user:", "group:", "cert:")):
         return role
     if not is_name(role):
-        raise HttpProblem("invalid role: use the name of a token, or user:SUBJECT for a user of the identity provider")
+        raise HttpProblem("invalid role: use the name of a token, user:SUBJECT, group:NAME or cert:NAME")
     return f"token:{role}"
 
 

@@ -24,7 +24,7 @@ import structlog
 from google.protobuf.message import Message
 
 from magnetar.broker_api.network.iteration_budget import IterationBudget
-from magnetar.broker_api.network.listener import ClientConnection, address_of
+from magnetar.broker_api.network.listener import ClientConnection, address_of, with_certificate
 from magnetar.broker_api.network.slow_requests import SlowRequests
 from magnetar.node.authorization import Authorizer, Caller, PortKind, Resource, Rule
 from magnetar.node.rpc import Context, RpcError
@@ -109,7 +109,7 @@ class Connection(ClientConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports are not subclasses of Transport
         self.peer, self.local = (address_of(transport.get_extra_info(name)) for name in ("peername", "sockname"))
-        self.caller = replace(self.caller, peer=self.peer)
+        self.caller = with_certificate(replace(self.caller, peer=self.peer), transport, self._authorizer)
         self._shared.connections[self] = None
         self._timer = self._loop.call_later(LOGIN_S, self.disconnect, "the client did not log in in time")
 
@@ -361,6 +361,7 @@ class Connection(ClientConnection):
 
     async def _renew(self, answer: pb.Reauthentication) -> None:
         self.caller = await login.renew(self._authorizer, self.caller, answer)
+        self.check_permissions()  # The new token may name other groups.
 
     def _tick(self) -> None:
         self._timer = self._loop.call_later(TICK_S, self._tick)
@@ -369,5 +370,6 @@ class Connection(ClientConnection):
         elif self._silent_ticks or self._is_busy:  # A busy broker does not see the client's own pings.
             self.send("ping", pb.Empty())
         self._silent_ticks += not self._is_busy
-        if self._answers_challenges and 0 < self._shared.left_ms(self.caller) <= RENEW_BEFORE_MS:
+        can_renew = self._answers_challenges and not self.caller.is_certified
+        if can_renew and 0 < self._shared.left_ms(self.caller) <= RENEW_BEFORE_MS:
             self.send("challenge", login.CHALLENGE)

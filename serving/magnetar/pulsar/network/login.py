@@ -24,7 +24,8 @@ CHALLENGE = pb.Reauthentication(
 async def log_in(authorizer: Authorizer, caller: Caller, hello: pb.Hello) -> Caller:
     """Returns who the client is. Raises Refusal or RpcError.
 
-    As in HTTP requests, a password is taken for a token. A client with any other kind of credential is anonymous.
+    As in HTTP requests, a password is taken for a token. A client with any other kind of credential stays who it is:
+    the holder of its certificate, or anonymous.
     """
     if hello.protocol_version < OLDEST_VERSION:
         reason = f"the client is too old: upgrade it (protocol=`{hello.protocol_version}` min=`{OLDEST_VERSION}`)"

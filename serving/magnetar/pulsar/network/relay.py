@@ -6,7 +6,7 @@ the owner in its Hello.
 1. The broker authenticates the client, and serves the connection itself if it is the owner. A standalone server is the
    owner whatever the client names.
 2. Otherwise it connects to the owner's registered Pulsar address, and never to any other. It uses TLS if the client
-   does, and presents no certificate.
+   does, and presents no certificate. A client that has logged in with its certificate is therefore refused.
 3. It passes the Hello on with the client's own token, so the owner applies the client's permissions and limits. That
    Hello has no proxy target, so there is no second hop. It has the owner's identity, which the owner checks.
 4. All later bytes pass unchanged (`splice.py`).
@@ -67,6 +67,9 @@ class Relay:
         The caller must pass the transport to `join`, or close it, before it yields to the event loop.
         """
         try:
+            if caller.is_certified:
+                reason = "a client with a certificate cannot be relayed: connect to pulsar_listen, or use a token"
+                raise Refusal(reason, ErrorCode.NOT_AUTHENTICATED)
             owner, address = self._registered(hello.proxy_target)
             transport = await self._dial(address, is_encrypted=caller.port is PortKind.CLIENTS)
         except Refusal:
