@@ -639,7 +639,8 @@ def connect(
         token: The client's access token, in one of three forms: the token itself; the Path of a token file, which is
             reread when a call starts; or a function (`def` or `async def`), which is called again when its last token
             is rejected.
-        certificate: A directory with `tls.crt` and `tls.key`, for operators who connect to the inter-server port.
+        certificate: A directory with `tls.crt` and `tls.key`, for a broker's `certificate_listen` or, for
+            operators, its `internal_listen`.
         context: A TOML file with `server`, `ca`, `token_file` and `certificate`. It supplies the settings that are not
             passed as arguments.
 

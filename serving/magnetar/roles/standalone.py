@@ -43,7 +43,7 @@ from magnetar.roles.broker import kafka_server, pulsar_server, with_barrier
 from magnetar.roles.errors import StandaloneError
 from magnetar.roles.identity_provider import identity_provider
 from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
-from magnetar.roles.own_certificate import own_certificate
+from magnetar.roles.own_certificate import own_certificate, trust_clients
 from magnetar.roles.process import RoleError, unless_stopped, with_cluster_defaults
 from magnetar.rpc.address import split_address
 from magnetar.rpc.version import VERSION
@@ -240,6 +240,8 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
     security = await _security(standalone, store, keyspace, registry, parts)
     settings = await with_cluster_defaults(_broker_settings(standalone, count, security), store, keyspace)
     certificate = security.certificate if security else await own_certificate("broker", settings, registry, parts)
+    if security is not None:
+        trust_clients(security.certificate, settings)
     copied = await with_barrier(settings, store, keyspace, directory, parts)
     kafka = kafka_server(settings, copied, keyspace, registry, certificate)
     pulsar = pulsar_server(settings, registry, certificate, is_standalone=True)

@@ -13,7 +13,7 @@ from magnetar.auth.authorizer import AccessView
 from magnetar.auth.group_acl_admin import exposure_notices
 from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port, without_pulsar_port
-from magnetar.broker.health.client_addresses import shared_addresses
+from magnetar.broker.health.client_addresses import shared_addresses, without_certificate_port
 from magnetar.broker.health.copies import CopyFindings, promises_in
 from magnetar.broker.health.down_servers import down_servers
 from magnetar.broker.health.held_shards import HeldShards, SealedShards
@@ -195,6 +195,7 @@ class HealthAdmin:
             findings.of_bookies.append(NOT_CHOSEN)
         findings.of_brokers += without_kafka_port(brokers.values()) + without_pulsar_port(brokers.values())
         findings.of_brokers += unfinished_restores(summaries.topics) + await exposure_notices(self._access)
+        findings.of_brokers += without_certificate_port(brokers.values())
         findings.link_problems += shared_addresses(brokers.values())
         sealed = SealedShards()
         async for shards in _in_slices(summaries.shards):
