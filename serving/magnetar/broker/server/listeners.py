@@ -18,6 +18,9 @@ from magnetar.placement.cluster_view import ClusterView, address_at, is_at
 from magnetar.rpc.address import split_address
 from magnetar.shard.metrics import RelayMetrics
 
+CLIENT_PORT_OPTIONS = {"grpc.http2.ping_timeout_ms": 120_000}
+"""On a slow link, a ping waits behind large messages. The keepalive timeout still detects a silent client."""
+
 
 class Listeners:
     """Opens a broker's ports and holds their addresses.
@@ -128,6 +131,7 @@ class Listeners:
             address_for=address_for,
             per_host_max=self._settings.connections_per_host,
             targets=self.targets,
+            options=None if kind is PortKind.SERVERS else CLIENT_PORT_OPTIONS,
         )
         self._servers.append(server)
         self.port = self.port or server.port
