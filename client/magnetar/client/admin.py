@@ -893,6 +893,33 @@ class BookieServers(AdminCalls):
         response = await self._call("DrainBookie", request, repair_pb2.DrainBookieResponse)
         return BookieOrder(bookie, response.changed, response.ledgers, response.warning)
 
+    async def in_rack(self, rack: str) -> tuple[BookieDescription, ...]:
+        """Returns the bookies of a rack, including lost ones. Raises OrderRefused if there are none."""
+        known = await self.list()
+        if found := tuple(one for one in known if rack and one.rack == rack):
+            return found
+        racks = ", ".join(sorted({one.rack for one in known} - {""}))
+        raise OrderRefused(f"no bookie is in this rack: see `magnetar bookies list` (rack=`{rack}` racks=`{racks}`)")
+
+    async def drain_rack(self, rack: str, *, dry_run: bool = False) -> tuple[BookieOrder, ...]:
+        """Drains all bookies that a rack has now, or none of them.
+
+        Args:
+            rack: The name of the rack.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            The result for each bookie. All have the same `warning`.
+
+        Raises:
+            OrderRefused: The rack has no bookie, or the other racks have too few bookies or too little space.
+            InvalidArgument: The rack has more than 32 bookies, or the broker is older than 0.6.0.
+        """
+        found = await self.in_rack(rack)
+        request = repair_pb2.DrainBookieRequest(bookie_ids=[one.id for one in found], dry_run=dry_run)
+        response = await self._call("DrainBookie", request, repair_pb2.DrainBookieResponse)
+        return tuple(BookieOrder(one.id, not one.draining, one.ledgers, response.warning) for one in found)
+
     async def undrain(self, bookie: str, *, dry_run: bool = False) -> BookieOrder:
         """Stops a drain. The bookie keeps its remaining ledgers and gets new ledgers again."""
         request = repair_pb2.UndrainBookieRequest(bookie_id=bookie, dry_run=dry_run)

@@ -179,7 +179,9 @@ class BookieServers(Facade[aio_admin.BookieServers]):
     __doc__ = aio_admin.BookieServers.__doc__
 
     list = blocking(aio_admin.BookieServers.list)
+    in_rack = blocking(aio_admin.BookieServers.in_rack)
     drain = blocking(aio_admin.BookieServers.drain)
+    drain_rack = blocking(aio_admin.BookieServers.drain_rack)
     undrain = blocking(aio_admin.BookieServers.undrain)
     decommission = blocking(aio_admin.BookieServers.decommission)
     maintenance = blocking(aio_admin.BookieServers.maintenance)
