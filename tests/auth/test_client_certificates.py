@@ -10,6 +10,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.client import EARLIEST, InvalidArgument, MagnetarError, NotAuthorized, OrderRefused, connect
 from magnetar.node.authorization import TokenProblem
+from magnetar.node.certificates import new_authority
 from magnetar.node.client_certificates import holder_of
 from magnetar.node.settings import BrokerSettings
 from magnetar.node.tls import ServerCertificate, TlsError
@@ -258,3 +259,17 @@ def test_a_certificate_must_name_one_client(tmp_path):
 def test_incomplete_settings_are_refused(settings, remedy):
     with pytest.raises(ValueError, match=remedy):
         BrokerSettings(id="b", **settings)
+
+
+async def test_a_kafka_listener_with_its_own_certificate_accepts_certificates_too(certified, tmp_path):
+    from confluent_kafka.admin import AdminClient
+
+    public = write_certificate(tmp_path / "public", new_authority("public", days=1), "127.0.0.1")
+    listener = {"kafka_listeners": f"outside://{ANY_PORT}", "kafka_tls_listeners": f"outside={public}"}
+    other = await certified.add_broker("broker1", client_ca_file=certified.settings["client_ca_file"], **listener)
+    await certified.admin.topics.create("app-1", partitions=1)
+    tls = {"security.protocol": "SSL", "ssl.ca.location": f"{public}/ca.crt"}
+    own = {"ssl.certificate.location": f"{certified.app}/tls.crt", "ssl.key.location": f"{certified.app}/tls.key"}
+    admin = AdminClient({"bootstrap.servers": other.protocols[0].listeners.addresses["outside"]} | tls | own)
+    assert list((await asyncio.to_thread(admin.list_topics, timeout=30)).topics) == ["app-1"]
+    assert any("broker1: clients with a certificate" in one for one in (await certified.admin.cluster.health()).notices)

@@ -12,8 +12,12 @@ from magnetar.broker_api.turns import TURN_BYTES_MAX, Turn
 from magnetar.client import ClusterUnavailable, DeadLetter, InvalidArgument, MessageTooLarge, OrderRefused, connect
 from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.store import Put
+from testing.broker_fixtures import cluster
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, eventually
 from testing.large_messages import send, stored, sums
+from testing.shared_broker import shared
+
+__all__ = ["cluster", "shared"]
 
 pytestmark = pytest.mark.process
 
@@ -126,3 +130,13 @@ async def test_a_sender_behind_batches_that_are_not_stored_names_the_queue(world
     async with connect(world.broker.address, timeout=2) as client:
         with pytest.raises(ClusterUnavailable, match=r"not stored.*waits for its turn"):
             await send(client, payload)
+
+
+async def test_the_unfinished_kafka_requests_of_one_principal_do_not_hold_up_another(shared, monkeypatch):
+    monkeypatch.setattr(rules, "PROMPT_S", 600)
+    await shared.admin.access.grant("token:slow", "other", "produce")
+    turns = shared.broker.protocols[0]._memory.turns
+    for token in [await shared.token("slow")] * 5 + [await shared.token("root")]:
+        (await shared.kafka(token))._writer.write((60 * MIB).to_bytes(4, "big") + bytes(100))
+    await eventually(lambda: len(turns.waiting) + len(turns.granted) == 6)
+    assert [turn.principal for turn in turns.granted] == ["token:slow", "token:root"]

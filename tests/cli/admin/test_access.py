@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from testing.ports import free_port
+
 ARGUMENTS = ("standalone", "--port", 0, "--http-port", 0, "--output", "json", "--data-dir")
 
 
@@ -212,3 +214,21 @@ def test_the_preview_of_required_group_acls_and_the_check_name_what_is_lost(cli,
     finally:
         cli.call("access", "group-acls", "optional")
     assert "subscriptions list" in cli.call("access", "revoke", "token:bob").err
+
+
+def test_a_secure_standalone_server_accepts_the_certificates_of_its_clients(magnetar, tmp_path):
+    plain, port = type(magnetar)(), free_port()
+    plain.run("certs", "init", tmp_path / "clients")
+    plain.run("certs", "issue", tmp_path / "clients", "client/app")
+    settings = f"--set=client_ca_file={tmp_path}/clients/ca.crt", f"--set=certificate_listen=127.0.0.1:{port}"
+    server = magnetar.start(*ARGUMENTS, tmp_path / "data", "--secure", *settings)
+    try:
+        admin = with_context(magnetar, json.loads(server.process.stdout.readline())["context"])
+        admin.call("access", "grant", "cert:app", "produce", "orders")
+        login = "--ca", tmp_path / "data/security/ca.crt", "--server", f"127.0.0.1:{port}"
+        own = "--certificate", tmp_path / "clients/client/app"
+        assert plain.run("produce", "orders", "--message", "1", *login, *own).code == 0
+        assert "the certificate expires" in plain.run("access", "whoami", *login, *own).err
+        assert "clients with certificates" in plain.run("access", "whoami", *login).err
+    finally:
+        server.end()
