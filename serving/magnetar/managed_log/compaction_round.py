@@ -47,7 +47,14 @@ from magnetar.managed_log.segments.gaps import committed, stored_entries
 from magnetar.managed_log.segments.key_map import KeyMap
 from magnetar.managed_log.trimming import Trimmer
 from magnetar.metadata.cluster.shards import PageNotFound, ShardChange
-from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Segment, ShardRecord, ShardState
+from magnetar.metadata.model.records import (
+    LedgerPurpose,
+    LedgerRecord,
+    PlacementPolicy,
+    Segment,
+    ShardRecord,
+    ShardState,
+)
 from magnetar.metadata.store import MetadataError
 from magnetar.wire.batch import MalformedBatch, kafka_records_of, parse_header
 from magnetar.wire.entry import (
@@ -377,15 +384,17 @@ async def rewrite(
     copy: Callable[[WriterTask], Awaitable[None]],
     build: Callable[[LedgerRecord, ShardRecord], ShardChange | None],
     check: Callable[[WriterTask], None] = lambda _: None,
+    placement: PlacementPolicy | None = None,
 ) -> LedgerRecord | None:
     """Links a new ledger, lets `copy` fill it, and commits the change that `build` derives from its CLOSED record.
 
     The caller must hold `shard.rewriting`. `check` is called before the copy and after the close, and may raise.
-    Returns the CLOSED record, or None if `build` returned None. Raises FAILURES.
+    `placement` replaces that of the shard. Returns the CLOSED record, or None if `build` returned None.
+    Raises FAILURES.
     """
     now = asyncio.get_running_loop().time
     due_s = now() + WRITE_S
-    ledger = await shard.create_ledger(LedgerPurpose.DATA, _link, lambda: now() < due_s)
+    ledger = await shard.create_ledger(LedgerPurpose.DATA, _link, lambda: now() < due_s, placement)
     if ledger is None:
         raise CompactionBlocked("there are not enough bookies for a new ledger")
     writer = shard.writer(ledger, lambda _: None, lambda _: None)

@@ -364,18 +364,23 @@ class OwnedShard:
     # --- ledgers ---
 
     async def create_ledger(
-        self, purpose: LedgerPurpose, link: Link, is_needed: Callable[[], bool] = lambda: True
+        self,
+        purpose: LedgerPurpose,
+        link: Link,
+        is_needed: Callable[[], bool] = lambda: True,
+        placement: PlacementPolicy | None = None,
     ) -> LedgerRecord | None:
         """Creates a ledger and links it in one transaction; waits while there are not enough bookies.
 
-        Returns None once `is_needed` returns False, or if `link` returns None.
+        Returns None once `is_needed` returns False, or if `link` returns None. `placement` replaces the shard's own.
         """
         ledger_id = await self._new_ledger_id()
         retry = Retry(self.settings)
         while is_needed():
             self.check_served()
             try:
-                planned = self.client.plan(ledger_id, self.shard_id, purpose, self.record.epoch, policy=self.placement)
+                policy = placement or self.placement
+                planned = self.client.plan(ledger_id, self.shard_id, purpose, self.record.epoch, policy=policy)
             except NotEnoughBookies as error:
                 self._missing_bookies = str(error)
                 log.warning(

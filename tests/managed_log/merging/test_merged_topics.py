@@ -193,6 +193,49 @@ async def test_undo_reaches_across_a_merge_and_a_trim(cluster, short_pages, inpu
         assert await contents(cluster, name) == before[first:]
 
 
+async def copies_of_segments(cluster):
+    ledgers = [segment.ledger_id for segment in (await cluster.log()).record.segments if segment.messages]
+    records = {one.ledger_id: one for one, _ in await ClusterRecords(cluster.store, cluster.keyspace).ledgers(0, 1000)}
+    return [records[ledger_id].write_quorum for ledger_id in ledgers]
+
+
+async def test_a_lowered_policy_merges_only_the_segments_that_lose_no_copy(cluster):
+    await cluster.write_hours(range(9))
+    await cluster.policy(replicas="2/2/2")
+    await cluster.new_broker(merge_segments=False)
+    await cluster.write_hours(range(9, 18))
+    before, copies = await contents(cluster), await copies_of_segments(cluster)
+    await cluster.merge()
+    merged = await copies_of_segments(cluster)
+    assert merged.count(3) == copies.count(3) >= 9
+    assert merged.count(2) < copies.count(2)
+    assert await contents(cluster) == before
+
+
+async def test_a_lowered_policy_neither_delays_an_erasure_nor_costs_it_a_copy(cluster):
+    await cluster.write_hours(range(9))
+    before, log = await contents(cluster), await cluster.merge()
+    await cluster.policy(replicas="2/2/2", retention=1997.5 * 3600, erase_deleted="on")
+    await eventually(lambda: log.record.segments[0].erased == 2)
+    assert (await copies_of_segments(cluster), await contents(cluster)) == ([3, 3], before[2:])
+
+
+async def test_a_merge_is_discarded_if_the_policy_is_raised_meanwhile(cluster, monkeypatch):
+    await cluster.admin.namespaces.policy("public/default", replicas="2/2/2")
+    await cluster.write_hours(range(9))
+    copy = Merger._copy
+
+    async def raising(merger, *arguments):
+        await copy(merger, *arguments)
+        await cluster.policy(replicas="3/3/2")
+        await eventually(lambda: merger._shard.placement.replicas.write_quorum == 3)
+
+    monkeypatch.setattr(Merger, "_copy", raising)
+    log = await cluster.to_present()
+    await eventually(lambda: log.merger._failures or log.record.compaction.merges)
+    assert await copies_of_segments(cluster) == [2] * 9
+
+
 async def test_undo_finds_the_rest_of_a_merged_segment_whose_beginning_was_erased(cluster):
     await cluster.write_hours(range(9))
     before = await contents(cluster)

@@ -18,6 +18,8 @@ The records thus name either the complete group or the complete new ledger at ev
 | An upload is requested, or the policy changes | Step 3 checks the limits again |
 | Repair or a rebalance moves a member | Step 3 deletes the record as it is then, which cancels a copy in progress |
 | A bookie or a rack is down | The new ledger could have fewer copies or racks than the group, so the merge waits |
+| The policy has fewer copies than a member | The member is skipped. One that must be erased keeps its own replicas |
+| The policy is raised during step 2 | The members may get copies that the new ledger lacks, so step 3 gives up |
 | The metadata is lost and rebuilt | A bookie deletes a member only when its copy of the metadata has step 3 |
 | A backup names the group | The new ledger's record has its offsets (`bookie/metadata_copy/relinking.py`) |
 
@@ -35,6 +37,7 @@ from functools import partial
 import structlog
 
 from magnetar.ledger.errors import ReadError
+from magnetar.ledger.placement.replication import Replication
 from magnetar.ledger.priority import STEP_BYTES
 from magnetar.ledger.writer_task import WriterTask
 from magnetar.managed_log.compaction_round import (
@@ -63,7 +66,7 @@ from magnetar.managed_log.segments.compaction import joined
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, ClosedLog, look_again_us
 from magnetar.managed_log.trimming import Trimmer
 from magnetar.metadata.cluster.shards import ShardChange
-from magnetar.metadata.model.records import VACANT, LedgerRecord, Segment, ShardRecord
+from magnetar.metadata.model.records import VACANT, LedgerRecord, PlacementPolicy, Segment, ShardRecord
 from magnetar.wire.entry import OFFSETS_PER_ENTRY_MAX, MalformedEntry, encode_lost, peek_entry
 
 PAUSE_FACTOR = 0.5
@@ -170,7 +173,7 @@ class Merger:
         parts.metrics.waiting.dec()
 
     async def _merge_due(self, parts: MergeParts) -> None:
-        """Every repetition of a loop leaves fewer segments or pages."""
+        """Every repetition of a loop leaves fewer segments or pages, or skips more segments."""
         record, now_us = self._shard.record, self._trimmer.time_us()
         if record.pages and self._next_pages_us() <= now_us and self._limits() is not None:
             # Acknowledgements and transactions can make a group possible, so pages are read again from time to time.
@@ -217,7 +220,7 @@ class Merger:
             return await self._shard.change(build)
 
     async def _in_turn(self, parts: MergeParts, page: int | None, erasable: Segment | None = None) -> bool:
-        """Does one merge, and returns whether there was one. The group is chosen after the wait for the turn."""
+        """Merges or skips one group, and returns whether there was one. It is chosen after the wait for the turn."""
         shard, now = self._shard, asyncio.get_running_loop().time
         async with parts.turn:
             began_s = now()
@@ -248,22 +251,32 @@ class Merger:
         old = await self._trimmer.ledgers_of(tuple(group))
         old = old[: max(min(2, len(old)), replaceable(old))]
         group = group[: len(old)]
-        if not self._shard.client.fills_all_replicas(self._shard.placement):
+        if (placement := self._placement_for(group, old)) is None:
+            return 0, 0
+        if not self._shard.client.fills_all_replicas(placement):
             raise CompactionWaits("too few bookies accept a new ledger")
-        self._check_copies(old)
         check = partial(self._check_replicas, max(map(self._racks, old)))
         copy, build = partial(self._copy, group, old), partial(self._switch, page, listed, group, old)
-        if (closed := await rewrite(self._shard, copy, build, check)) is None:
+        if (closed := await rewrite(self._shard, copy, build, check, placement)) is None:
             raise CompactionWaits("the policy or the segments changed during the merge")
         self._reads.trimmed(tuple(group))
         return len(group), closed.length
 
-    def _check_copies(self, old: Sequence[LedgerRecord]) -> None:
-        """Raises CompactionWaits, and skips the segments for a while, if a lowered policy would cost them a copy."""
-        copies = self._shard.client.replication(self._shard.placement).replicas.write_quorum
-        if kept := [ledger.ledger_id for ledger in old if ledger.write_quorum > copies]:
-            self._skip(kept)
-            raise CompactionWaits("the segments have more copies than the policy gives a new one")
+    def _placement_for(self, group: Sequence[Segment], old: Sequence[LedgerRecord]) -> PlacementPolicy | None:
+        """Returns the placement of the new ledger, which a later change of the policy does not affect.
+
+        Returns None, and skips the segments for a while, if a lowered policy would cost them a copy.
+        """
+        placement, copies = self._shard.placement or PlacementPolicy(), self._copies()
+        if not (kept := [ledger.ledger_id for ledger in old if ledger.write_quorum > copies]):
+            return placement
+        if len(group) == 1 and group[0].trimmed > group[0].erased:
+            return replace(placement, replicas=Replication.of_ledger(old[0]).replicas)
+        self._skip(kept)
+        return None
+
+    def _copies(self) -> int:
+        return self._shard.client.replication(self._shard.placement).replicas.write_quorum
 
     def _skip(self, ledger_ids: Sequence[int]) -> None:
         pause_us = SOON_SEGMENTS * self._shard.settings.segment_us
@@ -325,6 +338,8 @@ class Merger:
         record: ShardRecord,
     ) -> ShardChange | None:
         """Builds the transaction of step 3, or returns None if the merge must be discarded."""
+        if closed.write_quorum < self._copies():
+            return None
         # After a restore, a member can have a higher number than the shard.
         number = max(record.compaction.merges, *(segment.merge for segment in group)) + 1
         trimmed, state = group[0].trimmed, replace(record.compaction, merges=number)
