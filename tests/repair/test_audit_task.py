@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
+from magnetar.catalog.placement import read_promises
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import encode_cookie, encode_counter
 from magnetar.metadata.model.keyspace import COUNTER_LEDGER
@@ -387,3 +388,37 @@ async def test_no_task_is_created_for_a_bookie_that_has_just_registered(world: R
     assert (await world.store.txn(compares, [])).succeeded
     await world.store.txn([], [Put(world.keyspace.cookie("x"), encode_cookie(cookie))])
     assert not (await world.store.txn(compares, [])).succeeded, "it has appeared since the read"
+
+
+@pytest.mark.parametrize("lost", ["a", "ab"])
+async def test_repair_begins_with_the_ledgers_that_have_the_fewest_copies_left(world, monkeypatch, lost) -> None:
+    monkeypatch.setattr("magnetar.repair.audit.TASKS_MAX", 1)
+    await world.start("abcde", replicate=False)
+    for ledger_id in range(1, 41):
+        await world.put_ledger(closed_ledger(ledger_id, 2, (0, ("a", "c", "d"))))
+    await world.put_ledger(closed_ledger(41, 2, (0, (*lost, "c"))))
+    auditor = world.start_auditor()
+    await world.until(lambda: auditor._swept_at, "the first sweep has ended")
+    for name in lost:
+        await world.stop_bookie(name)
+
+    async def are_lost() -> bool:
+        return (await world.losses()).keys() == set(lost)
+
+    await world.until(are_lost, "the losses are on record")
+    world.pass_time(61)
+    await world.until(world.tasks, "repair has begun")
+    assert 41 in {task.ledger_id for task in await world.tasks()}
+    assert len(await world.tasks()) < 40
+
+
+async def test_a_damaged_topic_record_does_not_keep_a_sweep_from_filling_vacant_slots(world: RepairWorld) -> None:
+    await world.start("abc")
+    await world.put_ledger(closed_ledger(1, 30, (0, ("a", "b", VACANT))))
+    await world.store.txn([], [Put(world.keyspace.topics_prefix() + "public/default/damaged", b"\xff")])
+    world.start_auditor()._promises = lambda: read_promises(world.store, world.keyspace)
+
+    async def is_filled() -> bool:
+        return (await world.record(1)).bookies() == set("abc")
+
+    await world.until(is_filled, "the vacant slot is filled")

@@ -41,7 +41,7 @@ from typing import Any
 import structlog
 
 from magnetar.ledger.placement.ensemble import hosts_of, lacks_racks
-from magnetar.ledger.placement.promises import ReadPromises, Shortfall, no_promises
+from magnetar.ledger.placement.promises import Promises, ReadPromises, Shortfall, no_promises
 from magnetar.ledger.quorum import ENSEMBLE_SIZE_MAX
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -567,16 +567,17 @@ class AuditTask:
         racks = cluster.racks
         hosts = hosts_of([cluster.bookies[name] for name in racks])
         lacking_racks = sharing_hosts = 0
-        promises, shortfall = await self._promises(), Shortfall()
+        promises, shortfall = await self._promises_if_readable(), Shortfall()
         async for ledger in self._records.closed_ledgers():
             self._ensemble_size_min = min(self._ensemble_size_min, ledger.record.ensemble_size)
             self._write_quorums.add(ledger.record.write_quorum)
-            shortfall.count(promises, ledger.record)
+            if promises is not None:
+                shortfall.count(promises, ledger.record)
             lacking_racks += lacks_racks(ledger.record, racks)
             sharing_hosts += hosts.could_spread(ledger.record)
             capacity -= await self._sweep_ledger(cluster, ledger, tasks, load, capacity)
-        self._metrics.below_policy.labels("one").set(shortfall.single)
-        self._metrics.below_policy.labels("several").set(shortfall.ledgers - shortfall.single)
+        for label, ledgers in (("one", shortfall.single), ("several", shortfall.ledgers - shortfall.single)):
+            self._metrics.below_policy.labels(label).set(math.nan if promises is None else ledgers)
         self._metrics.lacking_racks.set(lacking_racks)
         self._metrics.lacking_hosts.set(sharing_hosts)
         await in_groups(self._drop_if_orphaned, [stored for stored in tasks.values() if stored.revision])
@@ -584,6 +585,14 @@ class AuditTask:
     async def _drop_if_orphaned(self, stored: StoredTask) -> None:
         if await self._records.closed_ledger(stored.task.ledger_id) is None:
             await self._send(copies.drop_orphan(self._keyspace, stored))
+
+    async def _promises_if_readable(self) -> Promises | None:
+        """Only a metric needs the policies, so the damaged record of a topic must not stop the repairs of a sweep."""
+        try:
+            return await self._promises()
+        except DamagedRecord as reason:
+            log.warning("ledgers cannot be compared with their policies", reason=str(reason))
+            return None
 
     async def _sweep_ledger(
         self,
