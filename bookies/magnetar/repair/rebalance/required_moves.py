@@ -48,10 +48,19 @@ def evacuate(layout: Layout, *, may_crowd: bool) -> int:
             if not fitting:
                 unplaced_bytes += size_bytes if allowed else 0
                 continue
-            unit = layout.unit(size_bytes)
-            ranks = ((nodes[b].rack in used, layout.crowding(b, together)[1], nodes[b].fill(unit), b) for b in fitting)
-            layout.relocate(segment, source, min(ranks)[-1])
+            layout.relocate(segment, source, min(fitting, key=partial(_rank, layout, segment, source, together)))
     return unplaced_bytes
+
+
+def _rank(layout: Layout, segment: Segment, source: int, together: int, target: int) -> tuple[int, int, float, float]:
+    """Orders the targets of a copy, the best first. `together` has the bookies that share a write set with it."""
+    node = layout.nodes[target]
+    fill, on_host = node.fill(layout.unit(segment.size_on(source))), layout.crowding(target, together)[1]
+    if not segment.is_striped:
+        return bool(together & node.rack), on_host, fill, fill
+    shared = sum(bool(mask_of(one) & together & node.rack) for one in segment.ensembles() if source in one)
+    # Once two striped copies share a rack, moving either out can cost another write set a rack. Both disks thus count.
+    return shared, on_host, max([fill, *(layout.nodes[one].fill() for one in members_of(together & node.rack))]), fill
 
 
 class Spreading:
