@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from magnetar.broker.health.summaries import LedgerSummary, Summaries
 from magnetar.catalog.placement import promised_by
+from magnetar.catalog.policy import policy_of
 from magnetar.ledger.placement.promises import Promises, Shortfall
 from magnetar.metadata.model.records import Policy, Replicas
 from magnetar.node.wording import NAMED_MAX, number_of
@@ -21,13 +22,16 @@ def promises_in(summaries: Summaries, policies: Mapping[str, Policy], defaults: 
     """Returns the replicas that the topics in the summaries demand. Each template is examined once."""
     by_template: dict[int, Replicas | None] = {}
     by_shard: dict[int, Replicas] = {}
+    undecided: set[int] = set()
     for shard in summaries.shards:
         if (template := summaries.topics.get(shard.topic)) is not None and not template.deleting:
             if id(template) not in by_template:
                 by_template[id(template)] = promised_by(template, policies, defaults)
             if (replicas := by_template[id(template)]) is not None:
                 by_shard[shard.shard_id] = replicas
-    return Promises(by_shard)
+            if len(defaults) > 1 and policy_of(template, policies).placement.replicas is None:
+                undecided.add(shard.shard_id)
+    return Promises(by_shard, undecided)
 
 
 @dataclass(slots=True)
@@ -57,7 +61,7 @@ class CopyFindings:
     def notices(self, topics: Mapping[int, str], bookies: int) -> list[str]:
         """`topics` has the topic of each shard, and `bookies` is the number of bookies that accept copies."""
         found, short = [], self.shortfall
-        if len(self.defaults) > 1:
+        if self.promises.undecided:
             found.append(
                 "the brokers have different default replicas, so older ledgers get no further copies for them: give "
                 "all brokers the same ensemble_size, write_quorum and ack_quorum, or run `magnetar cluster policy` "
@@ -79,7 +83,9 @@ class CopyFindings:
         striped = "striped ledgers cannot get more copies, so wait until retention deletes them"
         if short.striped == short.ledgers:
             return striped
-        if bookies < max(self.promises.by_shard[shard].write_quorum for shard in self.shards):
+        if self.shards.issubset(self.promises.undecided):
+            remedy = "give all brokers the same default replicas"
+        elif bookies < max(self.promises.by_shard[shard].write_quorum for shard in self.shards):
             remedy = "start more bookies"
         elif self.obstacle:
             remedy = f"copies cannot be added yet, because {self.obstacle}"
