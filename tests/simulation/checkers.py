@@ -312,6 +312,10 @@ async def check_storage(world: World, oracle: Oracle) -> None:
     _check_layouts(oracle, topics, shards)
     _check_drained(world, oracle, drained)
     named = {(bookie, ledger.ledger_id) for ledger in ledgers.values() for bookie in ledger.bookies()}
+    # Bookies that balance automatically may be copying a ledger. A claim without its task remains an error.
+    keys = {item.key for item in items}
+    claims = ((one.copy, one.ledger_id) for one in ledgers.values() if one.copy and world.shape.balances)
+    named |= {(claim.target, number) for claim, number in claims if keyspace.copy(number, claim.replaces) in keys}
     if named != index:
         oracle.fail(f"metadata: the index of bookies does not fit the records: {sorted(named ^ index)[:5]}")
     for ledger in ledgers.values():

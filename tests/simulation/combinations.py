@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import combinations
 
 from simulation.feature import Feature
-from simulation.features import cluster, core, defaults, detection_drills, geo_drills, races, tier_drills
+from simulation.features import cluster, core, defaults, detection_drills, geo_drills, races, replicas, tier_drills
 from simulation.features.availability import Availability
 from simulation.features.balancing import Balancing
 from simulation.features.compaction import Compaction
@@ -74,6 +74,7 @@ FEATURES: dict[str, type[Feature]] = {
         Merging,
         Rebuild,
         Undo,
+        replicas.Replicas,
         defaults.Defaults,
     )
 }
@@ -99,6 +100,7 @@ PARTS = {
     **dict.fromkeys(geo_drills.PARTS, "geo-drills"),
     **dict.fromkeys(detection_drills.PARTS, "detection-drills"),
     **dict.fromkeys(races.PARTS, "races"),
+    **dict.fromkeys(replicas.PARTS, "replicas"),
     "resting": "shared",
     "drop-oldest": "quotas",
     "standby": "restore",
@@ -142,6 +144,10 @@ EXCLUDED = {
     **dict.fromkeys(
         [("rebuild", name) for name in ("geo", "geo-drills", "races", "balancing", "availability", "detection-drills")],
         "its operator does not expect a rebuild",
+    ),
+    **dict.fromkeys(
+        [("replicas", name) for name in ("geo", *WORKLOADS, "tier-drills") if name not in ("shared", "core")],
+        "its operator changes the topic of `shared` or `core`, in one cluster",
     ),
     **dict.fromkeys(combinations(TRANSITIONS, 2), "a run has one transition"),
 }

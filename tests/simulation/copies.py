@@ -2,16 +2,18 @@
 
 1. No bookie has two replicas of an entry. A closed ledger's list of bookies changes only as its copy claim says: the
    target takes the place of the replaced bookie. The change happens in the transaction that ends the claim, while the
-   copy task exists. The number of replicas therefore never drops.
+   copy task exists. The number of replicas therefore never drops. A new copy replaces no bookie: its target joins every
+   fragment of a ledger that is not striped, and the write quorum rises by one. Nothing else changes a quorum.
 2. An operation creates tasks only while it is running, and not when it is paused, cancelled or finished.
 3. Only a broker changes an operation's state and rate, and only as an operator requested. The process that runs the
    operation may finish it, and never reduces its counts of finished moves. A finished operation never changes and
    leaves no task.
 4. A finished operation has recorded every move that its tasks made. Otherwise a rollback would miss that move.
 5. No closed ledger names a bookie that was decommissioned.
-6. A rebalance never reduces the number of racks that store a fragment, whatever has happened since it was planned.
+6. A rebalance never reduces the number of racks of a write set, whatever has happened since it was planned.
 7. If an operation reports a shard as moved, the target broker has owned that shard at some time since the operation
    began.
+8. A merged ledger has at least as many copies as each ledger that it replaces.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ from typing import NoReturn
 from magnetar.metadata.model.codec import decode_copy, decode_ledger, decode_moves, decode_operation, decode_shard
 from magnetar.metadata.model.keyspace import KeyKind, Keyspace
 from magnetar.metadata.model.records import (
+    NEW_COPY,
     VACANT,
+    CopyClaim,
     CopyMove,
     CopyOperation,
     CopyReason,
@@ -73,10 +77,12 @@ class Copies:
         self.racks: dict[str, str] = {}
         """Of all bookies, whether they run or not."""
         self.on_removed: Callable[[str], None] = lambda bookie: None
+        self.on_claimed: Callable[[CopyClaim], None] = lambda claim: None
         self.on_copied: Callable[[CopyTask, LedgerRecord, LedgerRecord], None] = lambda task, before, after: None
 
     def applied(self, by: str, operations: Sequence[Operation]) -> None:
         """A transaction of this process. What it does to ledgers is judged by the tasks that stood before it."""
+        self._check_merge(operations)
         kinds = (
             (self._ledgers_prefix, self._ledger),
             (self._shards_prefix, self._shard),
@@ -93,6 +99,16 @@ class Copies:
 
     # --- ledgers ---
 
+    def _check_merge(self, operations: Sequence[Operation]) -> None:
+        changes = [one for one in operations if isinstance(one, Put | Delete)]
+        changes = [one for one in changes if one.key.startswith(self._ledgers_prefix)]
+        deleted = [self._keyspace.parse(one.key)[1][0] for one in changes if isinstance(one, Delete)]
+        written = [decode_ledger(one.value) for one in changes if isinstance(one, Put)] if deleted else []
+        for new in (one for one in written if one.merged is not None):
+            for old in filter(None, map(self.ledgers.get, deleted)):
+                if new.write_quorum < old.write_quorum:
+                    self._fail(f"copies: a merge cost a copy: {old} {new}")
+
     def _ledger(self, change: Put | Delete) -> None:
         if isinstance(change, Delete):
             self.ledgers.pop(self._keyspace.parse(change.key)[1][0], None)
@@ -104,11 +120,15 @@ class Copies:
             named = [bookie for bookie in fragment.bookies if bookie != VACANT]
             if len(named) != len(set(named)):
                 self._fail(f"copies: two copies on one bookie: {record}")
+        if record.copy is not None and before is not None and record.copy != before.copy:
+            self.on_claimed(record.copy)
         if before is None:
             self.history[record.ledger_id] = [record.fragments]
         elif before.fragments != record.fragments:
             self.history[record.ledger_id].append(record.fragments)
             self._moved(before, record)
+        elif _quorums(before) != _quorums(record):
+            self._fail(f"copies: the quorums changed without a new copy: {before} {record}")
 
     def _moved(self, before: LedgerRecord, after: LedgerRecord) -> None:
         claim = before.copy
@@ -117,16 +137,31 @@ class Copies:
         task = self.tasks.get(self._keyspace.copy(before.ledger_id, claim.replaces))
         if task is None or task.target != claim.target:
             self._fail(f"copies: the fragments changed without a task: {task} {before} {after}")
-        for old, new in zip(before.fragments, after.fragments, strict=True):
-            changed = {pair for pair in zip(old.bookies, new.bookies, strict=True) if pair[0] != pair[1]}
-            if old.first_entry != new.first_entry or changed - {(claim.replaces, claim.target)}:
-                self._fail(f"copies: the fragments changed otherwise than claimed: {before} {after}")
-            if task.reason is CopyReason.REBALANCE and self._racks_of(new) < self._racks_of(old):
-                self._fail(f"copies: a rebalancing cost a rack: {task} {before} {after} {self.racks}")
+        if claim.replaces == NEW_COPY:
+            self._check_added(claim.target, before, after)
+        else:
+            self._check_replaced(task, before, after)
         self.on_copied(task, before, after)
         if task.operation and claim.replaces not in after.bookies():
             self._carried[task.operation].add((before.ledger_id, claim.replaces, claim.target))
         self._undo(after)
+
+    def _check_added(self, target: str, before: LedgerRecord, after: LedgerRecord) -> None:
+        fragments = tuple(Fragment(one.first_entry, (*one.bookies, target)) for one in before.fragments)
+        has_quorums = before.ack_quorum <= after.ack_quorum <= after.write_quorum == before.write_quorum + 1
+        if after.fragments != fragments or after.write_quorum != after.ensemble_size or not has_quorums:
+            self._fail(f"copies: a copy was added otherwise than claimed: {before} {after}")
+
+    def _check_replaced(self, task: CopyTask, before: LedgerRecord, after: LedgerRecord) -> None:
+        if _quorums(before) != _quorums(after):
+            self._fail(f"copies: the quorums changed without a new copy: {before} {after}")
+        for old, new in zip(before.fragments, after.fragments, strict=True):
+            changed = {pair for pair in zip(old.bookies, new.bookies, strict=True) if pair[0] != pair[1]}
+            if old.first_entry != new.first_entry or changed - {(task.replica_slot, task.target)}:
+                self._fail(f"copies: the fragments changed otherwise than claimed: {before} {after}")
+            racks = zip(self._racks_of(old, before.write_quorum), self._racks_of(new, after.write_quorum), strict=True)
+            if task.reason is CopyReason.REBALANCE and any(now < earlier for earlier, now in racks):
+                self._fail(f"copies: a rebalancing cost a rack: {task} {before} {after} {self.racks}")
 
     def _undo(self, record: LedgerRecord) -> None:
         """If the record names a source again, the moves from there count as undone."""
@@ -134,8 +169,11 @@ class Copies:
         for carried in self._carried.values():
             carried.difference_update({one for one in carried if one[0] == record.ledger_id and one[1] in named})
 
-    def _racks_of(self, fragment: Fragment) -> int:
-        return len({self.racks.get(bookie) for bookie in fragment.bookies if bookie != VACANT})
+    def _racks_of(self, fragment: Fragment, write_quorum: int) -> list[int]:
+        """Returns the number of racks of each write set. Without striping, each of them is the whole fragment."""
+        members, size = fragment.bookies, len(fragment.bookies)
+        sets = [[members[(first + step) % size] for step in range(write_quorum)] for first in range(size)]
+        return [len({self.racks.get(bookie) for bookie in one if bookie != VACANT}) for one in sets]
 
     # --- shards ---
 
@@ -252,3 +290,7 @@ class Copies:
             if named:
                 self._fail(f"bookies: {bookie} was removed, and copies stand on it alone: ledgers={named[:5]}")
             self.on_removed(bookie)
+
+
+def _quorums(record: LedgerRecord) -> tuple[int, int]:
+    return record.write_quorum, record.ack_quorum

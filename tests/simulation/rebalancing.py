@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
@@ -34,6 +35,8 @@ from simulation.rpc import SimulatedChannel
 from simulation.world import World
 
 from magnetar.bookie.bookie import Bookie
+from magnetar.catalog.placement import read_promises
+from magnetar.ledger.placement.promises import no_promises
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.metadata.model.records import (
     CopyReason,
@@ -116,6 +119,7 @@ class Workers:
             note_gaps=bookie.note_gaps,
             room=bookie.room_bytes,
             lifetimes=(lambda: segment_lifetimes(metadata, world.keyspace)) if balances else None,
+            promises=partial(read_promises, metadata, world.keyspace) if world.shape.balances else no_promises,
             now_us=now_us,
             reachability=await follow_reachability(bookie, metadata, world.keyspace)
             if world.shape.has_probes

@@ -94,6 +94,8 @@ class Shape:
     merges: bool = False
     keeps_deleted: bool = False
     """Whether bookies keep deleted ledgers for undo, which hides wrong deletions."""
+    balances: bool = False
+    """Whether bookies read the policies and add missing copies, so that a copy can be in progress at any time."""
     has_peer: bool = False
     """Whether the run has a second cluster of the same shape."""
 

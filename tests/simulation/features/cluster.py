@@ -59,6 +59,9 @@ class Cluster(Feature):
         )
         self._repairs = self.draws("repair", REPAIRED_SEEDS if shape.gc_interval_s == BUSY_GC_S else 0)
         self._rebalances = self.run.has("core") and not self._repairs and self.draws("rebalancing", REBALANCED_SEEDS)
+        if self.run.has("replicas"):  # That feature has its own operator, and its bookies repair.
+            self._repairs = self._rebalances = False
+            shape = replace(shape, segment_s=min(shape.segment_s, 3.0))
         if self._repairs:
             shape = replace(shape, gc_interval_s=BUSY_GC_S)
         if self._rebalances:
