@@ -20,6 +20,7 @@ from magnetar.repair.rebalance.move_rules import after_move, objection, target_o
 from magnetar.repair.rebalance.survey import Survey
 
 _FRAGMENTS = "its other fragments need another plan"
+_STRIPED = "it is striped, and needs a further bookie to change its order"
 _STRICT = "strict placement allows no other rack"
 
 
@@ -99,9 +100,20 @@ class Spreading:
                     layout.relocate(segment, new, old)
                 self.gained, self.gained_hosts = gained
                 lacking, sharing = self._spread_fragments(self._survey.irregular[segment.ledger_id])
+            elif (lacking or sharing) and segment.is_striped:
+                # Some striped ensembles cannot be perfect, so only a possible improvement counts.
+                record = self._as_planned(segment)
+                lacking = lacking if lacks_racks(record, self._racks) else ""
+                sharing = sharing if self._hosts.could_spread(record) else ""
             if lacking or sharing:
                 (self.lacking if lacking else self.sharing)[lacking or sharing] += 1
         layout.exclude({move.ledger_id for move in self.fixed_moves})
+
+    def _as_planned(self, segment: Segment) -> LedgerRecord:
+        record = self._survey.irregular[segment.ledger_id]
+        names = {self._nodes[old].name: self._nodes[new].name for old, new in self._layout.moves_of(segment)}
+        fragments = (replace(one, bookies=tuple(names.get(n, n) for n in one.bookies)) for one in record.fragments)
+        return replace(record, fragments=tuple(fragments))
 
     def _spread(self, segment: Segment, racks: int) -> str:
         """Returns why the segment cannot span enough racks, or "" once it does."""
@@ -194,7 +206,7 @@ class Spreading:
                     record = after
                     break
             else:
-                reason = reasons[0] if reasons else _FRAGMENTS
+                reason = reasons[0] if reasons else _STRIPED if record.is_striped and not involved else _FRAGMENTS
                 return (reason, "") if for_racks else ("", reason)
         return "", ""
 
