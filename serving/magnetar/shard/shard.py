@@ -321,7 +321,7 @@ class ServedShard(SubscribedShard):
     def pause_producers(self) -> None:
         """Drops incoming batches and makes new producers wait to open, until `end_producers` or `release` is called."""
         self._takes_openings.clear()
-        for producer in self._open_producers:
+        for producer in list(self._open_producers):  # A producer may close when it is paused.
             producer.pause()
 
     def close_producer(self, producer: ProducerPort) -> None:
