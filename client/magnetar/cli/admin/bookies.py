@@ -6,6 +6,7 @@ import asyncio
 import sys
 import time
 from collections import Counter
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -31,7 +32,15 @@ from magnetar.cli.framework.quantities import parse_period
 from magnetar.text.throttles import human_pace
 
 if TYPE_CHECKING:
-    from magnetar.client import BookieDescription, BookieMaintenance, BookieOrder, Client, RepairStatus
+    from magnetar.client import (
+        AutoBalancing,
+        BookieDescription,
+        BookieMaintenance,
+        BookieOrder,
+        Client,
+        ClusterHealth,
+        RepairStatus,
+    )
 
 POLL_S = 1.0
 POLL_S_MIN = 0.1
@@ -41,6 +50,9 @@ POLL_PAUSE_FACTOR = 4
 MAINTENANCE_S = 3600.0
 
 BookieArgument = Annotated[str, typer.Argument(help="Id of the bookie.")]
+
+OptionalBookieArgument = Annotated[str | None, typer.Argument(metavar="[BOOKIE]", help="Id of the bookie.")]
+RackOption = Annotated[str | None, typer.Option("--rack", help="All bookies of this rack, in place of one bookie.")]
 
 app = typer.Typer(no_args_is_help=True)
 
@@ -83,66 +95,128 @@ add_list(
 
 @app.command()
 def drain(
-    bookie: BookieArgument,
+    bookie: OptionalBookieArgument = None,
     wait: Annotated[bool, typer.Option("--wait", help="Show progress and wait until the bookie is empty.")] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+    rack: RackOption = None,
+    wait_for_copies: Annotated[
+        bool,
+        typer.Option(
+            "--wait-for-copies", help="Like --wait, and then wait until all segments have the copies of their policy."
+        ),
+    ] = False,
 ) -> None:
     """Moves the segments of a running bookie to other bookies, and places no new segments on it.
 
     Ctrl-C only stops waiting. To cancel the drain, use `undrain`.
     """
+    subject = _subject("drain", bookie, rack)
 
-    async def body(client: Client) -> BookieOrder:
-        result = await client.admin.bookies.drain(bookie, dry_run=dry_run)
-        if result.warning:
-            note(f"warning: {result.warning}")
-        if wait and not dry_run:
-            await _wait_until_empty(client, bookie)
-            result = replace(result, ledgers=0)
-        return result
+    async def body(client: Client) -> Sequence[BookieOrder]:
+        if rack is None:
+            results: Sequence[BookieOrder] = [await client.admin.bookies.drain(subject, dry_run=dry_run)]
+        else:
+            results = await client.admin.bookies.drain_rack(rack, dry_run=dry_run)
+        if results[0].warning:
+            note(f"warning: {results[0].warning}")
+        if dry_run or not (wait or wait_for_copies):
+            return results
+        await _wait_until_empty(client, [one.id for one in results])
+        if wait_for_copies:
+            await _wait_for_copies(client)
+        return [replace(one, ledgers=0) for one in results]
 
-    result = run_with_client(server, timeout, body)
+    results = run_with_client(server, timeout, body)
+    segments = number_of(left := sum(one.ledgers for one in results), "segment")
     if output is Output.json:
-        emit_json({**plain(result), "dry_run": dry_run})
+        _emit_orders(results, is_one=rack is None, dry_run=dry_run)
     elif dry_run:
-        note(f"{number_of(result.ledgers, 'segment')} would move off {bookie}")
-    elif result.ledgers:
-        note(f"{number_of(result.ledgers, 'segment')} to move off {bookie}: see `magnetar bookies list`")
-    else:
+        note(f"{segments} would move off {subject}")
+    elif left:
+        note(f"{segments} to move off {subject}: see `magnetar bookies list`")
+    elif rack is None:
         note(f"{bookie} is empty: stop it and run `magnetar bookies decommission {bookie}`, or keep it as a spare")
+    else:
+        note(f"{subject} is empty: stop its bookies, and run `magnetar bookies decommission` for each")
 
 
-async def _wait_until_empty(client: Client, bookie: str) -> None:
-    """Waits until the bookie is empty, showing the progress and any reason for a stall on stderr."""
+def _subject(verb: str, bookie: str | None, rack: str | None) -> str:
+    """Returns the name of the bookie or the rack. Exits unless exactly one of them is given."""
+    if (bookie is None) == (rack is None):
+        fail(f"give either a BOOKIE or --rack; see magnetar bookies {verb} --help", EXIT_USAGE)
+    return f"rack {rack}" if bookie is None else bookie
+
+
+def _emit_orders(results: Sequence[BookieOrder], *, is_one: bool, dry_run: bool) -> None:
+    documents = [{**plain(result), "dry_run": dry_run} for result in results]
+    emit_json(documents[0] if is_one else documents)
+
+
+async def _wait_until_empty(client: Client, bookies: Sequence[str]) -> None:
+    """Waits until the bookies are empty, showing the progress and any reason for a stall on stderr."""
     start, most = time.monotonic(), 0
     shown = ""
     while True:
         asked_at = time.monotonic()
         repair = await retry_while_unavailable(client.admin.cluster.repair)
-        left = repair.draining[bookie] if bookie in repair.draining else await _listed_ledgers(client, bookie)
+        left = sum(repair.draining.get(bookie, 0) for bookie in bookies)
+        if uncounted := set(bookies) - repair.draining.keys():
+            left += await _listed_ledgers(client, uncounted)
         if not left:
             if sys.stderr.isatty():
                 note("")
             return
         most, now = max(most, left), time.monotonic()
-        shown = _show(shown, _progress(most, left, now - start) + _paces(repair), _problem(bookie, repair))
+        shown = _show(shown, _progress(most, left, now - start) + _paces(repair), _problem(bookies, repair))
         pause_s = POLL_S / 2 if repair.eta_s is None else min(POLL_S, repair.eta_s / 2)
         await asyncio.sleep(max(POLL_S_MIN, pause_s, POLL_PAUSE_FACTOR * (now - asked_at)))
 
 
-async def _listed_ledgers(client: Client, bookie: str) -> int:
-    """Returns how many ledgers the bookie has if its drain has ended, or the broker is too old to count them."""
-    known = await retry_while_unavailable(client.admin.bookies.list)
-    found = next((one for one in known if one.id == bookie), None)
-    if found is not None and found.ledgers and not found.draining:
-        raise CommandFailed(
-            f"the drain of {bookie} was cancelled with {number_of(found.ledgers, 'segment')} left: start it again with "
-            f"`magnetar bookies drain {bookie}`"
-        )
-    return 0 if found is None else found.ledgers
+async def _wait_for_copies(client: Client) -> None:
+    """Waits until no segment is below its policy or awaits repair, and shows what it waits for on stderr."""
+    shown = ""
+    while True:
+        asked_at = time.monotonic()
+        health = await retry_while_unavailable(client.admin.cluster.health)
+        if not (lacking := lacking_copies(health, await retry_while_unavailable(client.admin.rebalance.auto))):
+            return
+        if lacking != shown:
+            note(shown := lacking)
+        await asyncio.sleep(max(POLL_S, POLL_PAUSE_FACTOR * (time.monotonic() - asked_at)))
+
+
+def lacking_copies(health: ClusterHealth, automatic: AutoBalancing) -> str:
+    """Returns which copies are missing and what adds them, or "". Raises CommandFailed if waiting cannot help."""
+    short = health.below_policy
+    if short is None:
+        raise CommandFailed("the drain is done, but this broker cannot compare segments with their policy: upgrade it")
+    # Without a shortfall, such a notice means that the policy of some segments is not known.
+    notice = next((one.text for one in health.findings if one.about == "copies"), "")
+    if short.ledgers and short.striped == short.ledgers:
+        raise CommandFailed(f"the drain is done, but some copies cannot be added: {notice}")
+    if short.ledgers and automatic.state in ("WAITING", "MOVING"):
+        state = f"automatic balancing is {automatic.state.lower()} ({automatic.reason})"
+        return f"waiting for the copies of {number_of(short.ledgers, 'segment')}: {state}"
+    if short.ledgers or notice:
+        return f"waiting: {notice}"
+    if health.under_replicated_ledgers:
+        return f"waiting for the repair of {number_of(health.under_replicated_ledgers, 'segment')}"
+    return ""
+
+
+async def _listed_ledgers(client: Client, bookies: Collection[str]) -> int:
+    """Returns how many ledgers the bookies have if their drains have ended, or the broker is too old to count them."""
+    found = [one for one in await retry_while_unavailable(client.admin.bookies.list) if one.id in bookies]
+    for one in found:
+        if one.ledgers and not one.draining:
+            raise CommandFailed(
+                f"the drain of {one.id} was cancelled with {number_of(one.ledgers, 'segment')} left: start it again "
+                f"with `magnetar bookies drain {one.id}`"
+            )
+    return sum(one.ledgers for one in found)
 
 
 def _paces(repair: RepairStatus) -> str:
@@ -154,11 +228,11 @@ def _paces(repair: RepairStatus) -> str:
     return f"; {human_pace('copying', sum(pace.rate for pace in paces), limit)}"
 
 
-def _problem(bookie: str, repair: RepairStatus) -> str:
-    """Returns why the bookie's ledgers are not moving, if that is known."""
+def _problem(bookies: Sequence[str], repair: RepairStatus) -> str:
+    """Returns why the bookies' ledgers are not moving, if that is known."""
     if not repair.enabled:
         return "repair is switched off, so nothing is copied: run `magnetar cluster repair --on`"
-    return repair.stalled_bookies.get(bookie, "")
+    return next(filter(None, map(repair.stalled_bookies.get, bookies)), "")
 
 
 def _progress(most: int, left: int, elapsed_s: float) -> str:
@@ -186,24 +260,28 @@ def _show(shown: str, progress: str, problem: str) -> str:
 
 @app.command()
 def undrain(
-    bookie: BookieArgument,
+    bookie: OptionalBookieArgument = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+    rack: RackOption = None,
 ) -> None:
     """Cancels a drain. The bookie keeps its remaining segments and receives new ones again."""
+    subject = _subject("undrain", bookie, rack)
 
-    async def body(client: Client) -> BookieOrder:
-        return await client.admin.bookies.undrain(bookie, dry_run=dry_run)
+    async def body(client: Client) -> list[BookieOrder]:
+        names = [subject] if rack is None else [one.id for one in await client.admin.bookies.in_rack(rack)]
+        return [await client.admin.bookies.undrain(name, dry_run=dry_run) for name in names]
 
-    result = run_with_client(server, timeout, body)
+    results = run_with_client(server, timeout, body)
     if output is Output.json:
-        emit_json({**plain(result), "dry_run": dry_run})
-    elif not result.changed:
-        note(f"{bookie} was not draining")
+        _emit_orders(results, is_one=rack is None, dry_run=dry_run)
+    elif not any(one.changed for one in results):
+        note(f"{subject} was not draining")
     else:
-        note(f"{bookie} {'would keep' if dry_run else 'keeps'} {number_of(result.ledgers, 'segment')}")
+        segments = number_of(sum(one.ledgers for one in results), "segment")
+        note(f"{subject} {'would keep' if dry_run else 'keeps'} {segments}")
 
 
 @app.command()

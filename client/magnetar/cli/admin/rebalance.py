@@ -63,6 +63,10 @@ TopicOption = Annotated[str | None, typer.Option("--topic", help="Move only segm
 DrainOption = Annotated[
     list[str] | None, typer.Option("--drain", metavar="BOOKIE", help="Also drain this bookie. Can be repeated.")
 ]
+DrainRackOption = Annotated[
+    list[str] | None,
+    typer.Option("--drain-rack", metavar="RACK", help="Also drain the bookies of this rack. Can be repeated."),
+]
 ThrottleOption = Annotated[
     Any,
     typer.Option(
@@ -94,10 +98,11 @@ def plan(
     topic: TopicOption = None,
     drain: DrainOption = None,
     throttle: ThrottleOption = None,
-    moves: Annotated[bool, typer.Option("--moves", help="Also list every move.")] = False,
+    moves: Annotated[bool, typer.Option("--moves", help="List every bookie and every move.")] = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+    drain_rack: DrainRackOption = None,
 ) -> None:
     """Shows the moves that would balance the cluster. Exits with 3 if there are any. `apply` reads its JSON output."""
     from magnetar.client._tooling.admin import THROTTLE_DEFAULT
@@ -108,7 +113,8 @@ def plan(
         raise CommandFailed("a saved plan has a fixed rate: pass --throttle auto to `apply` instead", EXIT_USAGE)
 
     async def body(client: Client) -> RebalancePlan:
-        return await client.admin.rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic, drain=drain or ())
+        drained = await _drained(client, drain, drain_rack)
+        return await client.admin.rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic, drain=drained)
 
     found = run_with_client(server, timeout, body)
     with ending_with(EXIT_SOMETHING_TO_DO if found.moves or found.drain else 0):
@@ -132,21 +138,22 @@ def apply(
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+    drain_rack: DrainRackOption = None,
 ) -> None:
     """Starts an operation that executes a plan, and prints its id. Fails if the plan is out of date."""
     if file is not None and (max_bytes is not None or topic is not None or goal is not GoalChoice.bytes):
         raise CommandFailed(
             "a saved plan has its own goal, size and topic: leave out --goal, --max-bytes and --topic", EXIT_USAGE
         )
-    if file is not None and drain:
+    if file is not None and (drain or drain_rack):
         raise CommandFailed("a saved plan has its own drains: pass --drain to `magnetar rebalance plan`", EXIT_USAGE)
     _check_bytes(goal, throttle, max_bytes)
     saved = None if file is None else _read_plan(file)
 
     async def body(client: Client) -> RebalanceOperation | tuple[str, ...]:
         """Returns the started operation, or the plan's notes if the plan has no moves."""
-        rebalance = client.admin.rebalance
-        wanted = saved or await rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic, drain=drain or ())
+        rebalance, drained = client.admin.rebalance, await _drained(client, drain, drain_rack)
+        wanted = saved or await rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic, drain=drained)
         if not wanted.moves and not wanted.drain:
             return wanted.notes
         return await rebalance.apply(wanted, throttle=throttle, dry_run=dry_run)
@@ -158,6 +165,12 @@ def apply(
         emit_json({"operation": None, "moves": 0, "notes": list(started), "dry_run": dry_run})
     else:
         note("; ".join(("there is nothing to move", *started)))
+
+
+async def _drained(client: Client, bookies: list[str] | None, racks: list[str] | None) -> list[str]:
+    """Returns the named bookies, and those of the named racks that are not draining yet."""
+    in_racks = [one for rack in racks or () for one in await client.admin.bookies.in_rack(rack)]
+    return [*(bookies or ()), *(one.id for one in in_racks if not one.draining)]
 
 
 def _check_bytes(goal: GoalOption, throttle: object, max_bytes: int | None) -> None:
