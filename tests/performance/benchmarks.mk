@@ -48,6 +48,9 @@ bench-repair: $(VENV)/.dev ## Measure how long re-replicating a lost bookie take
 bench-rebalance: $(VENV)/.dev ## Measure how long a new bookie takes to get its share of 5 GB
 	$(BIN)/python tests/performance/rebalance.py
 
+bench-small-moves: $(VENV)/.dev etcd ## Measure what the move of a small segment costs with 6 and with 30 bookies
+	$(BIN)/python tests/performance/small_moves.py
+
 bench-rebuild: $(VENV)/.dev etcd ## Measure a rebuild of the metadata, a new bookie's copy of it, and etcd's load from the copies; SEGMENTS='n m' sets the numbers of segments
 	$(BIN)/python tests/performance/rebuild.py $(SEGMENTS)
 

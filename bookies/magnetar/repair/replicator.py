@@ -48,7 +48,7 @@ from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import NEW_COPY, CopyReason, CopyTask, LedgerRecord, RepairSettings
-from magnetar.metadata.store import Change, KeyValue, MetadataStore, MetadataUnavailable
+from magnetar.metadata.store import Change, KeyValue, MetadataStore, MetadataUnavailable, TxnResult
 from magnetar.metadata.txns import copies
 from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, StoredTask
 from magnetar.metadata.watch_prefix import Follower
@@ -57,12 +57,13 @@ from magnetar.repair.chunk_writer import ChunkWriter
 from magnetar.repair.copy_queue import RETRY_FIRST_S, CopyQueue, Key
 from magnetar.repair.copying import CopyStalled, runs_of
 from magnetar.repair.copying_task import CopyingTask
+from magnetar.repair.groups import SHARING_BOOKIES_MIN, SharedTxns
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.operation_rates import OperationRates
 from magnetar.repair.reachability import Reachability, not_reached
 from magnetar.repair.space import NO_SPACE, UNLIMITED, copy_bytes, headroom_bytes
 from magnetar.repair.urgency import WANTING, may_wait
-from magnetar.repair.window import COPY_COST, Rates, has_room, weight_of
+from magnetar.repair.window import COPY_COST, Rates, has_room, is_small, weight_of
 from magnetar.runtime.supervisor import Supervisor
 
 UNREPLICATED_DELAY_US = 10_000_000
@@ -136,6 +137,7 @@ class Replicator:
         self._writer = ChunkWriter(priority or Priority())
         self._throttle = Throttle(UNLIMITED_RATE, 0.0)
         self._operation_rates = OperationRates()
+        self._shared = SharedTxns(store)
         self.supervisor = Supervisor(log)
         self._root: asyncio.Task[None] | None = None
         self._followers = (
@@ -385,7 +387,10 @@ class Replicator:
                 if (problem := self._unconfirmed(task.task)) and self._may_wait(ledger.record, task.task):
                     raise MustWait(problem)
                 ledger = await self._claim(ledger, task)
+            began_s = self._now()
             await self._copy(ledger, task.task)
+            if self._shares_txns(task.task):
+                self._shared.copied(self._now() - began_s)
             await self._check_reachable(ledger.record, task.task)
         except MustWait:
             if copies.is_claim_of(ledger.record, task.task):
@@ -544,7 +549,7 @@ class Replicator:
         mark, now_us = self._rng.randbytes(MARK_BYTES), self._now_us()
         txn = copies.claim(self._keyspace, ledger, task, mark, now_us)
         try:
-            result = await self._store.txn(txn.compares, txn.operations)
+            result = await self._txn(txn, task.task)
             if not result.succeeded:
                 raise TaskChanged("the copy task or its ledger changed before this bookie could claim the task")
             return StoredLedger(copies.claimed(ledger.record, task.task, mark, now_us), result.revision)
@@ -562,7 +567,7 @@ class Replicator:
     async def _finish(self, key: Key, ledger: StoredLedger, task: StoredTask) -> None:
         """Commits the finished copy. Raises TaskChanged, without any effect, if the ledger or the task has changed."""
         try:
-            await self._send(copies.finish(self._keyspace, ledger, task))
+            await self._send(copies.finish(self._keyspace, ledger, task), task.task)
         except TaskChanged:
             current = await self._read_task(key)
             if current is None or replace(current.task, problem="") != replace(task.task, problem=""):
@@ -591,14 +596,24 @@ class Replicator:
 
     # --- the store ---
 
-    async def _send(self, txn: CopyTxn) -> None:
+    def _shares_txns(self, task: CopyTask) -> bool:
+        """Returns whether the copy's transactions wait for those of other copies. A repair never waits."""
+        is_large_cluster = len(self._bookies.registered()) >= SHARING_BOOKIES_MIN
+        return is_large_cluster and is_small(task.size_bytes) and task.reason not in WANTING
+
+    async def _txn(self, txn: CopyTxn, task: CopyTask | None) -> TxnResult:
+        if task is not None and self._shares_txns(task):
+            return await self._shared.send(txn)  # The keys differ, because a ledger has one running copy.
+        return await self._store.txn(txn.compares, txn.operations)
+
+    async def _send(self, txn: CopyTxn, task: CopyTask | None = None) -> None:
         """Runs the transaction. After either exception, the caller must read the records again.
 
         Raises:
             TaskChanged: A condition of the transaction failed.
             MetadataUnavailable: The outcome is unknown.
         """
-        if not (await self._store.txn(txn.compares, txn.operations)).succeeded:
+        if not (await self._txn(txn, task)).succeeded:
             raise TaskChanged("the copy task or its ledger was changed concurrently")
 
     async def _read_task(self, key: Key) -> StoredTask | None:
