@@ -110,6 +110,7 @@ class Cluster(BookieCluster):
             settings=settings,
             now_us=self.clock,
             newest_rules=lambda topic: None,
+            trusts_clock=lambda: True,
         )
 
     def client(self) -> LedgerClient:

@@ -99,6 +99,8 @@ class AccessView:
         now_us: Callable[[], int],
         audit: AuditLog,
         max_age_s: float = math.inf,
+        *,
+        identity_provider: Authenticate | None = None,
     ) -> None:
         self._max_age_s = max_age_s
         self._loop = asyncio.get_running_loop()
@@ -137,7 +139,7 @@ class AccessView:
             has_acl=lambda caller, resource: bool(self.permissions_of(caller).indexed_acls.allowing(resource)),
             certified=self._certified,
         )
-        self.identity_provider: Authenticate | None = None
+        self.identity_provider = identity_provider
         """Authenticates tokens that this cluster did not issue. Raises TokenProblem for an invalid token."""
 
     async def start(self, tasks: Supervisor | None = None) -> None:

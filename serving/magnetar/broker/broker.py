@@ -275,24 +275,14 @@ class Broker:
         self.clock = self._clock_task(store, keyspace, bookies, registry, now_us)
         self._follow_rules(store, keyspace, bookies, now_us, registry, identity_provider)
         self.authorizer: Authorizer = authorizer or self.access.authorizer
-        self.tier = TierService(
-            settings=settings,
-            tier_settings=tier_settings,
-            metadata=store,
-            keyspace=keyspace,
-            topics=self.topics,
-            owners=self._owners,
-            view=self.view,
-            registry=registry,
-            now_us=self.clock.now_us,
-            rng=rng,
-        )
+        self.tier = self._tier_service(store, keyspace, registry, tier_settings, rng)
         parts = self._log_parts(bookies, log_settings, registry, now_us, rng)
         self._make_shard_components(store, keyspace, parts, registry, now_us, rng)
+        self._make_restores(store, keyspace, parts, registry, now_us, rng)
         self._make_placement_and_admin(store, keyspace, bookies, now_us, rng)
         self._make_failure_detection(store, keyspace, bookies)
-        geo = GeoParts(self, settings, store, keyspace, self.topics, self._owners, self.tasks, registry, now_us, rng)
-        self.geo = GeoReplication(geo, peer_transport, self._groups)
+        geo = self._geo_parts(store, keyspace, registry, now_us, rng)
+        self.geo: GeoReplication = GeoReplication(geo, peer_transport, self._groups)
         self.changes: ChangeFanOut = self._change_fan_out()
         self.api: BrokerApi = self._api(store, keyspace)
         self._native: NativeStreams = NativeStreams(self.api)
@@ -313,6 +303,48 @@ class Broker:
             registry=registry,
             wall_us=now_us,
             may_store=lambda: CLOCK_CHECKPOINT in self.features,
+        )
+
+    def _tier_service(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        registry: CollectorRegistry,
+        tier_settings: TierSettings | None,
+        rng: random.Random,
+    ) -> TierService:
+        return TierService(
+            settings=self.settings,
+            tier_settings=tier_settings,
+            metadata=store,
+            keyspace=keyspace,
+            topics=self.topics,
+            owners=self._owners,
+            view=self.view,
+            registry=registry,
+            now_us=self.clock.now_us,
+            rng=rng,
+        )
+
+    def _geo_parts(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        registry: CollectorRegistry,
+        now_us: Callable[[], int],
+        rng: random.Random,
+    ) -> GeoParts:
+        return GeoParts(
+            broker=self,
+            settings=self.settings,
+            store=store,
+            keyspace=keyspace,
+            topics=self.topics,
+            owners=self._owners,
+            background=self.tasks,
+            registry=registry,
+            now_us=now_us,
+            rng=rng,
         )
 
     def _log_parts(
@@ -377,8 +409,9 @@ class Broker:
             lambda: METADATA_SIZES in self.features and self.clock.is_trusted(),
         )
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
-        self.access: AccessView = AccessView(store, keyspace, now_us, audit, self.settings.access_max_age_s)
-        self.access.identity_provider = identity_provider
+        self.access: AccessView = AccessView(
+            store, keyspace, now_us, audit, self.settings.access_max_age_s, identity_provider=identity_provider
+        )
         self.access_admin = AccessAdmin(store, keyspace, self.access, now_us, self.clock.is_trusted, self.settings)
         self.schemas = SchemaRegistry(store, keyspace, self.settings.kafka_namespace)
         last_known = SchemaRegistry(
@@ -400,61 +433,104 @@ class Broker:
     ) -> None:
         """Creates the components that open, serve, close and delete this broker's shards, and that look topics up."""
         self.served = ServedShards(
-            self.ownership,
-            self.topics,
-            parts,
-            self.metrics,
-            self.budget,
-            self.settings.pending_bytes,
-            self._address_of,
-            lambda shard: self.changes.shard_received(shard),
+            ownership=self.ownership,
+            topics=self.topics,
+            parts=parts,
+            metrics=self.metrics,
+            budget=self.budget,
+            pending_bytes_max=self.settings.pending_bytes,
+            address_of=self._address_of,
+            on_received=lambda shard: self.changes.shard_received(shard),
         )
         self.accounts = Accounts(self.topics.limits, self.metrics.limits)
         self.topics.on_policy = self.served.revisit
-        records = ClusterRecords(store, keyspace)
-        stored = StoredLags(
-            records=records, view=self.view, ownership=self.ownership, served=self.served, topics=self.topics
-        )
-        self.lag_task = LagTask(self.served, self.metrics, stored, parts.now_us, self._notices, self._groups)
-        self.policy_notices = PolicyNotices(self.served)
         self.record_cache = RecordCache(store, keyspace, self.tasks)
-        stored.on_shard_count = self.record_cache.start_if_large
+        self.lag_task = self._lag_task(ClusterRecords(store, keyspace), parts.now_us)
+        self.policy_notices = PolicyNotices(self.served)
         self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics)
         self._unused_names = UnusedNames(store, keyspace)
         self.topics.producers.on_added = self._unused_names.name_added
         self.delay_limit = DelayLimit(self.served)
         self.deletions = TopicDeletions(self.topics, self.served, rng)
         self.schedules = Schedules(
-            self.served,
-            self.ownership,
-            self.view,
-            self.topics,
-            now_us,
-            self._owners.describe,
-            lambda: IDENTITY in self.features,
+            served=self.served,
+            ownership=self.ownership,
+            view=self.view,
+            topics=self.topics,
+            now_us=now_us,
+            describe=self._owners.describe,
+            may_rewrite=lambda: IDENTITY in self.features,
+            exchange_term=lambda namespace: self.geo.exchange_term(namespace),
         )
         self.transactions = Transactions(
-            self, store, keyspace, registry, self.clock.now_us, rng, self._groups.join_transaction
+            broker=self,
+            store=store,
+            keyspace=keyspace,
+            registry=registry,
+            now_us=self.clock.now_us,
+            rng=rng,
+            join_named=self._groups.join_transaction,
         )
         self.sizes = SizeLimits(self.topics, self.features, self.settings.max_message_bytes, self._check_peer)
         self._resolver = Resolver(
-            self.topics,
-            self.ownership,
-            self._owner_address,
-            self._broker_addresses,
-            self.sizes,
-            self.schedules.exists,
-            KnownTopicNames(self.topics.last_known, keyspace),
+            topics=self.topics,
+            ownership=self.ownership,
+            address=self._owner_address,
+            brokers=self._broker_addresses,
+            sizes=self.sizes,
+            is_schedule=self.schedules.exists,
+            names=KnownTopicNames(self.topics.last_known, keyspace),
+            invites_second_watch=self.settings.failure_detection,
         )
         self._topic_watches = TopicWatches(self.topics, self.ownership)
         self._similar_names = SimilarNames(store, keyspace)
+
+    def _make_restores(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        parts: LogParts,
+        registry: CollectorRegistry,
+        now_us: Callable[[], int],
+        rng: random.Random,
+    ) -> None:
+        """Creates the admin handlers that restore topics from archives and from deleted data."""
         namespace = self.settings.kafka_namespace
         restore = RestoreParts(
-            self.tier, self.topics, store, keyspace, self.ids, namespace, now_us, rng, RestoreMetrics(registry)
+            tier=self.tier,
+            topics=self.topics,
+            metadata=store,
+            keyspace=keyspace,
+            ids=self.ids,
+            kafka_namespace=namespace,
+            now_us=now_us,
+            rng=rng,
+            metrics=RestoreMetrics(registry),
         )
         self._archive_admin = ArchiveAdmin(restore, parts.ledgers, self.tasks, self.transactions.aborted)
         undo = UndoParts(restore, parts.ledgers, parts.settings, self._owners, self._groups)
         self._undo_admin = UndoAdmin(undo, self.deletions, self.tasks)
+
+    def _lag_task(self, records: ClusterRecords, now_us: Callable[[], int]) -> LagTask:
+        stored = StoredLags(
+            records=records,
+            view=self.view,
+            ownership=self.ownership,
+            served=self.served,
+            topics=self.topics,
+            on_shard_count=self.record_cache.start_if_large,
+        )
+        return LagTask(
+            served=self.served,
+            metrics=self.metrics,
+            stored=stored,
+            now_us=now_us,
+            notices=self._notices,
+            groups=self._groups,
+            failing_tasks=self.tasks.problems,
+            link_problems=lambda: [*self.fitness.problems(), *self.detector.problems()],
+            is_served_by_peer=lambda topic, name: self.geo.subscriptions.is_served_by_peer(topic, name),
+        )
 
     def _make_placement_and_admin(
         self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, now_us: Callable[[], int], rng: random.Random
@@ -521,8 +597,6 @@ class Broker:
         )
         report_takeovers(self.settings.id, self.view, self.metrics.detection.takeovers)
         self.metrics.detection.unfit.set_function(lambda: bool(self.ownership.unfit))
-        self.lag_task.link_problems = lambda: [*self.fitness.problems(), *self.detector.problems()]
-        self._resolver.invites_second_watch = self.settings.failure_detection
 
     @property
     def _detects_failures(self) -> bool:
@@ -531,17 +605,25 @@ class Broker:
 
     def _api(self, store: MetadataStore, keyspace: Keyspace) -> BrokerApi:
         lookup = Lookup(
-            self.topics,
-            self.served,
-            self.view,
-            self.ownership,
-            self.peers,
-            lambda: self.address,
-            lambda: self.is_cut_off,
+            topics=self.topics,
+            shards=self.served,
+            view=self.view,
+            ownership=self.ownership,
+            peers=self.peers,
+            own_address=lambda: self.address,
+            is_cut_off=lambda: self.is_cut_off,
         )
         self._inherited_keys = InheritedKeys(self._owners)
         keys = IdempotencyKeys(self.topics, self.features, self.metrics.idempotency, self._inherited_keys.ask_parent)
-        publishing = Publishing(lookup, self.topics, self.access, self.features, self.budget, self.sizes, keys)
+        publishing = Publishing(
+            lookup=lookup,
+            topics=self.topics,
+            access=self.access,
+            features=self.features,
+            budget=self.budget,
+            sizes=self.sizes,
+            idempotency=keys,
+        )
         limits, geo = LimitAdmin(self.topics.limits, store, keyspace), self.geo
         self._local_calls = LocalCalls()
         return BrokerApi(
@@ -556,13 +638,13 @@ class Broker:
                 geo.subscriptions.is_exchanged,
             ),
             admin=Administration(
-                self.partitions,
-                self.delete_topic,
-                limits.configure,
-                self.access_admin,
-                self.tier,
-                self._local_calls,
-                self._owners.describe,
+                partitions=self.partitions,
+                delete_topic=self.delete_topic,
+                configure_limits=limits.configure,
+                grants=self.access_admin,
+                tier=self.tier,
+                call=self._local_calls,
+                describe_shard=self._owners.describe,
             ),
             schemas=TopicSchemas(self.registries),
             topics=self.topics,
@@ -579,18 +661,18 @@ class Broker:
 
     def _change_fan_out(self) -> ChangeFanOut:
         return ChangeFanOut(
-            lambda: self._serving,
-            self.view,
-            self.topics,
-            self.ownership,
-            self.served,
-            self.placement.takeovers,
-            self._resolver,
-            self.placement.expected_shards,
-            self.placement.drainer,
-            self.deletions,
-            self.schedules,
-            self.tasks,
+            is_serving=lambda: self._serving,
+            view=self.view,
+            topics=self.topics,
+            ownership=self.ownership,
+            served=self.served,
+            takeovers=self.placement.takeovers,
+            resolver=self._resolver,
+            expected_shards=self.placement.expected_shards,
+            drainer=self.placement.drainer,
+            deletions=self.deletions,
+            schedules=self.schedules,
+            background=self.tasks,
         )
 
     # --- start and stop ---
@@ -601,9 +683,6 @@ class Broker:
         await self.features.read()
         await self.clock.start()
         await self.access.start(self.tasks)
-        self.schedules.exchange_term = self.geo.exchange_term
-        self.lag_task.is_served_by_peer = self.geo.subscriptions.is_served_by_peer
-        self.lag_task.failing_tasks = self.tasks.problems
         self._watch_sizes()
         self.served.features = (
             self.schedules,

@@ -126,7 +126,7 @@ class LogParts:
     `stores_returned` returns whether all brokers can store delivery counts and delays. `counts_restores` returns
     whether all brokers store a Kafka offset with the restores that preceded it. `newest_rules` returns a topic's
     retention rules as the broker last saw them, or None. It has no default, because a log without it would delete
-    messages that a new policy keeps.
+    messages that a new policy keeps. Nor has `trusts_clock`, which permits deleting messages by their age.
     """
 
     ledgers: LedgerClient
@@ -135,8 +135,8 @@ class LogParts:
     settings: LogSettings
     now_us: Callable[[], int]
     newest_rules: Callable[[str], RetentionRules | None]
+    trusts_clock: Callable[[], bool]
     stores_returned: Callable[[], bool] = lambda: True
-    trusts_clock: Callable[[], bool] = lambda: True
     stores_timestamps: Callable[[], bool] = lambda: True
     tier: TierParts | None = None
     compaction: CompactionParts | None = None

@@ -62,8 +62,7 @@ def names_of(record: TopicRecord) -> list[Name]:
 
 def is_listed(record: TopicRecord) -> bool:
     """Returns whether listings have the topic. They leave out the topics that no pattern may match."""
-    is_offered = not record.is_hidden and record.purpose is None and not record.hidden_from_patterns
-    return is_offered and is_reachable(record.topic)
+    return record.is_offered_to_patterns and is_reachable(record.topic)
 
 
 class Topics:

@@ -823,6 +823,14 @@ class TopicRecord:
         """Whether clients see the topic as nonexistent, although its name cannot be used for a new topic yet."""
         return self.deleting or bool(self.restoring)
 
+    @property
+    def is_offered_to_patterns(self) -> bool:
+        """Whether patterns may match the topic. Dead-letter topics and schedules are excluded.
+
+        Pattern consumers would otherwise receive their own dead letters, and messages that are not due yet.
+        """
+        return self.purpose is None and not self.is_hidden and not self.hidden_from_patterns
+
 
 class Anchor(Enum):
     EARLIEST = "earliest"

@@ -47,21 +47,29 @@ class LagTask(ShardFeature):
     Args:
         stored: The lags of closed shards that this broker has not opened since it started.
         notices: Returns readable notices for the operator of this broker.
+        failing_tasks: Returns the latest error of each background task that keeps failing.
+        link_problems: Returns the problems of this broker's links to other servers.
+        is_served_by_peer: Returns whether a topic's subscription is replicated, and consumed in the other cluster.
     """
 
     def __init__(
         self,
+        *,
         served: ServedShards,
         metrics: BrokerMetrics,
         stored: StoredLags,
         now_us: Callable[[], int],
         notices: Callable[[], list[str]],
         groups: GroupHooks,
+        failing_tasks: Callable[[], dict[str, str]],
+        link_problems: Callable[[], list[str]],
+        is_served_by_peer: Callable[[str, str], Awaitable[bool]],
     ) -> None:
         self._notices = notices
         self._groups = groups
-        self.failing_tasks: Callable[[], dict[str, str]] = dict
-        self.link_problems: Callable[[], list[str]] = list
+        self._failing_tasks = failing_tasks
+        self._link_problems = link_problems
+        self._is_served_by_peer = is_served_by_peer
         self._served = served
         self.stored = stored
         self._metrics = metrics
@@ -72,8 +80,6 @@ class LagTask(ShardFeature):
         served.dormant.on_dormant.append(self._became_dormant)
         served.dormant.on_woken.append(self._woken)
         self._latest = LagMeasurement(0)
-        self.is_served_by_peer: Callable[[str, str], Awaitable[bool]] | None = None
-        """Returns whether a topic's subscription is replicated, and its consumers are in the other cluster."""
 
     async def measure(self) -> None:
         time = asyncio.get_running_loop().time
@@ -135,7 +141,7 @@ class LagTask(ShardFeature):
         """
         unattended = dict(self._latest.unattended)
         for topic, name in list(unattended):
-            if self.is_served_by_peer is not None and await self.is_served_by_peer(topic, name):
+            if await self._is_served_by_peer(topic, name):
                 del unattended[topic, name]
         return pb.ReportUnattendedResponse(
             subscriptions=[
@@ -153,8 +159,8 @@ class LagTask(ShardFeature):
                 )
                 for (topic, name), lag in self._latest.behind_most.items()
             ],
-            failing_tasks=self.failing_tasks(),
-            link_problems=self.link_problems(),
+            failing_tasks=self._failing_tasks(),
+            link_problems=self._link_problems(),
             refused=refused_messages(self._served),
             notices=self._notices(),
         )

@@ -56,9 +56,11 @@ OPENS_PER_REFRESH = 32
 class StoredLags:
     """Keeps the lags of the closed shards that this broker reports.
 
+    Args:
+        on_shard_count: Called with a lower bound of the number of shards in the cluster, except in a large failover.
+
     Attributes:
         lags: The lags by shard id. Shards without a backlog have no entry.
-        on_shard_count: Called with a lower bound of the number of shards in the cluster, except in a large failover.
     """
 
     def __init__(
@@ -69,6 +71,7 @@ class StoredLags:
         ownership: Ownership,
         served: ServedShards,
         topics: TopicCatalog,
+        on_shard_count: Callable[[int], None],
     ) -> None:
         self._records = records
         self._view = view
@@ -76,7 +79,7 @@ class StoredLags:
         self._served = served
         self._topics = topics
         self.lags: dict[int, Lags] = {}
-        self.on_shard_count: Callable[[int], None] = lambda _shards: None
+        self._on_shard_count = on_shard_count
         self._shards_of: dict[str, set[int]] = {}
         self._to_read: set[int] = set()
         self._changed: set[int] = set()
@@ -102,7 +105,7 @@ class StoredLags:
             self._must_scan = True
             return  # More changes are likely to follow, and each refresh would have to scan again.
         self._to_read.update(reported)
-        self.on_shard_count(sum(len(self._view.owned_by(broker.owner)) for broker in self._view.brokers()))
+        self._on_shard_count(sum(len(self._view.owned_by(broker.owner)) for broker in self._view.brokers()))
         if self._must_scan:
             self._must_scan = False
             try:
@@ -160,7 +163,7 @@ class StoredLags:
             scanned += 1
             shards += isinstance(record, ShardRecord)
             if scanned % SCANNED_AT_ONCE == 0:
-                self.on_shard_count(shards)
+                self._on_shard_count(shards)
                 await asyncio.sleep(PAUSE_S)
         for shard_id in unseen:
             self.forget(shard_id)

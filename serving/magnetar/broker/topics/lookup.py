@@ -76,10 +76,12 @@ class Resolver:
         address: Returns the address of a shard's owner, or "" if it has none.
         brokers: Returns the addresses of all brokers.
         is_schedule: Returns whether a schedule topic with this name exists.
+        invites_second_watch: Whether clients are told to keep a second watch, as long as there is room for it.
     """
 
     def __init__(
         self,
+        *,
         topics: TopicCatalog,
         ownership: Ownership,
         address: Callable[[int], str],
@@ -87,6 +89,7 @@ class Resolver:
         sizes: SizeLimits,
         is_schedule: Callable[[str], bool],
         names: KnownTopicNames,
+        invites_second_watch: bool,
     ) -> None:
         self._names = names
         self._is_schedule = is_schedule
@@ -106,8 +109,7 @@ class Resolver:
         """
         self._topic_of: dict[int, str] = {}
         """The topic of each shard that is listed in `_watched`."""
-        self.invites_second_watch = False
-        """Whether clients are told to keep a second watch, as long as there is room for it."""
+        self._invites_second_watch = invites_second_watch
         self._shared: dict[tuple[str, AddressFor], tuple[int, float, bytes]] = {}
         """Maps a topic and the caller's port to the layout epoch, the expiry time and the encoded layout."""
 
@@ -363,7 +365,7 @@ class Resolver:
         `sent` is the hash of the last response. Keeping a full copy for each client would take too much memory.
         """
         response = self._encode_response(record, stream)
-        if self.invites_second_watch and len(self._watches) < WATCHES_MAX // 2:
+        if self._invites_second_watch and len(self._watches) < WATCHES_MAX // 2:
             response += broker_pb2.WatchLayoutResponse(second_watch=True).SerializeToString()
         if hash(response) != sent:
             await stream.write(response)

@@ -51,14 +51,15 @@ class Schedules(ShardFeature):
     Args:
         describe: Asks the owner of a shard, and returns None if it does not respond.
         may_rewrite: Returns whether the feature level allows a sparse schedule to be rewritten.
+        exchange_term: Compares the term of a replicated namespace with that of its peer.
 
     Attributes:
         target: Publishes the messages that are due. If None, this broker leaves schedules untouched.
-        exchange_term: Compares the term of a replicated namespace with that of its peer.
     """
 
     def __init__(
         self,
+        *,
         served: ServedShards,
         ownership: Ownership,
         view: ClusterView,
@@ -66,11 +67,12 @@ class Schedules(ShardFeature):
         now_us: Callable[[], int],
         describe: Callable[[pb.DescribeShardRequest], Awaitable[pb.DescribeShardResponse | None]],
         may_rewrite: Callable[[], bool],
+        exchange_term: Callable[[str], Awaitable[None]],
     ) -> None:
         self._may_rewrite = may_rewrite
         self._topics = topics
         self._geo = topics.geo
-        self.exchange_term: Callable[[str], Awaitable[None]] | None = None
+        self._exchange_term = exchange_term
         self.target: ScheduleTarget | None = None
         self._served = served
         self._ownership = ownership
@@ -151,10 +153,10 @@ class Schedules(ShardFeature):
         namespace = namespace_of(shard.topic)
         if namespace not in self._geo.namespaces:
             return lambda: 0
-        if self.exchange_term is not None and LINK in shard.log.cursors:
+        if LINK in shard.log.cursors:
             with suppress(RpcError, MetadataError, TimeoutError):
                 async with asyncio.timeout(TERM_S):
-                    await self.exchange_term(namespace)
+                    await self._exchange_term(namespace)
         record = self._topics.known_layout(shard.topic)
         if record is None or record.geo.is_linked != (LINK in shard.log.cursors):
             record = (await self._topics.read(shard.topic)).record

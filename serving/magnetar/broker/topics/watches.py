@@ -122,7 +122,7 @@ class TopicWatches:
             listed: dict[str, int] = {}
             for pattern in watch.patterns.all:
                 async for record, revision in self._topics.beginning_with(literal_start(pattern)):
-                    if _is_offered(record) and watch.shows(record.topic):
+                    if record.is_offered_to_patterns and watch.shows(record.topic):
                         listed[record.topic] = revision
             watch.topics.listed(listed)
         changes, watch.changes = watch.changes, []
@@ -142,7 +142,7 @@ class TopicWatches:
     # --- changes ---
 
     def _changed(self, topic: str, record: TopicRecord | None, revision: int) -> None:
-        created = revision if record is not None and _is_offered(record) else None
+        created = revision if record is not None and record.is_offered_to_patterns else None
         for watch in self._watches:
             if watch.patterns.match(topic) and (created is None or watch.shows(topic)):
                 watch.changed(topic, created)
@@ -151,14 +151,6 @@ class TopicWatches:
         for watch in self._watches:
             watch.is_listed = False
             watch.wake.set()
-
-
-def _is_offered(record: TopicRecord) -> bool:
-    """Returns whether patterns may match the topic. Dead-letter topics and schedules are excluded.
-
-    Pattern consumers would otherwise receive their own dead letters, and messages that are not due yet.
-    """
-    return record.purpose is None and not record.is_hidden and not record.hidden_from_patterns
 
 
 def _patterns(request: broker_pb2.WatchTopicsRequest) -> TopicPatterns:
