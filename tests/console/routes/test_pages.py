@@ -152,10 +152,11 @@ async def test_traffic_and_what_keeps_the_space_are_shown_with_their_past(client
         for path in ("/", "/topics/public/default/orders", "/topics/public/default/orders/subscriptions/billing"):
             assert "<path class=" in (await browser.get(path)).text, path
         assert re.search(
-            r"Busiest topics .* orders \d+ .* Largest backlogs .* orders / billing \d+ ", await text_of(browser, "/")
+            r"Busiest topics .* orders [\d,]+ .* Largest backlogs .* orders / billing [\d,]+ ",
+            await text_of(browser, "/"),
         )
         assert re.search(
-            r"retained by subscriptions .* orders / billing \d+\.\d KiB", await text_of(browser, "/storage")
+            r"retained by subscriptions .* orders / billing [\d,]+\.\d [KM]iB", await text_of(browser, "/storage")
         )
     await responses.close()
 
