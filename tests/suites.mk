@@ -50,6 +50,9 @@ suite-extras: $(VENV)/.dev ## Install each extra alone from the wheel, with its 
 suite-seaweedfs: $(VENV)/.dev $(VENV)/seaweedfs/bin/weed ## Test tiered storage on a SeaweedFS that micromamba downloads
 	PATH="$(CURDIR)/$(VENV)/seaweedfs/bin:$$PATH" $(BIN)/python -m pytest tests/tier/seaweedfs_suite.py
 
+suite-windows: $(VENV)/.dev ## Download Python for Windows, and test the client and the command line with it under Wine
+	$(BIN)/python -m pytest tests/platforms/wine_suite.py
+
 suite-lake-engines: $(VENV)/.dev ## Download Spark and ClickHouse and check that they can read the data lakes written by a pipeline that was killed
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/pipelines/engines)
 

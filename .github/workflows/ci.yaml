@@ -40,3 +40,49 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/run ${{ matrix.stage }}
+
+  client:
+    name: client on ${{ matrix.system }}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [windows-2025, macos-15]
+    env:
+      MAGNETAR_SERVER: 127.0.0.1:7650
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      - run: python -m pip install . pytest
+      - if: runner.os == 'macOS'
+        name: Start a server
+        run: |
+          python -m venv "$RUNNER_TEMP/server"
+          "$RUNNER_TEMP/server/bin/pip" install '.[server]'
+          nohup "$RUNNER_TEMP/server/bin/magnetar" standalone --data-dir "$RUNNER_TEMP/data" >server.log 2>&1 &
+      # The server does not run on Windows. WSL 1 shares the network of its host.
+      - if: runner.os == 'Windows'
+        uses: Vampire/setup-wsl@v6
+        with:
+          distribution: Ubuntu-24.04
+          wsl-version: 1
+          additional-packages: python3-venv
+      - if: runner.os == 'Windows'
+        name: Install the server in WSL
+        shell: wsl-bash {0}
+        run: python3 -m venv /opt/server && /opt/server/bin/pip install '.[server]'
+      - name: Run the checks
+        run: |
+          if [ "$RUNNER_OS" = Windows ]; then
+            MSYS_NO_PATHCONV=1 wsl --exec /opt/server/bin/magnetar standalone --data-dir /opt/data >server.log 2>&1 &
+          fi
+          for _ in $(seq 30); do magnetar topics list && break; sleep 2; done
+          python -m pytest --noconftest -c tests/platforms/checks.ini tests/platforms/checks.py
+      - if: failure()
+        run: cat server.log

@@ -30,6 +30,7 @@ jobs:
           - {suite: packaging, packages: debootstrap systemd-container docker.io docker-registry}
           - {suite: extras}
           - {suite: seaweedfs}
+          - {suite: windows, packages: wine wine64 binutils-mingw-w64-x86-64}
           - {suite: lake-engines, packages: default-jdk-headless maven}
           - {suite: spark-flink, packages: default-jdk-headless maven}
           - {suite: random-queries}

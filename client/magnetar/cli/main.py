@@ -79,6 +79,8 @@ def _ignore_stderr_errors() -> None:
     Otherwise a server would fail wherever it logs something, and a command would exit with a different code or before
     its work is done.
     """
+    if sys.platform == "win32" and sys.stderr is not None and sys.stderr.isatty():
+        return  # Only Python's own object can write text to a console of Windows.
     encoding = None if sys.stderr is None else sys.stderr.encoding
     file = io.BufferedWriter(_Lossy(2, "w", closefd=False))
     sys.stderr = io.TextIOWrapper(file, encoding, errors="backslashreplace", line_buffering=True)

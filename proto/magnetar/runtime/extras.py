@@ -9,7 +9,10 @@ import json
 import shlex
 import sys
 from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
+
+NOT_ON_WINDOWS = "the server does not run on Windows: use WSL or a container"
+"""The advice that replaces the command for the extra `server`, which cannot be installed there."""
 
 
 def install_command(extra: str) -> str:
@@ -34,7 +37,7 @@ def _command(origin: dict[str, Any], extra: str) -> str:
     package = f"magnetar[{extra}]"
     if "dir_info" in origin or ("vcs_info" in origin and url.startswith("file:")):
         # Debian 12's pip does not accept `magnetar[server] @ git+file:///...`.
-        package = unquote(urlsplit(url).path) + f"[{extra}]"
+        package = _path_of(url) + f"[{extra}]"
     elif "vcs_info" in origin:
         package += f" @ {origin['vcs_info']['vcs']}+{url}@{origin['vcs_info']['commit_id']}"
     elif url:
@@ -42,4 +45,15 @@ def _command(origin: dict[str, Any], extra: str) -> str:
     else:
         package = f"/path/to/clone[{extra}]"
     editable = ["-e"] if origin.get("dir_info", {}).get("editable") else []
-    return shlex.join([sys.executable, "-m", "pip", "install", *editable, package])
+    words = [sys.executable, "-m", "pip", "install", *editable, package]
+    if sys.platform == "win32":
+        from subprocess import list2cmdline
+
+        return list2cmdline(words)
+    return shlex.join(words)
+
+
+def _path_of(url: str) -> str:
+    from urllib.request import url2pathname  # Slow to import.
+
+    return url2pathname(urlsplit(url).path)

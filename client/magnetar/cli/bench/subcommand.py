@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import platform
+import sys
 from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
@@ -109,8 +109,10 @@ def _measure(
             note(f"would measure {load.subcommand} at {where}: " + ", ".join(f"{k}={v}" for k, v in settings.items()))
         return
 
-    if platform.system() != "Linux":
-        raise CommandFailed("benchmarks read the counters of the Linux kernel: run this command on Linux")
+    if sys.platform != "linux":
+        raise CommandFailed(
+            "benchmarks read the counters of the Linux kernel: run this command on Linux, in WSL or a container"
+        )
 
     async def main() -> dict[str, Any]:
         from magnetar.cli.bench.measuring import measured

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import errno
 import json
 import os
 import select
@@ -91,7 +92,7 @@ class Stdout:
             while self.is_pipe and not self._poll(select.POLLOUT):
                 await self._writable()
             # A writable pipe accepts PIPE_BUF bytes without blocking.
-            written = os.write(self._descriptor, rest[: select.PIPE_BUF] if self.is_pipe else rest)
+            written = _write_now(self._descriptor, rest[: select.PIPE_BUF] if self.is_pipe else rest)
             self.written_bytes += written
             rest = rest[written:]
 
@@ -121,6 +122,22 @@ class Stdout:
         if any(event & (select.POLLERR | select.POLLHUP) for event in events):
             raise BrokenPipeError
         return bool(events)
+
+
+def _write_now(descriptor: int, data: memoryview) -> int:
+    """Returns the number of bytes written. Raises BrokenPipeError if nothing reads them."""
+    if sys.platform != "win32":
+        return os.write(descriptor, data)
+    if descriptor == sys.stdout.fileno() and sys.stdout.isatty():  # A console would take UTF-8 for its code page.
+        sys.stdout.write(str(data, "utf-8", "backslashreplace"))
+        sys.stdout.flush()
+        return len(data)
+    try:
+        return os.write(descriptor, data)
+    except OSError as error:
+        if error.errno == errno.EINVAL:  # This is how Windows reports a closed pipe.
+            raise BrokenPipeError from None
+        raise
 
 
 @dataclass(slots=True)

@@ -141,8 +141,13 @@ def run(main: Coroutine[Any, Any, T]) -> T:
 async def _until_terminated(main: Coroutine[Any, Any, T]) -> T:
     task = asyncio.current_task()
     assert task is not None
-    with suppress(NotImplementedError):  # Event loops on Windows have no signal handlers.
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    loop = asyncio.get_running_loop()
+    if sys.platform == "win32":  # Windows delivers no SIGTERM, so other programs send Ctrl-Break.
+        former = signal.signal(signal.SIGBREAK, lambda *_: loop.call_soon_threadsafe(task.cancel))
+        task.add_done_callback(lambda _: signal.signal(signal.SIGBREAK, former))
+    else:
+        with suppress(NotImplementedError):  # Not every event loop has signal handlers.
+            loop.add_signal_handler(signal.SIGTERM, task.cancel)
     return await main
 
 

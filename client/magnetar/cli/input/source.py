@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
+import sys
+import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import replace
 
@@ -20,8 +23,10 @@ STDIN = 0
 NON_BLOCKING: int = getattr(os, "O_NONBLOCK", 0)
 BINARY: int = getattr(os, "O_BINARY", 0)
 """The flag for opening a file so that Windows does not convert its line endings, or 0 on other systems."""
+END_OF_INPUT = "Ctrl-Z and Enter" if sys.platform == "win32" else "Ctrl-D"
 COLUMNS_SHOWN_MAX = 6
 READ_BYTES = 1 << 20
+CONSOLE_BYTES = 8192
 TABLE_ENDINGS = (".csv", ".tsv", ".csv.gz", ".csv.zst")
 COMPRESSED_ENDINGS = (".gz", ".zst")
 
@@ -132,7 +137,7 @@ def _opened(file: str) -> AbstractContextManager[int]:
     """Returns the descriptor to read from, which is closed afterwards unless it is stdin. Raises CommandFailed."""
     if file == "-":
         if os.isatty(STDIN):
-            note("type one message per line, and press Ctrl-D to finish")
+            note(f"type one message per line, and press {END_OF_INPUT} to finish")
         return nullcontext(STDIN)
     try:
         # Without O_NONBLOCK, opening a named pipe waits for a writer, and no signal could end the command.
@@ -188,9 +193,11 @@ async def _read(descriptor: int) -> bytes:
     readable = asyncio.Event()
     try:
         loop.add_reader(descriptor, readable.set)
-    except (OSError, NotImplementedError):
+    except NotImplementedError:  # This is Windows.
+        return await asyncio.wrap_future(_read_in_daemon(descriptor))
+    except OSError:
         # The event loop cannot wait for this descriptor. Either it is a regular file, which is always ready, or it
-        # cannot be read at all, or this is Windows.
+        # cannot be read at all.
         return await asyncio.to_thread(_read_now, descriptor)
     try:
         await readable.wait()
@@ -199,8 +206,25 @@ async def _read(descriptor: int) -> bytes:
     return _read_now(descriptor)
 
 
+def _read_in_daemon(descriptor: int) -> Future[bytes]:
+    """Reads in a thread for which an interrupted command does not wait, as it would for a thread of an executor."""
+    data: Future[bytes] = Future()
+    data.set_running_or_notify_cancel()
+
+    def read() -> None:
+        try:
+            data.set_result(_read_now(descriptor))
+        except CommandFailed as error:
+            data.set_exception(error)
+
+    threading.Thread(target=read, name="magnetar-input", daemon=True).start()
+    return data
+
+
 def _read_now(descriptor: int) -> bytes:
     try:
+        if sys.platform == "win32" and descriptor == STDIN and os.isatty(STDIN):
+            return sys.stdin.buffer.raw.read(CONSOLE_BYTES)  # The descriptor would yield the code page, not UTF-8.
         return os.read(descriptor, READ_BYTES)
     except OSError as error:
         raise CommandFailed(f"cannot read the input: {(error.strerror or '').lower()}") from None

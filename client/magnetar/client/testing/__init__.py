@@ -40,6 +40,7 @@ from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.testing import _waiting
 from magnetar.client.testing._handlers import drain, message
+from magnetar.runtime.extras import NOT_ON_WINDOWS
 
 __all__ = [
     "ServerFailed",
@@ -130,6 +131,8 @@ class StandaloneServer:
         """Starts the server, unless it is running, and waits until it is ready. Raises ServerFailed on failure."""
         if self._process is not None:
             return
+        if sys.platform == "win32":
+            raise ServerFailed(NOT_ON_WINDOWS)
         assert self._temporary is not None, "use `with StandaloneServer() as server`"
         log = Path(self._temporary.name, "log")
         started: Future[subprocess.Popen[str]] = Future()
