@@ -7,16 +7,19 @@ applies to each attempt to publish.
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import cache
 from math import inf
 from time import monotonic
 from types import FrameType
 from typing import Any
 
+import kombu
 from kombu.exceptions import OperationalError
 
 from magnetar.integrations.celery._errors import GatewayUnavailable
@@ -72,6 +75,22 @@ def current_call() -> Call | None:
                 return call
         frame = frame.f_back
     return None
+
+
+@cache
+def changed_internals() -> list[str]:
+    """Returns a warning if `current_call` cannot work with the installed kombu."""
+    publish = inspect.unwrap(kombu.Producer.publish)
+    is_found = (publish.__code__.co_name, publish.__globals__.get("__name__")) == ("publish", "kombu.messaging")
+    if (
+        is_found
+        and {"properties", "timeout", "confirm_timeout", "retry"} <= inspect.signature(publish).parameters.keys()
+    ):
+        return []
+    return [
+        f"kombu {kombu.__version__} has changed or wrapped Producer.publish, so sending a task may outlast its "
+        "timeout: use a version of kombu that Magnetar's manual names"
+    ]
 
 
 def call_with(arguments: Mapping[str, Any]) -> Call:

@@ -12,6 +12,7 @@ from typing import Any
 
 from kombu.transport import base
 
+from magnetar.integrations.celery._calls import changed_internals
 from magnetar.integrations.celery._channel import Channel
 from magnetar.integrations.celery._errors import GatewayUnavailable, Refused
 from magnetar.integrations.celery._routes import EXCHANGE_TYPES
@@ -43,7 +44,7 @@ class Transport(base.Transport):  # type: ignore[misc]
         return {"hostname": "localhost", "port": PORT}
 
     def establish_connection(self) -> Session:
-        for warning in ignored_in(self.client.transport_options):
+        for warning in (*ignored_in(self.client.transport_options), *changed_internals()):
             _warn_once(warning)
         return Session(settings_of(self.client))
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import sys
+import weakref
 from collections.abc import Mapping
 from typing import Any
 
+import django
 from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
@@ -35,6 +38,32 @@ def _arguments() -> dict[str, Any]:
             f"the setting MAGNETAR has the unknown key {unknown[0]!r}: use {', '.join(ARGUMENTS)}"
         )
     return {ARGUMENTS[key]: value for key, value in given.items() if value is not None}
+
+
+def check_task_signals(**_: object) -> list[Any]:
+    """Warns about receivers of the backport's signals, because workers send Django's own where it has them."""
+    signals = sys.modules.get("django_tasks.signals")
+    if (
+        django.VERSION < (6, 0)
+        or signals is None
+        or "magnetar.integrations.django.tasks" not in str(getattr(settings, "TASKS", ""))
+    ):
+        return []
+    names = ("task_enqueued", "task_started", "task_finished")
+    modules = {getattr(one, "__module__", "") for name in names for one in _receivers_of(getattr(signals, name))}
+    return [
+        checks.Warning(
+            f"{module} has a receiver for django_tasks.signals, which Magnetar's backend does not send on Django 6",
+            hint="Import the signals from django.tasks.signals.",
+            id="magnetar.W004",
+        )
+        for module in sorted(modules)
+        if not module.startswith("django_tasks.")
+    ]
+
+
+def _receivers_of(signal: Any) -> list[object]:
+    return [entry[1]() if isinstance(entry[1], weakref.ref) else entry[1] for entry in signal.receivers]
 
 
 def check_settings(**_: object) -> list[Any]:

@@ -7,7 +7,7 @@ from django.core import checks
 from django.db.backends.signals import connection_created
 
 from magnetar.integrations.django._schemas import check_declared_schemas
-from magnetar.integrations.django._settings import check_settings
+from magnetar.integrations.django._settings import check_settings, check_task_signals
 from magnetar.integrations.django._sqlite import check_transaction_modes, watch_conflicts
 
 
@@ -18,6 +18,7 @@ class MagnetarConfig(AppConfig):  # type: ignore[misc]
 
     def ready(self) -> None:
         checks.register(check_settings)
+        checks.register(check_task_signals)
         checks.register(check_transaction_modes)
         checks.register(check_declared_schemas, "magnetar", deploy=True)
         connection_created.connect(watch_conflicts)

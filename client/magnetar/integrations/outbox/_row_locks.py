@@ -7,6 +7,7 @@ taken in its order, or they could deadlock with the flush of a transaction that 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import groupby
@@ -14,14 +15,37 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
-from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction, UOWTransaction
+from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction, UOWTransaction, unitofwork
 from sqlalchemy.util import topological
 
 UNFLUSHED_MAX = 1_000
 """A session with more changed objects is flushed. A loop would otherwise examine all of them for each message."""
 
+ACTIONS = frozenset({"SaveUpdateAll", "DeleteAll", "SaveUpdateState", "DeleteState"})
+"""The classes of the steps of a flush that `_flush_order` recognizes by name."""
+
+log = logging.getLogger("magnetar.outbox")
+
 _locked: WeakKeyDictionary[SessionTransaction, set[object]] = WeakKeyDictionary()
 """The identities of the objects whose rows each transaction has locked."""
+
+
+def check_internals() -> None:
+    """Logs a warning if the installed SQLAlchemy lacks a private name that the outbox uses."""
+    needed = [
+        (Session(), "_flushing"),
+        (Session, "_autoflush"),
+        (UOWTransaction, "_generate_actions"),
+        (Mapper, "_persistent_sortkey_fn"),
+    ]
+    missing = [name for owner, name in needed if not hasattr(owner, name)]
+    missing += sorted(ACTIONS - {name.lstrip("_") for name in vars(unitofwork)})
+    if missing:
+        log.warning(
+            "SQLAlchemy %s has changed how it flushes, so sending through a session may fail, deadlock or reorder the "
+            "messages of a row: send through a connection, or use a version that Magnetar's manual names "
+            "(missing=`%s`)", sa.__version__, ", ".join(missing),
+        )  # fmt: skip
 
 
 def lock_changed_rows(session: Session) -> None:

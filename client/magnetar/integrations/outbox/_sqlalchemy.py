@@ -9,10 +9,12 @@ from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.integrations.outbox._row_locks import as_flush, lock_changed_rows
+from magnetar.integrations.outbox._row_locks import as_flush, check_internals, lock_changed_rows
 from magnetar.integrations.outbox._rows import TABLE, NewRow
 
 _INSERT = sa.insert(sa.table(TABLE, *map(sa.column, NewRow._fields)))
+
+check_internals()
 
 
 def declared_table(metadata: sa.MetaData) -> sa.Table:
