@@ -490,8 +490,8 @@ class MessageBatch(Generic[ValueT_co]):
     @cached_property
     def properties(self) -> list[dict[str, str]]:
         """A separate dict of properties for each message, which is empty if the message has none."""
-        column = [dict(pairs) if pairs else {} for pairs in self.stored_properties]
-        for pairs in filter(None, column):
+        column = [{**pairs} if pairs else {} for pairs in self.stored_properties]
+        for pairs in [pairs for pairs in column if ORIGINAL_ID in pairs or IDEMPOTENCY_KEY in pairs]:
             if ORIGINAL_ID in pairs and original_id_in(pairs, self.topic):
                 del pairs[ORIGINAL_ID]
             pairs.pop(IDEMPOTENCY_KEY, None)  # A program that forwards properties must not give it to its results.

@@ -224,9 +224,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         message ends the linger in `batch_for`.
         """
         self._numbering: Numbering | None = None
-        self._schema = schema
-        self._checks_each = schema is not None
-        """Disables the fast path, because messages have more than a payload and a key or must be serialized."""
+        self._schema, self._checks_each = schema, schema is not None
+        """`_checks_each` disables the fast path, for messages that need serializing or have more than a key."""
         self._keyless = sealed_batch()
         self._routes: dict[Key, Route] = {}
 
@@ -314,10 +313,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         deliver_at: datetime | str | None = None,
         deliver_after: Duration | None = None,
     ) -> Receipt:
-        """Adds one message to a batch without waiting.
-
-        No further call is needed to send the batch: the connection to the shard's broker pulls it as soon as it can
-        send more. Messages that are added until then go into the same batch.
+        """Adds one message to a batch without waiting. The connection sends the batch as soon as it can.
 
         The arguments are the same as for `send`. If this method raises, the message is not sent.
 
@@ -337,14 +333,9 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             self._raise_failure()
         if deliver_at is not None or deliver_after is not None:
             due = self._due_time(key, deliver_at, deliver_after)
-            message, cost = self._checked(payload, key, properties, event_time, sequence, idempotency_key)
-            self._check_capacity_with_schedule(cost)
-            return self._enqueue_when_due(message, cost, idempotency_key, due)
+            return self._send_when_due(due, payload, key, properties, event_time, sequence, idempotency_key)
         if (
-            properties is not None
-            or event_time is not None
-            or sequence is not None
-            or idempotency_key is not None
+            not (properties is None and event_time is None and sequence is None and idempotency_key is None)
             or self._checks_each
             or router.waiting
             or type(payload) is not bytes
@@ -428,8 +419,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         if deliver_at is not None or deliver_after is not None:
             due = self._due_time(key, deliver_at, deliver_after)
             if self._is_for_schedule(due, sequence, idempotency_key):
-                options: dict[str, Any] = {"key": key, "properties": properties, "event_time": event_time}
-                return await self._schedule(payload, due.time_us, sequence, idempotency_key, options)
+                return await self._schedule(payload, key, properties, event_time, sequence, idempotency_key, due)
         if self._deletions.waiting and cast("object", payload) is not TOMBSTONE:
             await self._deletions.wait()  # Otherwise an earlier `delete` could delete this message.
         if sequence is not None and self._numbering is None and self._router.has_counted():
@@ -449,6 +439,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
             message, cost = self._checked(payload, key, properties, event_time, sequence, idempotency_key)
             await self._take_capacity(cost, sequence)
             receipt = self._enqueue(message, cost, idempotency_key)
+        receipt._batch.hurry()
         return await receipt
 
     async def _raise_if_final(self, error: MagnetarError, had_failure: bool) -> None:
@@ -461,22 +452,31 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
     async def _schedule(
         self,
         payload: Any,
-        due_us: int,
+        key: Key | None,
+        properties: Mapping[str, str] | None,
+        event_time: datetime | None,
         sequence: int | None,
         idempotency_key: IdempotencyKey | None,
-        options: dict[str, Any],
+        due: DueTime,
     ) -> MessageId:
         self._raise_failure()
         if idempotency_key is not None:
             checked_idempotency_key(idempotency_key, sequence)
         if sequence is not None:
             _check_sequence(sequence)
-        self._check_scheduled_key(options["key"])
+        self._check_scheduled_key(key)
         data, router = self._payload_of(payload), self._router
         if len(data) > SCHEDULED_BYTES_MAX and router.size_bytes_max == MESSAGE_BYTES_MAX:
             await router.is_limit_raised()
         return await self._scheduled.send(
-            data, due_us, router.size_bytes_max, sequence=sequence, idempotency_key=idempotency_key, **options
+            data,
+            due.time_us,
+            router.size_bytes_max,
+            key=key,
+            properties=properties,
+            event_time=event_time,
+            sequence=sequence,
+            idempotency_key=idempotency_key,
         )
 
     def _due_time(self, key: object, deliver_at: datetime | str | None, deliver_after: Duration | None) -> DueTime:
@@ -491,13 +491,16 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):
         # that stored the original can recognize the duplicate.
         return self._scheduled.takes(due) or sequence is not None or idempotency_key is not None
 
-    def _check_capacity_with_schedule(self, cost: int) -> None:
+    def _send_when_due(self, due: DueTime, *arguments: Any) -> Receipt:
+        """Like `_send_checked`, with the same further arguments."""
+        message, cost = self._checked(*arguments)
         if (pending := self.pending_bytes) and pending + cost > self.max_pending_bytes:
             self._end_linger()
             raise QueueFull(
                 "too many bytes are unconfirmed: await receipts, or use send(), which waits for capacity "
                 f"(pending_bytes=`{pending}` max_pending_bytes=`{self.max_pending_bytes}`)"
             )
+        return self._enqueue_when_due(message, cost, arguments[-1], due)
 
     def _end_linger(self) -> None:
         self._router.end_linger()

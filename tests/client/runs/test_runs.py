@@ -141,6 +141,23 @@ def test_stream_messages_share_their_acks_and_hand_overs(client, topic, counts, 
     testing.wait_until_empty(client, topic, "s")
 
 
+def test_a_series_of_stream_acks_is_one_call_and_gives_each_its_own_future(client, topic):
+    fill(client, topic)
+    with client.stream_consumer(topic, subscription="s", start="earliest") as stream:
+        messages = list(islice(stream, 50))
+        futures = [stream.ack(message) for message in (*messages[10:], *messages[:10])]
+        assert len(stream._inbox.calls) == 1
+        assert len(concurrent.futures.wait(futures, WAIT_S).done) == 50
+        assert [future.result() for future in futures] == [None] * 50
+        assert client.admin.subscriptions.describe(topic, "s").backlog_messages == 50
+
+
+def test_the_handlers_of_a_service_do_not_wait_for_each_others_sends(client, topic, monkeypatch):
+    monkeypatch.setattr("magnetar.client._transport.connection.GATHER_S", 3600.0)
+    with client.producer(topic) as producer, concurrent.futures.ThreadPoolExecutor(8) as threads:
+        assert len(set(threads.map(producer.send, [b""] * 200, timeout=WAIT_S))) == 200
+
+
 def test_a_burst_of_sends_shares_its_hand_overs_and_builds_no_futures(server, topic, counts, monkeypatch):
     monkeypatch.setattr("magnetar.client.sync._producer.BURST_S", 1e12)
     monkeypatch.setattr("magnetar.client.sync._producer.COLLECT_S", 3600.0)

@@ -24,13 +24,14 @@ from itertools import islice
 from typing import Any
 
 from magnetar.client._producer.receipts import Receipt
+from magnetar.client.message_id import MessageId
 
 DEPTH_MAX = 100
 
 
 def is_plain_value(result: object) -> bool:
     """Returns whether a handler's result certainly has no bearing on the outcome of its message."""
-    return not (
+    return type(result) is MessageId or not (
         isinstance(result, Future)
         or isawaitable(result)
         or isgenerator(result)

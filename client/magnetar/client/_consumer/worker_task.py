@@ -23,6 +23,7 @@ from inspect import (
     iscoroutinefunction,
     isgeneratorfunction,
 )
+from threading import get_ident
 from typing import Any
 
 from magnetar.client._consumer.core import ConsumerCore
@@ -201,6 +202,7 @@ class WorkerTask:
 
     async def _run(self) -> None:
         self._inbox = self._core.runs.inbox
+        self._loop_thread = get_ident()
         self._call_soon = partial(self._inbox.loop.call_soon, context=self._context)
         self._core.behind.append(self._waiting_behind)
         self._core.on_overdue.append(self._cancel_overdue)
@@ -283,9 +285,10 @@ class WorkerTask:
 
     def _begin_unblocked(self) -> None:
         """Gives the free places to waiting messages, and then to new ones."""
-        with self._lock:
-            while not self._core.stopped.is_set() and (message := self._workload.start_unblocked()):
-                self._begin_waiting(message)
+        if self._workload.has_unblocked:
+            with self._lock:
+                while not self._core.stopped.is_set() and (message := self._workload.start_unblocked()):
+                    self._begin_waiting(message)
         self._capacity.set()
 
     def _start(self, job: Job) -> None:
@@ -502,9 +505,15 @@ class WorkerTask:
             if self._awaits_returned and isinstance(result, Future):
                 job.work = result
                 self._note_returned(job)
-                result.add_done_callback(partial(self._post, self._work_ended, job))
+                result.add_done_callback(partial(self._notice_work_ended, job))
             else:
                 self._start_task(job, result)
+
+    def _notice_work_ended(self, job: Job, work: Future[object]) -> None:
+        if self._core.end_block is not None and get_ident() == self._loop_thread:
+            self._work_ended(job, work)  # The blocking client has completed one of its own futures.
+        else:
+            self._post(self._work_ended, job, work)
 
     def _work_ended(self, job: Job, work: Future[object]) -> None:
         if job not in self._jobs:

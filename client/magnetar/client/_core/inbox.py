@@ -47,6 +47,15 @@ class Inbox:
             self.wake()
         return not self.is_closed
 
+    def is_last(self, call: Call, window: Window) -> bool:
+        """Returns whether the call is the last one that waits, and will run without another call to `add`."""
+        try:
+            if self.calls[-1] is not call:
+                return False
+        except IndexError:
+            return False
+        return self.clock() < window.ends or (self._is_woken and os.getpid() == self.pid)
+
     def wake(self) -> None:
         """Has the loop run the waiting calls soon. Any thread may call this method."""
         if self.calls and not self._is_woken:

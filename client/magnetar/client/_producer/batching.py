@@ -118,6 +118,7 @@ class Batch(Completion):
         fingerprints: The fingerprints of the messages' idempotency keys, each with its message's index, in the order of
             the messages. None if there are none.
         payloads_differ: Whether the messages repeat the idempotency keys of messages with other payloads.
+        is_awaited: Whether a caller does nothing else until the batch is stored, as in `send`.
         tag: The tag of the transaction to which all messages of the batch belong, or empty bytes.
     """
 
@@ -128,6 +129,7 @@ class Batch(Completion):
         "event_times",
         "fingerprints",
         "first",
+        "is_awaited",
         "keys",
         "last",
         "limit",
@@ -171,7 +173,7 @@ class Batch(Completion):
         self.moved: list[tuple[Batch, int]] | None = None
         self.tombstones: list[int] | None = None
         self.fingerprints: dict[bytes, int] | None = None
-        self.payloads_differ = False
+        self.payloads_differ = self.is_awaited = False
         self.tag = b""
 
     # --- adding messages ---
@@ -291,6 +293,9 @@ class Batch(Completion):
         return columns, self.slots if self.keys else None
 
     # --- completion ---
+
+    def hurry(self) -> None:
+        self.is_awaited = True
 
     def stored(self, offset: int | None) -> None:
         """Marks the batch as durable. `offset` is the offset of its first message, or None if unknown."""
@@ -534,6 +539,11 @@ class PendingBatches:
         if full and len(batch.payloads) < self._batching.max_messages and batch.size < batch.limit:
             return 0
         return batch.size + HEADER_ALLOWANCE if batch.limit >= 0 and batch.due and batch.payloads else 0
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a caller waits for the next batch to send."""
+        return (self._sealed[0] if self._sealed else self.open).is_awaited
 
     def take(self) -> Batch:
         """Removes, seals and returns the next batch to send. Requires that `next_size` is not 0."""

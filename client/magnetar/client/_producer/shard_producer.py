@@ -160,6 +160,10 @@ class ShardProducer(ShardLink[ProduceStream]):
         size = self.chain.resend_size() or self.outbox.next_size(full=self.chain.batches >= BATCHES_IN_FLIGHT)
         return size if size and self.chain.fits(size) else 0
 
+    @property
+    def is_awaited(self) -> bool:
+        return self.outbox.is_awaited
+
     def next_batch(self) -> bytes | None:
         if self.chain.resend_size():
             return self._sending(self.chain.resend())

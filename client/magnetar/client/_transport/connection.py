@@ -6,7 +6,8 @@ builds the next frame when gRPC has accepted the previous frame. Frames are ther
 few and full under load. Two rules limit the number of small frames:
 
 - Batches that arrive one by one would each get a frame of their own. So if batches arrive while a small frame awaits
-  its response, the next frame is held back until GATHER_S after the small frame was sent.
+  its response, the next frame is held back until GATHER_S after the small frame was sent. If a caller
+  waits for one of these batches, the response ends the delay.
 - Many producers with small batches could fill the broker's queues. While UNANSWERED_MAX producers await a response, the
   other producers wait and their batches grow.
 
@@ -107,6 +108,10 @@ class ProducerHandle(Protocol):
 
     sent_tag: bytes
     """The transaction tag of the batch that `next_batch` returned last, or empty bytes if it has none."""
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a caller waits for the next batch, and so sends nothing that the batch could still collect."""
 
     def next_size(self) -> int:
         """Returns the approximate size of the next batch, or 0 if nothing can be sent now."""
@@ -369,8 +374,8 @@ class ProduceStream(BrokerStream[ProducerHandle]):
     async def _gather(self) -> None:
         """Delays the next frame so that batches can accumulate.
 
-        After a small frame, waits up to GATHER_S. The wait ends early if the response arrives and no new batch is
-        queued, or if a producer flushes. After any frame, waits until fewer than UNANSWERED_MAX producers await a
+        After a small frame, waits up to GATHER_S. The wait ends early if the response arrives and no new batch can
+        grow, or if a producer flushes. After any frame, waits until fewer than UNANSWERED_MAX producers await a
         response. Open and close requests skip this second wait.
         """
         now = self._loop.time
@@ -398,11 +403,13 @@ class ProduceStream(BrokerStream[ProducerHandle]):
     def _has_gathered(self, answered: Container[int]) -> bool:
         """Returns whether `_gather` can return, now that these handles have their responses."""
         if self._awaited:
-            return self._awaited in answered and not self._has_batch()
+            return self._awaited in answered and not self._can_grow()
         return len(self._unanswered) < UNANSWERED_MAX
 
-    def _has_batch(self) -> bool:
-        return any((handle := self._handles.get(number)) is not None and handle.next_size() for number in self._waiting)
+    def _can_grow(self) -> bool:
+        """Returns whether batches are queued, and nobody waits for any of them."""
+        handles = [one for one in map(self._handles.get, self._waiting) if one is not None and one.next_size()]
+        return bool(handles) and not any(handle.is_awaited for handle in handles)
 
     def _hello_frame(self) -> bytes:
         return broker_pb2.ProduceRequest(hello=self._hello()).SerializeToString()

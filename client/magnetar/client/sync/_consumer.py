@@ -36,6 +36,7 @@ from magnetar.client.positions import (
     parsed_id,
 )
 from magnetar.client.schema import ValueT_co
+from magnetar.client.sync._ack_series import AckSeries
 from magnetar.client.sync._facade import R, Scoped
 from magnetar.client.sync._futures import LazyFuture
 
@@ -229,6 +230,25 @@ class _Consumer(_Receiver[ConsumerT, ValueT_co]):
 
 class StreamConsumer(_Consumer[aio_consumer.StreamConsumer, ValueT_co]):
     """A consumer of a stream subscription. See `magnetar.client.StreamConsumer`."""
+
+    def __init__(self, portal: Callable[[], Portal], inner: aio_consumer.StreamConsumer) -> None:
+        super().__init__(portal, inner)
+        self._series = AckSeries(self._inbox, lambda message: inner.ack(message), self._outcomes)
+
+    def ack(self, messages: Message | MessageBatch | MessageId | str) -> Future[None]:
+        """Acknowledges messages, so that they are not redelivered. See `magnetar.client.StreamConsumer.ack`.
+
+        Returns:
+            A future that completes when the acknowledgement is durable.
+        """
+        if type(messages) is not Message or self._outcomes.failures:
+            return super().ack(messages)
+        future: LazyFuture[None] = LazyFuture(self._outcomes)
+        if not self._series.extend(future, messages):
+            run = self._runs.current
+            if not self._series.begin(future, messages, run if messages in run.messages else CLOSED_WINDOW):
+                self._portal().check()
+        return future
 
     def ack_up_to(self, message: Message | MessageBatch | MessageId | str) -> Future[None]:
         """Acknowledges this message and all earlier messages in its shard. This is a more explicit name for `ack`."""

@@ -69,14 +69,13 @@ class LazyFuture(Future[T]):
 
     _waiters: _Waiters
     _exception = None
-    _is_seen = False
+    _is_seen = _is_built = False
+    _state = "PENDING"
+    _group: Completion | None = None
+    _index = 0
 
     def __init__(self, outcomes: Outcomes) -> None:
         self._outcomes = outcomes
-        self._state = "PENDING"
-        self._is_built = False
-        self._group: Completion | None = None
-        self._index = 0
 
     def _build(self) -> threading.Condition:
         with self._outcomes.building:
@@ -101,8 +100,8 @@ class LazyFuture(Future[T]):
             self._waiters.hurry()
 
     def result(self, timeout: float | None = None) -> T:
-        if self._state == "FINISHED" and not self._is_built:  # A failure would have built the future.
-            return self._value()  # type: ignore[no-any-return]
+        if self._state == "FINISHED" and self._exception is None:
+            return self._result  # type: ignore[no-any-return]
         self._see()
         return super().result(wait_for_future(self, timeout))
 
@@ -166,6 +165,21 @@ class Outcomes:
         else:
             self._pending[group] = [future]
             Completion.listen(group, partial(self._notified, group), 0)  # An ack group's own method would hurry it.
+
+    def follow_all(self, futures: list[LazyFuture[Any]], group: Completion) -> None:
+        """Like `follow`, for several futures of one ack group."""
+        for future in futures:
+            future._group = group  # This comes first, because another thread may build the future at any time.
+            if future._is_built:
+                future._waiters.group = group
+                if future._waiters.is_awaited:
+                    group.hurry()
+        group.listened += len(futures)
+        if (known := self._pending.get(group)) is not None:
+            known += futures
+        else:
+            self._pending[group] = futures
+            Completion.listen(group, partial(self._notified, group), 0)
 
     def refuse(self, future: LazyFuture[Any], error: MagnetarError) -> None:
         """Fails the future of a request that could not start."""
