@@ -15,6 +15,8 @@ from magnetar.pipelines._model.deletions import Deletion
 from magnetar.pipelines.pipeline import Pipeline
 
 if TYPE_CHECKING:
+    from magnetar.pipelines._adhoc.running import run_pipeline
+    from magnetar.pipelines._adhoc.writing import write_table
     from magnetar.pipelines.mirror import PostgresMirror
     from magnetar.pipelines.reading import read_sql, read_table
     from magnetar.pipelines.sinks.delta import Delta
@@ -30,6 +32,7 @@ else:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         modules = {"PostgresMirror": "mirror", "read_sql": "reading", "read_table": "reading"}
+        modules |= {"run_pipeline": "_adhoc.running", "write_table": "_adhoc.writing"}
         module = modules.get(name, f"sinks.{name.lower()}")
         return getattr(import_module(f"{__name__}.{module}"), name)
 
@@ -45,4 +48,6 @@ __all__ = [
     "PostgresMirror",
     "read_sql",
     "read_table",
+    "run_pipeline",
+    "write_table",
 ]

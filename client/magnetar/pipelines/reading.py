@@ -5,19 +5,27 @@ from __future__ import annotations
 import re
 import warnings
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import duckdb
 import pyarrow as pa
 
-from magnetar.client import EARLIEST, MagnetarError, sync
+from magnetar.client import EARLIEST, MagnetarError, NotAuthorized, OrderRefused, sync
+from magnetar.client._tooling.connections import asyncio_client_of, portal_of
+from magnetar.client._tooling.schemas import newest_schema
 from magnetar.client._tooling.values import full_topic
 from magnetar.client.positions import Start
+from magnetar.pipelines._adhoc.clients import blocking_client
 from magnetar.pipelines._adhoc.formats import exportable
+from magnetar.pipelines._adhoc.frames import with_original_types
 from magnetar.pipelines._adhoc.session import QueryOptions, open_session
 from magnetar.pipelines._adhoc.topic_rows import USUAL
 from magnetar.pipelines._model.columns import OWN
 from magnetar.pipelines._model.value_types import quoted
+
+if TYPE_CHECKING:
+    from magnetar.client.app import SharedClient
 
 _ARGUMENTS = {
     "--skip-invalid": "skip_invalid=True",
@@ -36,7 +44,7 @@ def read_table(
     message_columns: bool = False,
     columns: Mapping[str, str] | None = None,
     skip_invalid: bool = False,
-    client: sync.Client | None = None,
+    client: sync.Client | SharedClient | None = None,
 ) -> pa.Table:
     """Returns the stored rows of a topic. It creates neither the topic nor a subscription.
 
@@ -52,10 +60,11 @@ def read_table(
         message_columns: Whether to add the columns `_key`, `_publish_time`, `_event_time`, `_shard` and `_offset`.
         columns: DuckDB types by column name, for the columns whose types should not be inferred.
         skip_invalid: Whether a message that cannot be a row is left out with a warning, instead of raising an error.
-        client: An open blocking client. By default, `magnetar.client.sync.connect()` opens one for this call.
+        client: An open blocking client, or the shared client. By default, the call opens its own.
 
     Returns:
-        The rows, in the order of their offsets within each shard unless `by_key` is set.
+        The rows, in the order of their offsets within each shard unless `by_key` is set. Columns that
+        `write_table` has published have their original types.
 
     Raises:
         TopicNotFound: The topic does not exist.
@@ -65,7 +74,12 @@ def read_table(
     full_topic(topic)
     added = "".join(f", {OWN}{name[1:]} AS {name}" for name in USUAL if message_columns)
     query, tables = f"SELECT *{added} FROM {quoted(topic)}", [topic] if by_key else []
-    return read_sql(query, start=start, tables=tables, columns=columns, skip_invalid=skip_invalid, client=client)
+    with blocking_client(client) as opened:
+        table = read_sql(query, start=start, tables=tables, columns=columns, skip_invalid=skip_invalid, client=opened)
+        with suppress(NotAuthorized, OrderRefused):
+            if newest := portal_of(opened).run(newest_schema(asyncio_client_of(opened), full_topic(topic))):
+                return with_original_types(table, newest[0])
+    return table
 
 
 def read_sql(
@@ -76,7 +90,7 @@ def read_sql(
     columns: Mapping[str, str] | None = None,
     skip_invalid: bool = False,
     memory: str | None = None,
-    client: sync.Client | None = None,
+    client: sync.Client | SharedClient | None = None,
 ) -> pa.Table:
     """Runs a query over the stored messages of topics, as `magnetar sql` does. Only the result must fit into memory.
 
@@ -104,7 +118,7 @@ def read_sql(
     by_key = [tables] if isinstance(tables, str) else tables
     options = QueryOptions(start, by_key, columns or {}, skip_invalid, memory, remarks.append)
     try:
-        with nullcontext(client) if client else sync.connect() as opened:
+        with blocking_client(client) as opened:
             table = _result(opened, query, options)
     except MagnetarError as error:
         error.args = (_with_arguments(str(error)),)

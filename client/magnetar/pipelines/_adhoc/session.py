@@ -15,7 +15,7 @@ import re
 import tempfile
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -328,7 +328,9 @@ def _connect(folder: str, memory: str | None) -> Iterator[duckdb.DuckDBPyConnect
     """Opens DuckDB with one thread, so that it pulls the rows of the topics in the caller's thread."""
     quarter = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 4
     with duckdb.connect(":memory:", config={**SETTINGS, "threads": 1, "temp_directory": folder}) as connection:
-        connection.execute("SET GLOBAL TimeZone = 'UTC'; SET enable_progress_bar = false")
+        connection.execute("SET GLOBAL TimeZone = 'UTC'")
+        with suppress(duckdb.InvalidInputException):  # In a notebook without ipywidgets, there is no bar to turn off.
+            connection.execute("SET enable_progress_bar = false")
         try:
             connection.execute("SET GLOBAL memory_limit = ?", [f"{quarter}B" if memory is None else memory])
         except duckdb.Error:

@@ -1,0 +1,53 @@
+"""Runs a pipeline from a notebook or a script."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from magnetar.client._tooling.connections import asyncio_client_of, portal_of
+from magnetar.pipelines._adhoc.clients import blocking_client
+from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines.pipeline import Pipeline
+
+if TYPE_CHECKING:
+    from magnetar.client import sync
+    from magnetar.client.app import SharedClient
+
+
+def run_pipeline(
+    pipeline: Pipeline,
+    *,
+    close_windows: bool = False,
+    rebuild: Sequence[str] = (),
+    client: sync.Client | SharedClient | None = None,
+) -> int:
+    """Processes the stored rows and returns, as `magnetar run --no-wait` does. Notices go to standard error.
+
+    Example:
+        run_pipeline(pipeline)
+        totals = read_table("totals", by_key=True)
+
+    Args:
+        pipeline: The pipeline, which resumes where its last run stopped.
+        close_windows: Whether to close the open windows at the end of the input.
+        rebuild: The steps whose results are computed again.
+        client: See `read_table`.
+
+    Returns:
+        The number of rows that this run has processed.
+
+    Raises:
+        InvalidArgument: The pipeline does not fit its input or its stored state.
+        OrderRefused: Another instance of the pipeline keeps running.
+        MagnetarError: A step failed.
+    """
+    steps, report = [rebuild] if isinstance(rebuild, str) else rebuild, partial(print, file=sys.stderr)
+    with blocking_client(client) as opened:
+        run = PipelineRun(
+            asyncio_client_of(opened), pipeline, wait=False, close_windows=close_windows, rebuild=steps, report=report
+        )
+        portal_of(opened).run(run.run())
+    return run.rows

@@ -1,0 +1,38 @@
+"""A pandas frame is read back equal. With pandas installed, pyarrow imports it everywhere, so it is fetched apart."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from testing.forked_standalone import standalone
+
+PROGRAM = """
+import pandas as pd
+from magnetar.pipelines import read_table, write_table
+
+frame = pd.DataFrame({
+    "id": [1, 2, 3],
+    "delay": [1.5, float("nan"), 3.0],
+    "seats": pd.array([2**60 + 1, None, 3], "Int64"),
+    "carrier": pd.Categorical(["AA", None, "UA"]),
+    "name": ["a", None, ""],
+    "left": pd.to_datetime(["2025-05-01 12:00:00.000001", None, "1970-01-01 00:00:00.0"]).as_unit("ns"),
+    "landed": pd.to_datetime(["2025-05-01 12:00", "2025-12-01 12:00", None]).tz_localize("America/New_York"),
+    "took": pd.to_timedelta(["1h", None, "2s"]),
+})
+for topic, one in {"plain": frame, "indexed": frame.set_index("id")}.items():
+    write_table(topic, one, key="id")
+    pd.testing.assert_frame_equal(read_table(topic).to_pandas(), one)
+"""
+
+
+def test_a_frame_is_read_back_with_its_nulls_times_and_index(tmp_path):
+    packages = ["pandas", "python-dateutil", "six", "tzdata"]
+    subprocess.run(
+        [sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--target", tmp_path, *packages], check=True
+    )
+    with standalone() as address:
+        environment = {**os.environ, "MAGNETAR_SERVER": address, "PYTHONPATH": str(tmp_path)}
+        subprocess.run([sys.executable, "-c", PROGRAM], env=environment, check=True)
