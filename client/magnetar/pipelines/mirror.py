@@ -192,6 +192,8 @@ class PostgresMirror:
                     problem = "another instance of this mirror is running"
                 except RetriableError as error:
                     problem = f"the cluster is unavailable: {error}"
+                except TopicNotFound:  # The next session creates the topic, unless it is being restored.
+                    problem = "a topic was deleted or is being restored"
                 except psycopg.OperationalError as error:
                     if not run.has_started or not _is_outage(error.sqlstate):
                         raise

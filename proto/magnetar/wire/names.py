@@ -18,6 +18,9 @@ ESCAPED_LENGTH_MAX = 1_000
 DEFAULT_TENANT = "public"
 DEFAULT_NAMESPACE = "default"
 RESTORED_SUFFIX = "-restored"
+PIPELINES_PREFIX = "public/pipelines/"
+"""Begins the name of each topic that has the state of a pipeline."""
+
 SCHEDULE_SUFFIX = ".later"
 SCHEDULE_SUBSCRIPTION = "schedule"
 """The only subscription of a schedule topic. It is created together with the topic."""

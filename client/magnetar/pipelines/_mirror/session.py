@@ -65,6 +65,7 @@ class MirrorSession:
         self._transaction: Begin | None = None
         self._time = EPOCH
         self._changes: Counter[int] = Counter()
+        self._checks = 0
         self._sent_lsn = 0
         """The messages of all transactions that ended before this position were passed to the producers."""
 
@@ -202,7 +203,8 @@ class MirrorSession:
                 run.report_once([notice])
         for name in known.keys() - {one.topic.name for one in self._writers.values()}:
             run.report(f"{known[name].table.name} is no longer mirrored, and {name} keeps its last rows")
-        self._state.tables = {}
+        shards, self._state.tables = self._state.shards, {}
+        self._state.shards = {one.topic.name: one.topic.shard for one in self._writers.values()}
         for oid, writer in self._writers.items():
             topic = writer.topic
             await writer.define(self._excluding((await self._database.table(writer.table.name)).table))
@@ -213,6 +215,8 @@ class MirrorSession:
             has_grown = topic.end_offset > former.end_offset
             if topic.end_offset < former.end_offset or (has_grown and topic.last and not topic.last_position):
                 run.report(f"{topic.name} has lost messages, or another program has published to it")
+            elif shards.get(topic.name, topic.shard) != topic.shard:
+                run.report(f"{topic.name} was deleted or restored, so it may have rows that the table no longer has")
             elif writer.table.excluded.intersection(one.number for one in former.table.published):
                 run.report(
                     f"{topic.name} still has the newly excluded column in its earlier messages and schemas: to remove "
@@ -269,6 +273,7 @@ class MirrorSession:
                 await self._confirm(stream)
                 began = time.monotonic()
                 await self._check_tables()
+                await self._check_next_topic()
                 # With many tables, checking their definitions could otherwise take most of the time.
                 due = time.monotonic() + min(max(CONFIRM_S, 10 * (time.monotonic() - began)), 15 * CONFIRM_S)
         await self._confirm(stream)
@@ -322,6 +327,12 @@ class MirrorSession:
             raise NeedsSnapshot("the columns in its logged changes differ from its current columns")
         if not relation.identity.issuperset(writer.table.key):
             raise NeedsSnapshot("its logged changes identify rows by other columns than its current key")
+
+    async def _check_next_topic(self) -> None:
+        """Raises Restart if a topic was replaced, which its producer may not notice. The topics take turns."""
+        topics, self._checks = [one.topic for one in self._writers.values()], self._checks + 1
+        if topics and await topics[self._checks % len(topics)].is_replaced():
+            raise Restart
 
     async def _check_tables(self) -> None:
         """Adopts the current definitions of the tables. Raises Restart if a table needs a snapshot."""

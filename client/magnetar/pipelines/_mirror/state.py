@@ -92,6 +92,8 @@ class MirrorState:
         slot_lsns: In order, the positions that the mirror may have left the slot at. The list is complete from its
             first position on. Versions that do not know this field ignore it.
         exclusions: The columns that the topics must not get. They are stored before any row of their tables is sent.
+        shards: The shard of each table's topic. Another one means that the topic was deleted or restored. Versions that
+            do not know this field ignore it.
     """
 
     database: str = ""
@@ -100,6 +102,7 @@ class MirrorState:
     landmark: Landmark | None = None
     slot_lsns: list[int] = field(default_factory=list)
     exclusions: list[Exclusion] = field(default_factory=list)
+    shards: dict[str, int] = field(default_factory=dict)
 
     def exclusions_in(self, database: str) -> list[Exclusion]:
         """Returns the exclusions for a database, in which the ids of another database have no meaning."""
@@ -123,6 +126,7 @@ class MirrorState:
         stored = {"database": self.database, "confirmed_lsn": self.confirmed_lsn, "tables": tables}
         stored |= {"landmark": self.landmark} if self.landmark else {}
         stored |= {"slot_lsns": self.slot_lsns} if self.slot_lsns else {}
+        stored |= {"shards": self.shards} if self.shards else {}
         if histories := {topic: one.table.history for topic, one in self.tables.items() if one.table.history}:
             stored["histories"] = histories  # Earlier versions ignore a new key, but not a longer table.
         excluded = {topic: sorted(one.table.excluded) for topic, one in self.tables.items() if one.table.excluded}
@@ -144,4 +148,5 @@ class MirrorState:
             tables[topic] = TableState(table, *rest)
         landmark = Landmark(*found["landmark"]) if "landmark" in found else None
         exclusions = list(map(Exclusion.from_stored, found.get("exclusions", ())))
-        return cls(found["database"], found["confirmed_lsn"], tables, landmark, found.get("slot_lsns", []), exclusions)
+        slot_lsns, shards = found.get("slot_lsns", []), found.get("shards", {})
+        return cls(found["database"], found["confirmed_lsn"], tables, landmark, slot_lsns, exclusions, shards)

@@ -23,6 +23,7 @@ from magnetar.client import (
     Message,
     MessageTooLarge,
     QueueFull,
+    RetriableError,
     Schema,
     TopicNotFound,
 )
@@ -40,6 +41,9 @@ PRODUCER = "postgres-mirror"
 
 YIELD_MESSAGES = 1000
 """Other tasks get a turn after this many messages."""
+
+DESCRIBE_S = 1.0
+"""Changes must not wait longer than this for a check of their topic."""
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -69,7 +73,7 @@ class OwnTopic:
 
     def __init__(self, client: Client, name: str) -> None:
         self._client, self.name = client, name
-        self.end_offset = 0
+        self.shard = self.end_offset = 0
         self.last: Message[bytes] | None = None
 
     async def open(self, stack: AsyncExitStack, created: list[str]) -> None:
@@ -98,7 +102,20 @@ class OwnTopic:
         producer = self._client.producer(self.name, name=PRODUCER, create=False, compression="lz4")
         self._producer = await stack.enter_async_context(producer)
         self._sequence = next_sequence(self._producer)
+        self.shard = shards[0].shard
         await self._find_end()
+
+    async def is_replaced(self) -> bool:
+        """Returns whether the topic is known to have been deleted or restored since it was opened."""
+        try:
+            async with asyncio.timeout(DESCRIBE_S):
+                return all(
+                    one.shard != self.shard for one in (await self._client.admin.topics.describe(self.name)).shards
+                )
+        except TopicNotFound:
+            return True
+        except (RetriableError, TimeoutError):
+            return False
 
     async def _find_end(self) -> None:
         shard, self.last = (await self._client.admin.topics.describe(self.name)).shards[0], None

@@ -7,6 +7,7 @@ A later topic was created under the name of the deleted one, usually by a client
 2. A restored subscription receives all later messages, even those that it has acknowledged. They must follow its
    restored backlog, or an old value of a key would be the last one that it sees.
 3. A subscription that only a later topic has keeps its position, and does not receive the restored messages.
+4. The topic stays compacted if all of them were only compacted, because clients such as a mirror depend on that.
 """
 
 from __future__ import annotations
@@ -26,20 +27,19 @@ from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey
 from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.layout import open_shards
 from magnetar.managed_log.cursors.cursor import Cursor, CursorTable
-from magnetar.metadata.model.records import Anchor, ShardState, SubscriptionRecord, TopicRecord
+from magnetar.metadata.model.records import Anchor, Cleanup, ShardState, SubscriptionRecord, TopicRecord
 from magnetar.metadata.model.undo import is_replaced
 from magnetar.v1.archive_pb2 import ArchiveReport
-from magnetar.wire.names import SCHEDULE_SUFFIX
+from magnetar.wire.names import PIPELINES_PREFIX, SCHEDULE_SUFFIX
 
 SAMPLED_BATCHES = 16
 """The number of batches in each partition from which the partitioner is inferred."""
-PIPELINES = "public/pipelines/"
 END_OF_TIME_US = 1 << 62
 
 
 def can_merge(topic: str) -> bool:
     """The messages of two states of a pipeline do not add up to a state. A schedule has its own rules."""
-    return not topic.startswith(PIPELINES) and not topic.endswith(SCHEDULE_SUFFIX)
+    return not topic.startswith(PIPELINES_PREFIX) and not topic.endswith(SCHEDULE_SUFFIX)
 
 
 def later_lives(versions: Sequence[Timed[TopicRecord]], deleted: TopicRecord) -> list[tuple[Life, bool]]:
@@ -86,6 +86,9 @@ async def with_later_topics(parts: UndoParts, survey: Survey, old: OldTopic) -> 
         subscriptions=[*old.subscriptions, *own],
         shards=plans,
         later=sources,
+        stays_compacted=all(
+            one.policy.keeping.cleanup is Cleanup.COMPACT for one in (old.record, *(life.record for life, _ in lives))
+        ),
         repeated_messages=repeated,
         knows_keys=bool(partitioners) or not is_divided,
     )

@@ -64,7 +64,7 @@ from magnetar.v1.archive_pb2 import ArchiveReport
 from magnetar.v1.common_pb2 import ERROR_REASON_ALREADY_EXISTS
 from magnetar.v1.tier_pb2 import ArchiveDescription
 from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
-from magnetar.wire.names import restored_name, schedule_of
+from magnetar.wire.names import pipeline_of, restored_name, schedule_of
 
 CHECK_S = 1.0
 """How often a copy checks whether it was cancelled, or its source was erased."""
@@ -202,10 +202,14 @@ class TopicRestoreAt:
         request, report, old = self._request, self._report, olds[0].record
         if old.purpose is not TopicPurpose.SCHEDULE:
             report.reset_settings.update(reset_settings(old.policy))
+        if olds[0].stays_compacted:
+            del report.reset_settings["cleanup"]
         if request.dry_run or not self._has_former_name:
             await groups.preview(will_restore=self._has_former_name)
         if any(one.has_named_producers for one in olds) and (report.problems or not self._has_former_name):
             add_notice(report, _NO_PRODUCERS)
+        if not self._has_former_name and any(pipeline_of(one.name) for one in olds[0].subscriptions):
+            add_notice(report, f"a pipeline cannot read the copy: its log says what it lacks of {old.topic}")
         if old.exclusivity.is_exclusive:
             add_notice(report, "the topic accepts every producer, until one claims exclusive access again")
         if report.scheduled_messages and not await self._parts.has_feature(RESTORED_TOPICS):
@@ -342,6 +346,9 @@ class TopicRestoreAt:
     async def _reveal(self, olds: Sequence[OldTopic], shards: Sequence[Sequence[NewShard]]) -> None:
         news, last = list(self._news), olds[-1]
         news[0] = replace(news[0], hidden_from_patterns=self._hides_from_patterns(olds[0].record))
+        if olds[0].stays_compacted:
+            keeping = replace(news[0].policy.keeping, cleanup=olds[0].record.policy.keeping.cleanup)
+            news[0] = replace(news[0], policy=replace(news[0].policy, keeping=keeping))
         if last.record.purpose is TopicPurpose.SCHEDULE and await self._parts.has_feature(RESTORED_TOPICS):
             news[-1] = _with_former_shards(news[-1], last)
         if self._has_former_name and await self._parts.has_feature(MERGED_RESTORES):

@@ -75,6 +75,7 @@ class OldTopic:
         later: The shards of the later topics with the same name, if their messages are included.
         repeated_messages: How many of their messages the subscriptions have acknowledged, and will receive again.
         knows_keys: Whether it is known in which partitions producers put the keys of those messages.
+        stays_compacted: Whether the copy keeps the cleanup policy.
     """
 
     record: TopicRecord
@@ -85,6 +86,7 @@ class OldTopic:
     later: Sequence[OldShard] = ()
     repeated_messages: int = 0
     knows_keys: bool = True
+    stays_compacted: bool = False
 
     @property
     def sources(self) -> list[OldShard]:
