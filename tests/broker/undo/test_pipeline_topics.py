@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 
-from magnetar.client import EARLIEST, LATEST, InvalidArgument
+from magnetar.client import EARLIEST, LATEST
 from magnetar.pipelines import Pipeline
+from magnetar.pipelines._runtime.recovery.replaced_topics import ReplacedTopics
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import is_running
-from magnetar.pipelines._tools.admin import reset_pipeline
+from magnetar.pipelines._tools.admin import describe_pipeline
+from magnetar.v1.undo_pb2 import DescribeUndoResponse
 from testing.geo_admin import until
 
 SUMS = "SELECT k, sum(n) AS n FROM t GROUP BY k"
@@ -29,7 +32,7 @@ async def send(cluster, n, keys="abcdefgh"):
             await producer.send(json.dumps(row).encode(), key=key)
 
 
-async def run(cluster, query=SUMS, rebuild=(), *, is_table=False, **arguments):
+async def run(cluster, query=SUMS, rebuild=(), *, is_table=False, close_windows=False, **arguments):
     """Runs a query to the end of its input, and returns the reports."""
 
     async def is_stopped():
@@ -39,7 +42,9 @@ async def run(cluster, query=SUMS, rebuild=(), *, is_table=False, **arguments):
     pipeline.table("t") if is_table else pipeline.stream("t", time="at")
     pipeline.sql(query, to="out", **arguments)
     try:
-        await PipelineRun(cluster.client, pipeline, wait=False, rebuild=rebuild, report=reports.append).run()
+        await PipelineRun(
+            cluster.client, pipeline, wait=False, rebuild=rebuild, close_windows=close_windows, report=reports.append
+        ).run()
     finally:
         await until(is_stopped)
     return "\n".join(reports)
@@ -72,16 +77,34 @@ async def test_processed_rows_of_a_restored_topic_are_not_counted_again(cluster,
         assert await sums(cluster) == dict.fromkeys("abcdefgh", 7)
 
 
-async def test_windows_of_a_restored_topic_need_a_reset(cluster):
+@pytest.mark.parametrize("names_shards", [True, False])
+async def test_open_windows_continue_in_a_restored_topic(cluster, monkeypatch, names_shards):
+    if not names_shards:  # Such is a restore below feature level 12.
+        monkeypatch.setattr(ReplacedTopics, "_fate", AsyncMock(return_value=DescribeUndoResponse()))
     await send(cluster, 1)
-    await run(cluster, every="1 day")
+    await run(cluster, every="1 day", key="k")
     before = await cluster.moment()
     await cluster.admin.topics.delete("t")
     await cluster.admin.topics.restore("t", before)
-    with pytest.raises(InvalidArgument, match="pipelines reset p --from earliest --accept-loss"):
-        await run(cluster, every="1 day")
-    await reset_pipeline(cluster.client, "p", EARLIEST, accept_loss=True)
-    await run(cluster, every="1 day")
+    await send(cluster, 2)
+    assert "missing" not in await run(cluster, every="1 day", key="k", close_windows=True)
+    assert await sums(cluster) == dict.fromkeys("abcdefgh", 3)
+
+
+async def test_the_missing_rows_of_a_replaced_topic_are_counted_once_until_they_return(cluster):
+    await send(cluster, 1, "ab")
+    await run(cluster, every="1 day", key="k")
+    await send(cluster, 2, "abc")
+    before = await cluster.moment()
+    await cluster.admin.topics.delete("t")
+    assert "5 of its rows are missing: to undo the deletion" in await run(cluster, every="1 day", key="k")
+    await send(cluster, 4, "a")
+    await run(cluster, every="1 day", key="k")
+    assert (await describe_pipeline(cluster.client, "p")).missing_rows == 5
+    await cluster.admin.topics.restore("t", before, last_positions=True, merge=True)
+    await run(cluster, every="1 day", key="k", close_windows=True)
+    assert (await describe_pipeline(cluster.client, "p")).missing_rows == 0
+    assert await sums(cluster) == {"a": 7, "b": 3, "c": 2}
 
 
 async def test_a_topic_that_was_created_again_is_read_from_its_start(cluster):

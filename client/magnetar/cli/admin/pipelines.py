@@ -19,12 +19,15 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import Size, emit_json, note
 from magnetar.cli.framework.position import parse_position
+from magnetar.text.undo import DELETION_SCOPE, undo_command, undo_options
 
 if TYPE_CHECKING:
     from magnetar.client import Client
     from magnetar.pipelines._tools.admin import PipelineSummary
 
 app = typer.Typer(no_args_is_help=True)
+
+_REPEATS = "its topics, and its tables without a key, get the results of the rows that it reads again a second time"
 
 PipelineArgument = Annotated[str, typer.Argument(help="Name of the pipeline.")]
 
@@ -70,6 +73,8 @@ def reset(
 
     run_with_client(server, timeout, body)
     _show(pipeline, f"{pipeline} will read from {start} when it is next started", dry_run, output)
+    if start != "latest":
+        note(f"{_REPEATS}: first empty the tables that it appends to")
 
 
 @app.command()
@@ -82,13 +87,37 @@ def delete(
 ) -> None:
     """Deletes the state and the subscriptions of a stopped pipeline. Its output topics are kept."""
 
-    async def body(client: Client) -> None:
+    async def body(client: Client) -> list[str]:
         from magnetar.pipelines._tools.admin import check_stopped, delete_pipeline
 
-        await (check_stopped if dry_run else delete_pipeline)(client, pipeline)
+        await check_stopped(client, pipeline)
+        if dry_run:
+            return []
+        commands = await _undo_commands(client, pipeline)
+        await delete_pipeline(client, pipeline)
+        return commands
 
-    run_with_client(server, timeout, body)
+    commands = run_with_client(server, timeout, body)
     _show(pipeline, f"{pipeline} is deleted", dry_run, output)
+    note(f"without its state, the pipeline starts over, and {_REPEATS}")
+    for number, command in enumerate(commands):
+        note(f"{'and' if number else 'to undo this, before the pipeline starts again'}, run: {command}")
+
+
+async def _undo_commands(client: Client, pipeline: str) -> list[str]:
+    """Returns the commands that restore the state and the subscriptions, or none if the state is not kept."""
+    from magnetar.client._tooling.admin import undo_point_if_known
+    from magnetar.pipelines._state.changelog import state_topic
+    from magnetar.pipelines._tools.admin import subscriptions_of
+
+    topics, state = client.admin.topics, state_topic(pipeline)
+    if (point := await undo_point_if_known(topics, state)) is None:
+        return []
+    commands = [undo_command(*undo_options(state, "", point, {}, is_deleted=True))]
+    for topic, subscription in await subscriptions_of(client, pipeline):
+        if (point := await undo_point_if_known(topics, topic)) is not None and point.restores_parts:
+            commands.append(undo_command(*undo_options(topic, subscription, point, DELETION_SCOPE, is_deleted=False)))
+    return commands
 
 
 def _show(pipeline: str, text: str, dry_run: bool, output: Output) -> None:

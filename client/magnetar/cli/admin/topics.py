@@ -11,6 +11,7 @@ import typer
 
 from magnetar.cli.admin import compact, policies, redrive, reshard
 from magnetar.cli.admin.undo import erasure, restore
+from magnetar.cli.admin.undo.users import users_of
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -266,20 +267,24 @@ def delete(
 
     undo = UndoHint(topic, dry_run)
 
+    users: list[str] = []
+
     async def preview(client: Client) -> TopicDeletion | None:
         from magnetar.client import TopicNotFound
 
+        users[:] = await users_of(client, topic)
         with suppress(*[TopicNotFound] if erase else []):
             return await client.admin.topics.delete(topic, dry_run=True)
         return None
 
     async def body(client: Client) -> TopicDeletion:
+        users[:] = await users_of(client, topic)
         await undo.prepare(client)
         return await client.admin.topics.delete(topic, dry_run=dry_run)
 
     asks = not yes and not dry_run and sys.stdin.isatty() and sys.stderr.isatty()
     if asks and (planned := run_with_client(server, timeout, preview)) is not None:
-        _confirm_deletion(topic, planned)
+        _confirm_deletion(topic, planned, users)
     if erase:
         erasure.erase(topic, dry_run, output, server, timeout)
         return
@@ -293,12 +298,16 @@ def delete(
             f"{deleted.topic} {'would be' if dry_run else 'is'} deleted: {_count(deleted.shards, 'shard')}, "
             f"{deleted_messages(deleted)}, {human_bytes(deleted.bytes)}"
         )
+    for line in users:
+        note(line)
     undo.show(is_deleted=True, size_bytes=deleted.bytes - deleted.evicted_bytes)
 
 
-def _confirm_deletion(topic: str, planned: TopicDeletion) -> None:
+def _confirm_deletion(topic: str, planned: TopicDeletion, users: list[str]) -> None:
     """Asks the user to type the topic's name if it has messages. Raises CommandFailed for any other input."""
     if planned.messages or planned.scheduled_messages:
+        for line in users:
+            note(line)
         note(f"{planned.topic} has {deleted_messages(planned)}; type the topic's name to delete it:")
         if sys.stdin.readline().strip() not in (topic, planned.topic):
             raise CommandFailed("the name that you typed is not the topic's name, so nothing was deleted")

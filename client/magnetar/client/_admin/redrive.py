@@ -141,7 +141,8 @@ class Redriving:
             except SubscriptionNotFound:
                 raise SubscriptionNotFound(
                     f"the topic has no subscription `{REDRIVE}`, so either it is not a dead letter topic or the "
-                    f"subscription was deleted (topic=`{self._topic}`)"
+                    "subscription was deleted; the dead letters of a pipeline are processed again by `magnetar run "
+                    f"--rebuild` (topic=`{self._topic}`)"
                 ) from None
             if not described.uncounted_shards:
                 return described

@@ -87,7 +87,8 @@ def object_of(payload: bytes, parse: Callable[[str], Any] = from_json) -> dict[s
             raise ValueError(f"the payload does not fit schema {schema_id}, or there is no such schema") from None
         raise ValueError("the payload is not JSON") from None
     if not isinstance(row, dict):
-        raise ValueError("the payload is JSON, but not an object")
+        remedy = ": publish each row as a message, over HTTP as application/jsonl" if isinstance(row, list) else ""
+        raise ValueError(f"the payload is JSON, but not an object{remedy}")
     return row
 
 

@@ -18,7 +18,11 @@ async def create_targets(
 
     The policy of an existing topic is left alone, because compaction would remove messages that others may need.
     """
-    for topic in (step.target for step in pipeline.queries if step.is_changing and not is_sink(step.target)):
+    changing = [step.target for step in pipeline.queries if step.is_changing and not is_sink(step.target)]
+    for topic in {step.target for step in pipeline.steps if step.target and not is_sink(step.target)} - {*changing}:
+        if last_number(state, topic) and await _is_missing(client, topic):
+            report(f"{topic} was deleted, and gets only new results until its deletion is undone")
+    for topic in changing:
         if last_number(state, topic):
             if not await _is_missing(client, topic):
                 continue

@@ -17,7 +17,7 @@ import math
 import secrets
 import socket
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import TypeVar
 
@@ -31,6 +31,8 @@ from magnetar.pipelines._runtime.missing_topics import find_missing_topics
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.own_topics import skip_former_results
 from magnetar.pipelines._runtime.publishing import Publishing
+from magnetar.pipelines._runtime.recovery.replaced_topics import ReplacedTopics
+from magnetar.pipelines._runtime.recovery.skipped_rows import SKIPPED, SkippedRows
 from magnetar.pipelines._runtime.removed_steps import (
     drop_steps,
     drop_topics,
@@ -50,12 +52,11 @@ from magnetar.pipelines._state.changelog import RUN, PipelineLog, count_instance
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.counters import DEAD_LETTERS, MISSING_ROWS
 from magnetar.pipelines._state.processed_rows import processed_offsets
-from magnetar.pipelines._state.replaced_topics import follow_replaced_topics
+from magnetar.pipelines._state.progress import progress_in
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import (
     COLUMNS,
     PIPELINE,
-    POSITIONS,
     SOURCE_KEYS,
     TABLES,
     PipelineState,
@@ -125,6 +126,7 @@ class PipelineInstance:
         self._has_failed = self._rows_are_ahead = False
         self._steps: StepsOfRun
         self._sources: PipelineSources
+        self._skipped: SkippedRows
         self._committed_at = self._acked_at = self._trimmed_at = self._was_active_at = time.monotonic()
         self._advanced_at = self._forgot_at = -math.inf
 
@@ -165,20 +167,26 @@ class PipelineInstance:
             await self._stack.enter_async_context(self._log)
         state_epoch = max(one.layout_epoch for one in core_of(presence).by_topic)
         date_positions(self._state, self._log.position_times, state_epoch)
-        with self._waiting.on("the input topics are looked up"):
-            await follow_replaced_topics(self._client, self._pipeline, self._state, self._options.report)
+        replaced = ReplacedTopics(
+            self._client, self._pipeline, self._state, self._options, self._statistics, self._waiting
+        )
+        if not await replaced.follow():
+            return
         if self._pipeline.queries and not self._state.rows(COLUMNS):
             await self._check_queries()
         edit = Edit(self._client, self._pipeline, self._state, self._options, self._waiting)
         await edit.survey()
         await edit.finish_earlier(self._store)
-        await self._begin(self._options.drop, edit.rebuilt)
+        await self._begin(self._options.drop, edit.rebuilt, replaced.shards)
         edit.withdraw_from_missing_tables()
         self._publishing.hold(edit.held_sinks)
         tables = self._pipeline.tables
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
         if not await self._open(tables, streams, state_epoch):
             return
+        with self._waiting.on("the pipeline's subscriptions are checked"):
+            await self._skipped.check_start()
+        await self._commit()
         with self._waiting.on("the schemas of the topics are fetched"):
             await check_mirrored(self._client, self._pipeline)
         edit.check_keys(self._publishing.filled_sinks)
@@ -238,6 +246,8 @@ class PipelineInstance:
                 await edit.sweep(self._commit_and_publish)
             self._check_inputs(is_idle=not changes and not messages)
             if not changes and not messages:
+                with self._waiting.on("the pipeline's subscriptions are checked"), suppress(RetriableError):
+                    await self._skipped.check_floors(self._sources.floors)
                 await self._commit_and_publish()
                 if not self._options.wait and self._steps.has_reached(ends) and await self._end_input():
                     break
@@ -367,7 +377,8 @@ class PipelineInstance:
 
     async def _read_tables(self, topics: Sequence[str]) -> None:
         """Reads tables to their current ends before any stream, so that the first stream rows have rows to join."""
-        new = [one for one in topics if not self._state.rows(POSITIONS + one) and not self._state.rows(TABLES + one)]
+        read = [one for one in topics if any(at.processed for at in progress_in(self._state, one).values())]
+        new = [one for one in topics if one not in read and not self._state.rows(TABLES + one)]
         trimmed = await self._sources.trimmed(new)
         for topic in new:
             if topic in trimmed or self._sources.has_several_partitions(topic):
@@ -404,7 +415,7 @@ class PipelineInstance:
         self._statistics.behind, self._statistics.received_at = self._sources.behind, time.monotonic()
         return messages
 
-    async def _begin(self, drop: Collection[str], rebuilt: Collection[str]) -> None:
+    async def _begin(self, drop: Collection[str], rebuilt: Collection[str], shards: Mapping[str, set[int]]) -> None:
         """Prepares the run. The names of producers and subscriptions are stored before they are used."""
         if not self._state.rows(PIPELINE):
             with self._waiting.on("the check for deleted pipeline state completes"):
@@ -444,7 +455,8 @@ class PipelineInstance:
             self._pipeline, self._state, self._publishing.columns, subscription, self._statistics.counts
         )
         self._steps.replaced = self._options.replaced
-        self._sources = PipelineSources(self._client, subscription, self._steps, self._waiting, self._stack)
+        self._sources = PipelineSources(self._client, subscription, self._steps, self._waiting, self._stack, shards)
+        self._skipped = SkippedRows(self._client, self._pipeline, self._state, self._steps, self._options.report)
 
     # --- rows ---
 
@@ -458,14 +470,20 @@ class PipelineInstance:
             with self._waiting.on(f"the schema of {topic} is fetched"):
                 schema = await self._schemas.newest(topic)
             await self._in_thread(self._steps.use_schema, topic, schema)
-        at = 0
+        if not messages:
+            return
+        with self._waiting.on("the pipeline's subscriptions are checked"):
+            at, losses = 0, await self._skipped.among(messages)
         while at < len(messages) and not self._options.stopping:
-            missing = self._statistics.counts[MISSING_ROWS]
-            at, failure = await self._in_thread(self._steps.handle, messages, at)
+            if at in losses:
+                self._skipped.accept([losses.pop(at)])
+            missing, before_loss = (
+                self._statistics.counts[MISSING_ROWS],
+                messages[: min(losses)] if losses else messages,
+            )
+            at, failure = await self._in_thread(self._steps.handle, before_loss, at)
             if missing := self._statistics.counts[MISSING_ROWS] - missing:
-                self._options.report(
-                    f"{missing:,} rows were deleted, or skipped by a seek, before this pipeline read them"
-                )
+                self._options.report(SKIPPED.format(missing))
             if self._state.has_changed or failure is not None or time.monotonic() - self._committed_at >= IDLE_S:
                 await self._commit_and_publish()
             if failure is not None:
@@ -598,3 +616,8 @@ class PipelineInstance:
         ) and now - statistics.dead_reported_at >= pause_s:
             statistics.dead_reported, statistics.dead_reported_at = statistics.counts[DEAD_LETTERS], now
             self._options.report(f"new dead letters: {new:,}; the last one is in {self._steps.last_dead}")
+            if "and this value does not fit" in self._steps.last_dead and self._steps.last_dead.count(".dead: "):
+                self._options.report(
+                    "if the field has changed its type, declare it as JSON with columns=, cast it in the queries, and "
+                    "rebuild them, which also processes the rejected rows"
+                )

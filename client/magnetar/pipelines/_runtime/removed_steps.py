@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from hashlib import sha256
 
@@ -23,7 +23,9 @@ from magnetar.pipelines._state.store import (
     FUNCTIONS,
     PIPELINE,
     POSITIONS,
+    PROGRAM,
     RUNNING,
+    SEEN,
     TABLES,
     VERSIONS,
     WINDOWS,
@@ -111,6 +113,8 @@ async def drop_topics(client: Client, pipeline: Pipeline, state: PipelineState, 
                 _forget(state, space)
         if topic in state.rows(COLUMNS):
             state.put(COLUMNS, topic, None)
+        if SEEN + topic in state.rows(PIPELINE):
+            state.put(PIPELINE, SEEN + topic, None)
 
 
 def _topic_of(space: str) -> str:
@@ -118,7 +122,8 @@ def _topic_of(space: str) -> str:
 
 
 async def note_topics(client: Client, pipeline: Pipeline, state: PipelineState, report: Callable[[str], None]) -> None:
-    """Records in the state which topics the pipeline reads from now on."""
+    """Records in the state which topics the pipeline reads from now on, and its steps."""
+    _note(state, PROGRAM, [[step.name, [*step.topics], step.target] for step in pipeline.steps])
     _note(state, "topics", [*pipeline.topics, *await _topics_without_step(client, pipeline, state, report)])
 
 
@@ -131,8 +136,8 @@ def note_tables(pipeline: Pipeline, state: PipelineState) -> None:
     _note(state, "tables", [*pipeline.tables, *former])
 
 
-def _note(state: PipelineState, key: str, topics: list[str]) -> None:
-    if state.rows(PIPELINE).get(key) != (row := StateRow(json.dumps(topics).encode())):
+def _note(state: PipelineState, key: str, items: Sequence[object]) -> None:
+    if state.rows(PIPELINE).get(key) != (row := StateRow(json.dumps(items).encode())):
         state.put(PIPELINE, key, row)
 
 

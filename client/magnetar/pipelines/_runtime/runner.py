@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import re
 import time
 from collections.abc import Callable, Collection
 from contextlib import AsyncExitStack
@@ -16,14 +17,16 @@ from magnetar.client import (
     Position,
     ProducerFenced,
     RetriableError,
+    TopicNotFound,
 )
 from magnetar.pipelines._model.functions import NeedsRebuild
 from magnetar.pipelines._runtime.instance import PipelineInstance
 from magnetar.pipelines._runtime.outage_monitor import CLOSE_S, OutageMonitor
+from magnetar.pipelines._runtime.recovery.repairs import InputChanged
 from magnetar.pipelines._runtime.replaced_rows import RowWasReplaced
 from magnetar.pipelines._runtime.run_state import Role, RunOptions, RunStatistics
 from magnetar.pipelines._runtime.steps import RESULTS, ROWS
-from magnetar.pipelines._state.changelog import create_state_topic, is_running
+from magnetar.pipelines._state.changelog import create_state_topic, is_running, state_topic
 from magnetar.pipelines.pipeline import Pipeline
 
 STANDBY_CHECKS = 3
@@ -88,6 +91,8 @@ class PipelineRun:
         )
         self.statistics = RunStatistics()
         self.waiting = OutageMonitor(report)
+        self._missing = 0, ""
+        """The number of starts at the last report of a missing topic, and that topic."""
 
     @property
     def rows(self) -> int:
@@ -127,6 +132,10 @@ class PipelineRun:
             except ProducerFenced:
                 self.waiting.on_response()
                 self.options.report("another instance has taken over; this one is on standby")
+            except InputChanged:
+                self.waiting.on_response()
+            except TopicNotFound as error:
+                await self._check_recoverable(error)
             except RowWasReplaced:
                 replaced = self.options.replaced
             except NeedsRebuild as error:  # A schema has changed, or a table is gone. The next instance rebuilds.
@@ -140,6 +149,17 @@ class PipelineRun:
             if has_run:
                 # Reference cycles keep the instance's state and DuckDB's tables, and full collections are rare.
                 gc.collect()
+
+    async def _check_recoverable(self, error: TopicNotFound) -> None:
+        """Raises the error unless a new instance can wait for the topic or create it, without starting over."""
+        found = re.search(r"topic=`(.*?)`", str(error))
+        if not self.statistics.starts or found is None or found[1] == state_topic(self.pipeline.name):
+            raise error
+        if self._missing != (self.statistics.starts, found[1]):
+            self._missing = self.statistics.starts, found[1]
+            self.options.report(f"{found[1]} was deleted or is being restored")
+        self.waiting.on_response()
+        await asyncio.sleep(RETRY_S)
 
     async def _run_instance(self) -> None:
         self.statistics.role = Role.STARTING
@@ -156,7 +176,8 @@ class PipelineRun:
     async def _is_free(self) -> bool:
         """Waits until no other instance runs. Returns False if this run is stopped first. Raises OrderRefused."""
         with self.waiting.on("the check for another running instance completes"):
-            await create_state_topic(self.client, self.pipeline.name)
+            if not self.statistics.starts:  # A state that was deleted meanwhile must not be replaced by an empty one.
+                await create_state_topic(self.client, self.pipeline.name)
             if not await is_running(self.client, self.pipeline.name):
                 return True
         self.statistics.role = Role.STANDBY

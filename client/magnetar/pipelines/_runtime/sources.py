@@ -29,6 +29,7 @@ from magnetar.client._tooling.consumers import (
 from magnetar.client.positions import ReceivedShard
 from magnetar.pipelines._runtime.end_offsets import KnownEnds, TopicShard
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
+from magnetar.pipelines._runtime.recovery.repairs import InputChanged
 from magnetar.pipelines._runtime.steps import StepsOfRun
 from magnetar.pipelines._state.cursors import confirmed_ends, describe_all_shards
 
@@ -45,13 +46,25 @@ class PipelineSources:
         subscription: The name of the pipeline's subscription on every topic.
         steps: Tracks how far each shard was processed, and is told which shards exist.
         stack: Closes the consumers.
+        known: The shards that the topics had at the start, as far as that was checked.
+
+    Attributes:
+        floors: The floors of the subscriptions, as last fetched.
     """
 
     def __init__(
-        self, client: Client, subscription: str, steps: StepsOfRun, waiting: OutageMonitor, stack: AsyncExitStack
+        self,
+        client: Client,
+        subscription: str,
+        steps: StepsOfRun,
+        waiting: OutageMonitor,
+        stack: AsyncExitStack,
+        known: Mapping[str, set[int]],
     ) -> None:
         self._client, self._subscription, self._steps = client, subscription, steps
         self._waiting, self._stack = waiting, stack
+        self._known = dict(known)
+        self.floors: dict[TopicShard, int] = {}
         self._sources: dict[str, StreamConsumer] = {}
         """Consumers by topic. The tables of queries have a separate consumer because they are read first."""
         self.behind: int | None = None
@@ -85,7 +98,7 @@ class PipelineSources:
         return consumer
 
     async def receive(self, *topic: str, timeout_s: float) -> list[Message]:
-        """Receives messages from all topics that share a consumer with the given topic."""
+        """Receives messages from all topics that share a consumer with the given topic. Raises InputChanged."""
         if not topic:
             return []
         source = self._sources[topic[0]]
@@ -93,6 +106,7 @@ class PipelineSources:
         # Tables and streams have separate consumers. Update only this consumer's shards, because the last messages of
         # the other consumer may not have been processed yet.
         self._shards = self._shards | {one.topic: self._received(one) for one in core_of(source).by_topic}
+        self._check_same_topics()
         self._steps.layout(self._shards)
         self._steps.partitioned.update(one.topic for one in core_of(source).by_topic if one.has_partitions)
         is_reached = self._is_reached()
@@ -103,10 +117,26 @@ class PipelineSources:
         return found
 
     def update_shards(self) -> None:
-        """Records which shards exist and which were read to the end. All received messages must be processed."""
+        """Records which shards exist and which were read to the end. Raises InputChanged.
+
+        All received messages must be processed.
+        """
         self.looked_at = time.monotonic()
         self._shards = {one.topic: self._received(one) for one in self._intakes}
+        self._check_same_topics()
         self._steps.layout(self._shards)
+
+    def _check_same_topics(self) -> None:
+        """A consumer skips a deleted topic, and continues in a new topic with its name. The positions must follow."""
+        present = {one.topic for one in self._intakes}
+        for topic, shards in self._shards.items():
+            related = {id for shard, one in shards.items() for id in (shard, *one.parents)}
+            if related:
+                if self._known.get(topic, related).isdisjoint(related):
+                    raise InputChanged
+                self._known[topic] = {*shards}
+        if not present.issuperset(self._sources):
+            raise InputChanged
 
     def _received(self, topic_consumer: TopicConsumer) -> dict[int, ReceivedShard]:
         return {
@@ -217,7 +247,7 @@ class PipelineSources:
 
     async def _count_behind(self) -> bool:
         """Measures the lag. Returns False if the cluster does not respond."""
-        asked_at, behind, ends = time.monotonic(), 0, {}
+        asked_at, behind, ends, floors = time.monotonic(), 0, {}, {}
         for topic in self._sources:
             try:
                 shards = (await describe_all_shards(self._client, topic, self._subscription)).shards
@@ -226,10 +256,11 @@ class PipelineSources:
             except MagnetarError:  # Retrying would not help, for example because the topic was deleted.
                 continue
             for one in shards:
+                floors[topic, one.shard] = one.floor
                 place = max(one.floor, self._steps.next_in(topic, one.shard))
                 if one.end_offset > place:
                     behind += one.end_offset - place
                     ends[topic, one.shard] = one.end_offset
         self._ends.on_response(asked_at, ends)
-        self.behind = behind
+        self.behind, self.floors = behind, floors
         return True

@@ -7,6 +7,7 @@ import time
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -16,17 +17,17 @@ from magnetar.client._tooling.values import REASON
 from magnetar.client.positions import ReceivedShard
 from magnetar.pipelines._model.event_time import SECOND_US, closed_at
 from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
-from magnetar.pipelines._model.steps import EachStep
+from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, TopicSchema
 from magnetar.pipelines._runtime.debezium_rows import DebeziumRows, is_notice
 from magnetar.pipelines._runtime.mirrored_rows import MirroredRows
 from magnetar.pipelines._runtime.replaced_rows import ReplacedRows
 from magnetar.pipelines._runtime.restores import offsets_reused
 from magnetar.pipelines._runtime.rows import ReceivedRows, of_one_batch, row_of
-from magnetar.pipelines._sql.watermark import NEVER
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.counters import DEAD_LETTERS, LATE_ROWS, MISSING_ROWS, counted
 from magnetar.pipelines._state.outbox import add_results, dead_letter
+from magnetar.pipelines._state.progress import Progress, Ranges
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import (
     COUNTS,
@@ -88,6 +89,8 @@ class StepsOfRun:
         self._subscription, self._counts = subscription, counts
         self._next: dict[tuple[str, int], int] = {}
         """The next offset of each shard. Earlier messages were processed by this instance or an earlier instance."""
+        self._progress: dict[tuple[str, int], Progress] = {}
+        """The stored position in each shard, for what it says about losses."""
         self._firsts: dict[tuple[str, int], int] = {}
         """The first processed offset of each shard that has no position in the state yet."""
         self._moved: set[tuple[str, int]] = set()
@@ -119,6 +122,25 @@ class StepsOfRun:
             following = self._next.setdefault((topic, shard), 0 if row is None else json.loads(row.value)["next"])
         return following
 
+    def progress(self, topic: str, shard: int) -> Progress:
+        """Returns the position as it was last saved."""
+        if (topic, shard) not in self._progress:
+            row = self._state.rows(f"position/{topic}").get(str(shard))
+            self._progress[topic, shard] = Progress(0) if row is None else Progress.decode(row)
+        return self._progress[topic, shard]
+
+    def reload(self, topic: str, shard: int) -> None:
+        """Continues at a position that was changed in the state. `save` must have been called before the change."""
+        for known in (self._next, self._progress, self._processed_us):
+            known.pop((topic, shard), None)
+
+    def is_sparse(self, topic: str, shard: int) -> bool:
+        """Returns whether a gap in the next offsets of a shard need not mean that rows are missing."""
+        return topic in self.compacted or self.next_in(topic, shard) < self.progress(topic, shard).sparse_to
+
+    def count_missing(self, rows: int) -> None:
+        self._count(MISSING_ROWS, rows)
+
     def _processed_until(self, topic: str, shard: int) -> int:
         """Returns the latest publish time of a shard's processed messages, or 0 if no release has recorded it."""
         if (topic, shard) not in self._processed_us:
@@ -130,9 +152,10 @@ class StepsOfRun:
         """Writes the position in each shard to the state."""
         for topic, shard in self._moved:
             stored = self._state.rows(f"position/{topic}").get(str(shard))
-            position = {"first": self._firsts.pop((topic, shard), 0)} if stored is None else json.loads(stored.value)
-            position |= {"next": self._next[topic, shard], "time": self._processed_until(topic, shard)}
-            self._state.put(f"position/{topic}", str(shard), StateRow(json.dumps(position).encode()))
+            before = Progress(0, self._firsts.pop((topic, shard), 0)) if stored is None else Progress.decode(stored)
+            progress = replace(before.at(self._next[topic, shard]), time=self._processed_until(topic, shard))
+            self._progress[topic, shard] = progress
+            self._state.put(f"position/{topic}", str(shard), progress.encode())
         if self._moved or self._state.has_changed:
             self._needed = {}
             for step in self.queries.windows if self.queries else ():
@@ -153,8 +176,8 @@ class StepsOfRun:
                 if retired_at is not None and now_s - retired_at >= RETIRED_S:
                     self._state.put(space, shard, None)
                     self._state.put(PIPELINE, FORGOTTEN_SHARDS + topic, StateRow(self._subscription.encode()))
-                    self._processed_us.pop((topic, int(shard)), None)
-                    for known in (self._next, self._taken, self._published_us, self._passed, self._needed):
+                    self.reload(topic, int(shard))
+                    for known in (self._taken, self._published_us, self._passed, self._needed):
                         known.pop((topic, int(shard)), None)
                 elif position.get("retired") != retired_at:
                     kept = {**position, "retired": retired_at}
@@ -222,7 +245,7 @@ class StepsOfRun:
             self.queries.topics if self.queries else (),
         )
         for_queries = {topic: ReceivedRows(orders_partitions=topic in ordered) for topic in topics}
-        failure, has_functions = None, bool(self._pipeline.functions)
+        failure, has_functions, repeats = None, bool(self._pipeline.functions), False
         at, self._ends, self._bytes = start, time.monotonic() + GROUP_S, 0
         while at < len(messages) and failure is None:
             if at > start and has_functions and self._is_full:
@@ -240,6 +263,10 @@ class StepsOfRun:
                 at += again
                 continue
             old = bisect_left(offsets, self.next_in(topic, shard))
+            count, is_repeated = _alike(self.progress(topic, shard).done, offsets, old)
+            if is_repeated != repeats and at > start:
+                break
+            some, offsets, repeats = some[:count], offsets[:count], is_repeated
             if old < len(some) and (failure := self._mirrored.changed_key(topic, some)):
                 break
             if (count := self._debezium.unchanged(some, old)) < len(some):
@@ -250,6 +277,7 @@ class StepsOfRun:
                 some, offsets = some[: count or 1], offsets[: count or 1]
             has_rows = bool(count) or not is_notice(some[0])
             if has_rows and (functions := self._functions[topic]):
+                functions = [step for step in functions if not repeats or self._may_repeat(step, topic)]
                 done, failure = self._call_functions(functions, some, old, results)
                 some, offsets = some[:done], offsets[:done]
             if some:
@@ -258,13 +286,20 @@ class StepsOfRun:
                 if old < len(some):
                     self._processed_us[topic, shard] = max(processed_us, published_us)
                 if has_rows and topic in for_queries:
-                    for_queries[topic].add(some, old)
+                    for_queries[topic].add(some, len(some) if repeats and topic not in self._pipeline.tables else old)
             at += len(some)
         for topic, rows in for_queries.items():
             if rows:
-                self._query(topic, rows, results)
+                self._query(topic, rows, results, repeats=repeats)
         self._add(results)
         return at, failure
+
+    def _may_repeat(self, step: EachStep | SqlStep, topic: str) -> bool:
+        """Returns whether a step handles processed rows again after missed ones, so that the newer values win."""
+        is_sparse = topic in self.compacted or any(
+            one.sparse_to for at, one in self._progress.items() if at[0] == topic
+        )
+        return _replaces_by_key(self._pipeline, step, is_compacted=is_sparse)
 
     @property
     def _is_full(self) -> bool:
@@ -273,32 +308,27 @@ class StepsOfRun:
 
     def _note(self, topic: str, shard: int, offsets: Sequence[int], old: int) -> None:
         """Records that these messages were processed. An earlier run processed the first `old` of them."""
-        if (topic, shard) not in self._taken:
-            first = min(offsets[0], self.next_in(topic, shard))
-            self._count(MISSING_ROWS, max(0, first - self._read_again_from(topic, shard, first)))
         if new := len(offsets) - old:
             following = self.next_in(topic, shard) or self._firsts.setdefault((topic, shard), offsets[old])
-            self._count(MISSING_ROWS, 0 if topic in self.compacted else offsets[-1] + 1 - following - new)
+            self._count(MISSING_ROWS, 0 if self.is_sparse(topic, shard) else offsets[-1] + 1 - following - new)
             self._next[topic, shard] = offsets[-1] + 1
             self._moved.add((topic, shard))
             self._counts[ROWS] += new
         self._taken[topic, shard] = offsets[-1]
-
-    def _read_again_from(self, topic: str, shard: int, default: int) -> int:
-        """Returns the first offset that this run must read again to refill open windows."""
-        needed = [step.needed(topic).get(shard) for step in (self.queries.windows if self.queries else ())]
-        return min((row.offset for row in needed if row is not None and row.watermark != NEVER), default=default)
 
     def _add(self, results: Mapping[str, Sequence[StepResult]]) -> None:
         for target, some in results.items():
             self._counts[RESULTS] += len(some) if target in self._targets else 0
             add_results(self._state, target, some)
 
-    def _query(self, topic: str, rows: Sequence[InputRow], results: dict[str, list[StepResult]]) -> None:
+    def _query(
+        self, topic: str, rows: Sequence[InputRow], results: dict[str, list[StepResult]], *, repeats: bool
+    ) -> None:
         assert self.queries is not None
         if topic in self.replaced and not (rows := self.replaced[topic].remaining(rows)):
             return
-        found = self.queries.handle(topic, rows)
+        again = {step.name for step in self._pipeline.queries if repeats and self._may_repeat(step, topic)}
+        found = self.queries.handle(topic, rows, again)
         for target, some in found.results:
             results.setdefault(target, []).extend(some)
         if len(found.dead) > found.late:
@@ -455,10 +485,10 @@ class StepsOfRun:
         return closed_at(step.marks.closed_us for step in self.queries.windows) if self.queries else None
 
     def close_all(self, name: str) -> None:
-        """Makes the next calls of `close_windows` close all windows of a step that have rows."""
+        """Makes the next calls of `close_windows` close the windows of a step that have rows of the past."""
         for step in self.queries.windows if self.queries else ():
             if step.step.name == name:
-                step.windows.close_all()
+                step.windows.close_all(spares_future=True)
 
     def close_windows(self, now_s: float) -> bool:
         """Adds the results of the next windows that can close. Returns False if there are none. Raises StepFailed."""
@@ -466,6 +496,25 @@ class StepsOfRun:
         for target, results in closed:
             self._add({target: results})
         return bool(closed)
+
+
+def _replaces_by_key(pipeline: Pipeline, step: EachStep | SqlStep, *, is_compacted: bool) -> bool:
+    """Returns whether handling a row again only sets the value of its key again."""
+    if step.takes_state if isinstance(step, EachStep) else step.is_running or step.every_us:
+        return False
+    if (sink := pipeline.sinks.get(step.target or "")) is not None:
+        return sink.key is not None
+    return isinstance(step, SqlStep) and (step.unmatched == "delete" or (is_compacted and step.key is not None))
+
+
+def _alike(done: Ranges, offsets: Sequence[int], old: int) -> tuple[int, bool]:
+    """Returns how many of the first offsets are all within a `done` range or all outside, and which of the two."""
+    if done and old:
+        return old, False
+    for first, end in done:
+        if offsets[0] < end:
+            return bisect_left(offsets, first if offsets[0] < first else end), offsets[0] >= first
+    return len(offsets), False
 
 
 def _offsets_of(messages: Sequence[Message]) -> Sequence[int]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import chain, islice
@@ -272,8 +272,12 @@ class Queries:
             for one in self._running:
                 one.use(self._columns)
 
-    def handle(self, topic: str, rows: Sequence[InputRow]) -> QueryResults:
-        """Returns the results of these rows, in order. Raises StepFailed, which leaves the state partly changed."""
+    def handle(self, topic: str, rows: Sequence[InputRow], again: Collection[str] = ()) -> QueryResults:
+        """Returns the results of these rows, in order. Raises StepFailed, which leaves the state partly changed.
+
+        Args:
+            again: The row-by-row steps that also handle the rows which are not new.
+        """
         if topic not in self._columns and not self.learn(topic, rows[:SAMPLE_ROWS]):
             return QueryResults([], [])
         self._learn_key(topic, rows)
@@ -290,7 +294,8 @@ class Queries:
             for one in self._running:
                 if topic in one.step.topics:
                     results.setdefault(one.step.name, []).extend(chain(*one.begin(self._stored_rows)))
-            reasons = (self._change if topic in self._tables else self._add)(topic, part, results)
+            is_table = topic in self._tables
+            reasons = self._change(topic, part, results) if is_table else self._add(topic, part, results, again)
             reasons |= dict(part.unfit)
             dead += [(places[part.start + at], why) for at, why in sorted(reasons.items()) if part.rows.is_new[at]]
         targets = {step.name: step.target for step in self._queries}
@@ -402,7 +407,9 @@ class Queries:
                 results[one.step.name] += one.add(topic, table.newest, part.rows, dead, table.changed_keys)
         return dead | dict(without_key)
 
-    def _add(self, topic: str, part: Part, results: dict[str, list[StepResult]]) -> dict[int, str]:
+    def _add(
+        self, topic: str, part: Part, results: dict[str, list[StepResult]], again: Collection[str]
+    ) -> dict[int, str]:
         """Passes rows of a stream to its steps, and returns the reason for each row that a step cannot use.
 
         Args:
@@ -422,16 +429,19 @@ class Queries:
             return dead
         deletions: list[int] = []
         if len(table) + len(part.unfit) < len(rows):
-            deletions = [at for at, payload in enumerate(rows.payloads) if payload in DELETIONS and rows.is_new[at]]
+            deletions = [at for at, payload in enumerate(rows.payloads) if payload in DELETIONS]
+        with_old = table, deletions
         if not all(rows.is_new):
             table = table.filter(pa.array(rows.is_new, pa.bool_()).take(table[INDEX]))
+            deletions = [at for at in deletions if rows.is_new[at]]
         self._load_tables()
         for one in running:
             one.check_stream(topic, rows, deletions)
             results[one.step.name] += one.add(topic, table, rows, dead)
         for query in queries:
             numbers = self._numbers_of(query.step, topic)
-            results.setdefault(query.step.name, []).extend(query.run(name, table, rows, numbers, deletions, dead))
+            own, deleted = with_old if query.step.name in again else (table, deletions)
+            results.setdefault(query.step.name, []).extend(query.run(name, own, rows, numbers, deleted, dead))
         self._connection.register(name, table.slice(0, 0).drop_columns([TIME]))
         return dead
 

@@ -26,7 +26,7 @@ from magnetar.pipelines._sql.running.keyed_state import Lists, Member, StepState
 from magnetar.pipelines._sql.running.stored_form import ROW, decoded, encoded, key_of
 from magnetar.pipelines._sql.watermark import StepWatermarks
 from magnetar.pipelines._sql.window_buffer import HIDDEN, START, WINDOW, OpenRows
-from magnetar.pipelines._sql.windows import WINDOWS_AT_ONCE, ClosedWindows, Windows
+from magnetar.pipelines._sql.windows import FUTURE_US, WINDOWS_AT_ONCE, ClosedWindows, Windows
 from magnetar.pipelines._state.store import PipelineState
 
 _END = f"{START}_end"
@@ -113,9 +113,11 @@ class Sessions(Windows):
                 heapq.heappush(self._due, (spans[0][1], key))
         self._state.keep()
 
-    def close_all(self) -> None:
-        for key in self._spans.kept_keys():
-            self._forced_us = max(self._forced_us, self.marks.size.first_end(self._spans_of(key)[-1][1] + self._gap_us))
+    def close_all(self, *, spares_future: bool = False) -> None:
+        lasts = (last for key in self._spans.kept_keys() for _, last in self._spans_of(key))
+        past = [last for last in lasts if not spares_future or last <= self.marks.clock_us + FUTURE_US]
+        if past:
+            self._forced_us = max(self._forced_us, self.marks.size.first_end(max(past) + self._gap_us))
 
     def close(self, now_s: float) -> ClosedWindows | None:
         self.marks.close(max(self.marks.reached(now_s), self._forced_us))

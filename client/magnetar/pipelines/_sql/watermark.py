@@ -281,10 +281,14 @@ class StepWatermarks:
         """Returns the row from which each shard must be read again after a restart."""
         return {id: shard.needed for id, shard in self._shards[stream].items()}
 
+    def holds_rows(self, stream: str, shard: int) -> bool:
+        """Returns whether an open window contains rows of the shard."""
+        known = self._shards[stream][shard]
+        return known.needed.offset < known.next
+
     def is_done(self, stream: str, shard: int) -> bool:
         """Returns whether the shard is finished and no open window contains its rows."""
-        known = self._shards[stream][shard]
-        return known.finished and known.needed.offset >= known.next
+        return self._shards[stream][shard].finished and not self.holds_rows(stream, shard)
 
     @property
     def has_open_windows(self) -> bool:

@@ -260,7 +260,9 @@ class WindowStep:
         self._begins.finish_if_known(self._parents)
         rows = {CLOSED: str(self.marks.closed_us), BEGINS: self._begins.encode()}
         for topic in self._names:
-            rows |= {str(shard): json.dumps(row) for shard, row in self.needed(topic).items() if row.watermark != NEVER}
+            for shard, row in self.needed(topic).items():
+                if row.watermark != NEVER or self.marks.holds_rows(self._names[topic], shard):
+                    rows[str(shard)] = json.dumps(row)
         stored = self._state.rows(self._space)
         for key, value in rows.items():
             if key not in stored or stored[key].value != value.encode():

@@ -38,6 +38,9 @@ WINDOWS_AT_ONCE = 1000
 WEIGHT_AT_ONCE = 100_000
 """The limit on the panes of all windows that close in one statement. A *pane* is a period of length `every`."""
 
+FUTURE_US = 60_000_000
+"""A row whose time is further ahead of its publish time does not make the end of an import close a window."""
+
 LATE = "the windows of its time have closed"
 AHEAD = "its time is more than a day ahead of the time at which it was published"
 NO_TIME = "its time column has no value, and the time of its message is too far from the times of the other rows"
@@ -82,6 +85,8 @@ class Windows:
         """The statement that runs the query for several windows, "" if there is none, or None before it is built."""
         self._forced_us = NEVER
         """The time up to which windows close without waiting for the watermarks."""
+        self._newest_us = NEVER
+        """The newest time of a row that is not from the future."""
         self.limit_us: int | None = None
         """The time after which no window closes, in a rebuild."""
 
@@ -130,6 +135,14 @@ class Windows:
             ahead = [time > published[index] + AHEAD_US_MAX for index, time in zip(indexes, times, strict=True)]
             dead += [(index, AHEAD) for index in compress(indexes, ahead)]
             rows, indexes, times = _with_times(rows.filter(pa.array([not one for one in ahead], pa.bool_())))
+        if self._streams[stream] is self._windowed and times:
+            is_usual = max(times) <= min(published) + FUTURE_US
+            past = (
+                times
+                if is_usual
+                else (one for at, one in zip(indexes, times, strict=True) if one <= published[at] + FUTURE_US)
+            )
+            self._newest_us = max(self._newest_us, max(past, default=NEVER))
         if (mask := self.without_time(stream, rows)) is not None:
             untimed = set(compress(indexes, mask.to_pylist()))
             published = [NEVER if index in untimed else time for index, time in enumerate(published)]
@@ -160,11 +173,17 @@ class Windows:
         """Whether rows wait for their windows to close."""
         return self._next_end is not None and self.marks.has_open_windows
 
-    def close_all(self) -> None:
-        """Makes the next calls of `close` close every window that has rows now."""
-        if self._next_end is not None:
+    def close_all(self, *, spares_future: bool = False) -> None:
+        """Makes the next calls of `close` close every window that has rows now.
+
+        Args:
+            spares_future: Whether to ignore rows from the future. Closing their windows would make live rows late.
+        """
+        if self._next_end is not None and not (spares_future and self._newest_us == NEVER):
             self._windowed.store()
-            self._forced_us = max(self._windowed.ends(self.marks.closed_us), default=NEVER)
+            ends = self._windowed.ends(self.marks.closed_us)
+            last = self.marks.size.last_end(self._newest_us) if spares_future else -NEVER
+            self._forced_us = max((end for end in ends if end <= last), default=NEVER)
 
     def _start_of(self, end: int) -> int:
         return self.marks.size.start_of(end)

@@ -4,7 +4,7 @@ The state is divided into *spaces*, each of which maps keys to values:
 
 - `pipeline`: The input topics and tables, the host, `life` (the random id of this state) and `generation` (a number
   that each reset increases). The names of the producers and subscriptions are built from the last two.
-- `position/<topic>`: The first processed offset and the next offset, by shard id.
+- `position/<topic>`: The first processed offset and the next offset, by shard id. See `progress.py`.
 - `state/<step>`: The function's `state` dict, with keys as JSON. For the values, see `_model/state_values.py`.
 - `columns`: The columns that queries see, by topic.
 - `result-columns`: The columns of the results, by sink.
@@ -57,6 +57,12 @@ LAST_RESET = "last-reset"
 
 FORGOTTEN_SHARDS = "forgotten-shards/"
 """Followed by a topic, the key in the `pipeline` space of the subscription whose position in a shard was deleted."""
+
+SEEN = "seen/"
+"""Followed by a topic, the key in the `pipeline` space of what the last start has seen of it. See `progress.py`."""
+
+PROGRAM = "program"
+"""Key, in the `pipeline` space, of the name, the inputs and the target of each step at the last start."""
 
 SOURCE_KEYS = "source-keys"
 """The space with the key columns that the last row of each mirrored topic had."""

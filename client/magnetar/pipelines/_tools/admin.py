@@ -17,6 +17,7 @@ from magnetar.client import (
     AlreadyExists,
     Client,
     InvalidArgument,
+    NotAuthorized,
     OrderRefused,
     Position,
     Producer,
@@ -24,7 +25,7 @@ from magnetar.client import (
     TopicNotFound,
 )
 from magnetar.client._tooling.admin import create_local_subscription
-from magnetar.client._tooling.values import checked_name
+from magnetar.client._tooling.values import checked_name, full_topic
 from magnetar.pipelines._model.event_time import closed_at
 from magnetar.pipelines._state.changelog import NAMESPACE, RUN, is_running, state_topic
 from magnetar.pipelines._state.changelog_tail import NewestCommit, newest_commit
@@ -33,6 +34,7 @@ from magnetar.pipelines._state.counters import DEAD_LETTERS, LATE_ROWS, MISSING_
 from magnetar.pipelines._state.store import (
     CLOSED,
     PIPELINE,
+    PROGRAM,
     RESET_FROM,
     WINDOWS,
     PipelineState,
@@ -43,6 +45,9 @@ from magnetar.pipelines._state.store import (
 )
 from magnetar.pipelines._state.summary import StateSummary
 from magnetar.pipelines._tools.reset_losses import check_input
+
+DELIVERED = "everything was delivered"
+"""Begins the reason of a subscription that only waits for the pipeline, as it does while windows are open."""
 
 LOOKS = 4
 CHECK_S = 0.5
@@ -67,6 +72,7 @@ class PipelineSummary:
         event_time: The time up to which the windows of its queries have closed, or None if there are no closed windows.
         waiting_for: The unavailable targets or, if there are none, the reasons that its subscriptions give for not
             delivering messages.
+        steps: The name, the input topics and the target of each step at the last start.
     """
 
     pipeline: str
@@ -81,6 +87,7 @@ class PipelineSummary:
     event_time: datetime | None = None
     waiting_for: tuple[str, ...] = ()
     host: str | None = None
+    steps: tuple[tuple[str, tuple[str, ...], str | None], ...] = ()
 
 
 async def list_pipelines(client: Client) -> list[PipelineSummary]:
@@ -120,7 +127,33 @@ async def describe_pipeline(client: Client, name: str) -> PipelineSummary:
         event_time=_event_time(state),
         waiting_for=waiting_for if is_run else (),
         host=_host(state) if is_run else None,
+        steps=_steps(state),
     )
+
+
+async def pipelines_using(client: Client, topic: str) -> list[tuple[str, str]]:
+    """Returns each pipeline that reads or writes a topic, with that fact and whether it is running."""
+    found, topic = [], full_topic(topic)
+    for name in await pipeline_names(client):
+        with suppress(InvalidArgument, NotAuthorized):
+            state = (await _summary_of(client, name)).state()
+            uses = {"reads it": topic in topics_in(state), "writes to it": topic in (one[2] for one in _steps(state))}
+            if verbs := [verb for verb, is_true in uses.items() if is_true]:
+                found.append(
+                    (name, f"{'running' if await is_running(client, name) else 'stopped'}, {' and '.join(verbs)}")
+                )
+    return found
+
+
+async def subscriptions_of(client: Client, name: str) -> list[tuple[str, str]]:
+    """Returns each input topic of a pipeline with the name of its subscription. Raises InvalidArgument."""
+    state = (await _summary_of(client, name)).state()
+    return [(topic, names_in(state, name)[1]) for topic in topics_in(state)]
+
+
+def _steps(state: PipelineState) -> tuple[tuple[str, tuple[str, ...], str | None], ...]:
+    row = state.rows(PIPELINE).get(PROGRAM)
+    return () if row is None else tuple((name, tuple(reads), target) for name, reads, target in json.loads(row.value))
 
 
 async def reset_pipeline(
@@ -239,7 +272,7 @@ async def _lag(client: Client, name: str, state: PipelineState) -> tuple[int, tu
             lag += behind
             # Without a lag, the subscription is only waiting for acknowledgements, which is not worth reporting.
             if behind or found.uncounted_shards:
-                waiting_for += [f"{topic}: {reason}" for reason in found.waiting_for]
+                waiting_for += [f"{topic}: {reason}" for reason in found.waiting_for if DELIVERED not in reason]
     return lag, tuple(waiting_for)
 
 

@@ -103,10 +103,22 @@ def pipeline_page(name: str, summary: Seen[PipelineSummary], letters: Sequence[S
         ],
         sections=[
             Section("Inputs", ("topic",), [[Cell(short(topic), href=topic_path(topic))] for topic in one.topics]),
+            *([_steps(one)] if one.steps else []),
             _dead_letters(one, letters),
         ],
         command=command("pipelines", "list"),
     )
+
+
+def _steps(one: PipelineSummary) -> Section:
+    def target(name: str | None) -> Cell:
+        return Cell(name or "-") if name is None or ":" in name else Cell(short(name), href=topic_path(name))
+
+    rows = [
+        (Cell(name), Cell("", links=[(short(topic), topic_path(topic)) for topic in reads]), target(writes))
+        for name, reads, writes in one.steps
+    ]
+    return Section("Steps", ("step", "reads", "writes"), rows)
 
 
 def _notices(one: PipelineSummary) -> list[Remark]:

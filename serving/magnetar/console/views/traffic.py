@@ -29,6 +29,7 @@ from magnetar.console.widgets.page import (
 )
 from magnetar.text.format import at_least, human_bytes, human_seconds
 from magnetar.text.quantities import human_rate
+from magnetar.wire.names import PIPELINES_PREFIX
 
 if TYPE_CHECKING:
     from magnetar.client import ClusterTraffic, SubscriptionBehind
@@ -152,7 +153,10 @@ def _busiest(traffic: Seen[ClusterTraffic]) -> Section:
 
 
 def _behind(traffic: Seen[ClusterTraffic], history: TrafficHistory, now_s: float) -> Section:
-    behind = () if traffic.value is None else traffic.value.behind
+    # The backlog in the topic of a pipeline is its state, which no consumer is expected to work off.
+    behind = [
+        one for one in (traffic.value.behind if traffic.value else ()) if not one.topic.startswith(PIPELINES_PREFIX)
+    ]
     return Section(
         "Largest backlogs",
         ("subscription", "backlog", "oldest message", "trend", "consumers"),

@@ -28,6 +28,7 @@ from magnetar.pipelines._state import former_results as former
 from magnetar.pipelines._state.former_results import STAGED_TARGETS, SWEEPS, Work
 from magnetar.pipelines._state.outbox import confirm, is_sink, last_number, withdraw_rows
 from magnetar.pipelines._state.processed_rows import Loss, find_loss
+from magnetar.pipelines._state.progress import keep_missed_rows_out, progress_in
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.sink_tables import note_filled_anew
 from magnetar.pipelines._state.step_records import (
@@ -199,10 +200,23 @@ class Edit:
                 await self._carry_out(self._swept(target), commit)
         former.set_targets(self._state, SWEEPS, ())
 
+    @property
+    def _read_again(self) -> list[str]:
+        """The topics whose processed rows the rebuild reads."""
+        plan = self._survey.plan
+        streams = [one.topic for step in plan.computed for one in step.streams]
+        return sorted({*streams, *(one.topic for one in plan.functions), *plan.tables})
+
     async def _computed(self, results: ResultColumns, formers: list[StepRecord]) -> Rebuild | None:
         from magnetar.pipelines._runtime.edits.rebuild import Interrupted, Rebuild
 
         plan = self._survey.plan
+        for topic in self._read_again:
+            if any(one.done for one in progress_in(self._state, topic).values()):
+                raise InvalidArgument(
+                    f"missing rows of {topic} have returned, and a rebuild has to wait until they are processed: first "
+                    "run the pipeline without the edit and without --rebuild, or with --no-rebuild"
+                )
         rebuild = Rebuild(self._client, self._pipeline, self._state, self._survey, self._options, self._waiting)
         try:
             await rebuild.compute(results, formers)
@@ -212,7 +226,7 @@ class Edit:
             raise StepFailed(f"the rebuild has failed, and has changed nothing: {error}", _row=error._row) from None
         # Retention may have deleted rows before the rebuild reached them.
         streams = {one.topic for step in plan.computed for one in step.streams} | {one.topic for one in plan.functions}
-        for topic in sorted(streams.union(plan.tables)):
+        for topic in self._read_again:
             with self._waiting.on("the stored rows of the topics are checked"):
                 loss = await find_loss(self._client, self._state, topic)
             readers = (step for step in plan.computed if topic in streams.intersection(step.topics))
@@ -263,6 +277,8 @@ class Edit:
             note_filled_anew(state, sink)
         if rebuild is not None:
             self._complete(rebuild)
+            for topic in self._read_again:
+                keep_missed_rows_out(state, topic)
         former.set_targets(
             state, SWEEPS, [*topics_in(state, SWEEPS), *(one for one in plan.sweeps if state.rows(FORMER_KEYS + one))]
         )

@@ -81,6 +81,7 @@ class Surveyor:
 
     def _check_requests(self) -> None:
         names = [step.name for step in self._pipeline.steps]
+        self._options.rebuild = [step for name in self._options.rebuild for step in self._named(name)]
         for name in self._options.rebuild:
             if name not in names:
                 raise InvalidArgument(
@@ -88,6 +89,14 @@ class Surveyor:
                 )
             if name in self._options.no_rebuild or name in self._options.drop:
                 raise InvalidArgument(f"--rebuild excludes --no-rebuild and --drop: remove one option (step=`{name}`)")
+
+    def _named(self, name: str) -> list[str]:
+        """Returns the step with this name, or else the steps that write to the only table or topic with this name."""
+        steps = self._pipeline.steps
+        writers = [step for step in steps if (step.target or "").rpartition("/")[2] == name]
+        if any(step.name == name for step in steps) or len({step.target for step in writers}) != 1:
+            return [name]
+        return [step.name for step in writers]
 
     def _plan(self, facts: Facts) -> EditPlan:
         facts = facts._replace(tables=self._tables, requested=self._options.rebuild)

@@ -1,0 +1,225 @@
+"""Notices rows that the pipeline's subscription has passed without it, because of a seek, a skip, a TTL or a quota.
+
+All of these raise the subscription's floor. The pipeline acknowledges only rows that it no longer needs, so a floor
+beyond such a row shows a loss. In a compacted topic, the floor also passes superseded messages. There, a loss shows in
+the messages that the topic still stores below the floor.
+
+The pipeline counts the rows, continues without them, and remembers their offsets. If the subscription is moved back, it
+processes them and no others (see `_state/progress.py`).
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple
+
+from magnetar.client import LATEST, Client, Message, NotAuthorized, OrderRefused, TopicDescription, TopicNotFound
+from magnetar.pipelines._runtime.recovery.repairs import (
+    InputChanged,
+    advice_on_windows,
+    closed_windows,
+    count_missing,
+    needed_by_windows,
+    steps_with_windows,
+)
+from magnetar.pipelines._runtime.rows import by_batch
+from magnetar.pipelines._runtime.steps import StepsOfRun
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.cursors import describe_all_shards
+from magnetar.pipelines._state.progress import MISSED_MAX, Progress, note_seen, progress_in, seen_of
+from magnetar.pipelines._state.store import POSITIONS, WINDOWS, PipelineState, names_in
+from magnetar.pipelines.pipeline import Pipeline
+
+SKIPPED = "{:,} rows were deleted, or skipped by a seek, before this pipeline read them"
+
+
+class Skipped(NamedTuple):
+    """Rows of one shard that the pipeline has missed.
+
+    Attributes:
+        unread: The first offset that it has not processed.
+        floor: The offset at which the subscription continues.
+        remedy: What the operator can do.
+    """
+
+    topic: str
+    shard: int
+    unread: int
+    floor: int
+    rows: int
+    remedy: str
+
+
+class SkippedRows:
+    """The checks of one instance. The methods raise the errors of the client."""
+
+    def __init__(
+        self, client: Client, pipeline: Pipeline, state: PipelineState, steps: StepsOfRun, report: Callable[[str], None]
+    ) -> None:
+        self._client, self._pipeline, self._state, self._steps, self._report = client, pipeline, state, steps, report
+        self._subscription = names_in(state, pipeline.name)[1]
+        self._checked: dict[tuple[str, int], int] = {}
+        """The last floor of each shard that `check_floors` has examined."""
+
+    async def check_start(self) -> None:
+        """Compares the positions with the subscriptions. Call it before the steps have received a row."""
+        for topic in self._pipeline.topics:
+            floors = await self._floors(topic)
+            await self._move_back(topic, floors)
+            known, has_run = progress_in(self._state, topic), seen_of(self._state, topic) is not None
+            found = []
+            for shard, floor in floors.items():
+                if shard in known or has_run:
+                    unread = known[shard].next if shard in known else 0
+                    needed = needed_by_windows(self._pipeline, self._state, topic, shard).values()
+                    found.append(await self._examine(topic, shard, min([unread, *needed]), unread, floor))
+            self.accept([one for one in found if one is not None], refills_windows=True)
+            note_seen(self._state, topic, floors, is_compacted=topic in self._steps.compacted)
+            self._checked |= {(topic, shard): floor for shard, floor in floors.items()}
+
+    async def check_floors(self, floors: Mapping[tuple[str, int], int]) -> None:
+        """Finds a loss that no message follows. All received messages must have been processed."""
+        for (topic, shard), floor in floors.items():
+            if floor > max(self._checked.get((topic, shard), 0), self._steps.next_in(topic, shard)):
+                self._checked[topic, shard], unread = floor, self._unread(topic, shard)
+                if (found := await self._examine(topic, shard, unread, unread, floor)) is not None:
+                    self.accept([found])
+
+    async def among(self, messages: Sequence[Message]) -> dict[int, Skipped]:
+        """Returns the losses before these messages, by the index of the message that follows each.
+
+        Raises:
+            InputChanged: The subscription delivers rows that the pipeline has missed.
+        """
+        gaps: dict[tuple[str, int], list[tuple[int, int, int]]] = {}
+        following, at = dict[tuple[str, int], int](), 0
+        for some in by_batch(messages):
+            place, offsets = (some[0].topic, some[0].batch.shard), some[0].batch.offsets
+            first, unread = offsets[some[0].index], following.get(place) or self._unread(*place)
+            skipped_to = self._steps.progress(*place).skipped_to
+            if first < skipped_to and (await self._floors(place[0])).get(place[1], skipped_to) < skipped_to:
+                raise InputChanged
+            if first > unread:
+                gaps.setdefault(place, []).append((at, unread, first))
+            following[place] = max(unread, offsets[some[-1].index] + 1)
+            at += len(some)
+        floors, found = {topic: await self._floors(topic) for topic in {topic for topic, _ in gaps}}, {}
+        for (topic, shard), all_gaps in gaps.items():
+            floor = floors[topic].get(shard, 0)
+            passed = [one for one in all_gaps if one[1] < floor]
+            for at, unread, end in passed[-1 if self._steps.is_sparse(topic, shard) else -MISSED_MAX :]:
+                found[at] = await self._examine(topic, shard, unread, unread, min(end, floor))
+        return {at: found[at] for at in sorted(found) if found[at] is not None}  # type: ignore[misc]
+
+    def accept(self, losses: Sequence[Skipped], *, refills_windows: bool = False) -> None:
+        """Continues after these rows, and reports them. The steps must have processed all earlier rows."""
+        if not losses:
+            return
+        self._steps.save()
+        for topic, shard, unread, floor, rows, _ in losses:
+            progress = progress_in(self._state, topic).get(shard, Progress(unread, unread))
+            closed = closed_windows(self._pipeline, self._state, topic)
+            self._store(topic, shard, progress.at(max(unread, progress.next)).after_loss(floor, rows, closed))
+            self._steps.count_missing(rows)
+            for step, offset in needed_by_windows(self._pipeline, self._state, topic, shard).items():
+                if refills_windows and offset < floor:  # The next start must not count the rows again.
+                    _, watermark = json.loads(self._state.rows(WINDOWS + step)[str(shard)].value)
+                    self._state.put(WINDOWS + step, str(shard), StateRow(json.dumps([floor, watermark]).encode()))
+        self._report(SKIPPED.format(sum(one.rows for one in losses)))
+        for remedy in dict.fromkeys(one.remedy for one in losses):
+            self._report(remedy)
+
+    def _unread(self, topic: str, shard: int) -> int:
+        seen = None if (following := self._steps.next_in(topic, shard)) else seen_of(self._state, topic)
+        return following if seen is None else seen.floors.get(str(shard), 0)
+
+    def _store(self, topic: str, shard: int, progress: Progress) -> None:
+        self._state.put(POSITIONS + topic, str(shard), progress.encode())
+        self._steps.reload(topic, shard)
+
+    async def _floors(self, topic: str) -> dict[int, int]:
+        found = await describe_all_shards(self._client, topic, self._subscription)
+        return {one.shard: one.floor for one in found.shards}
+
+    async def _move_back(self, topic: str, floors: Mapping[int, int]) -> None:
+        """Returns to the missed rows that the subscription delivers now."""
+        returned, closed = 0, list[Mapping[str, int]]()
+        for shard, progress in progress_in(self._state, topic).items():
+            if (floor := floors.get(shard, progress.skipped_to)) < progress.skipped_to:
+                self._store(topic, shard, after := progress.moved_back(floor))
+                returned, closed = returned + progress.lost - after.lost, [*closed, progress.closed]
+                for step in steps_with_windows(self._pipeline, topic):  # It refills its windows from the floor.
+                    self._state.put(WINDOWS + step.name, str(shard), None)
+            elif progress.done and shard in floors and not await self._has_rows_before_end(topic, shard, progress):
+                self._store(topic, shard, replace(progress.at(progress.done[-1][1]), time=0))
+        if returned:
+            count_missing(self._state, -returned)
+            self._report(f"{returned:,} missing rows of {topic} have returned, and are processed now")
+        if advice := await advice_on_windows(self._client, self._pipeline, self._state, topic, closed):
+            self._report(advice)
+
+    async def _has_rows_before_end(self, topic: str, shard: int, progress: Progress) -> bool:
+        """No message would make the position pass a `done` range that ends with gaps."""
+        description = await self._client.admin.topics.describe(topic)
+        return bool(await self._stored(description, shard, range(progress.next, progress.done[-1][1]), limit=1))
+
+    async def _examine(self, topic: str, shard: int, needed: int, unread: int, floor: int) -> Skipped | None:
+        """Returns None unless the offsets from `needed` up to the floor had messages for the pipeline."""
+        if floor <= needed:
+            return None
+        with suppress(NotAuthorized, TopicNotFound):
+            description = await self._client.admin.topics.describe(topic)
+            shards = {one.shard: one for one in description.shards}
+            if (own := shards.get(shard)) is None:
+                return None
+            if not unread:  # A child shard begins at the end of its parents.
+                ends = (shards[one].end_offset if one in shards else own.start_offset for one in own.parents)
+                needed = unread = min(floor, max(ends, default=0))
+            has_ttl, drops = await self._drop_rules(topic)
+            is_sparse, is_trimmed = self._steps.is_sparse(topic, shard), own.start_offset > needed
+            rows = await self._stored(description, shard, range(needed, floor), limit=floor if is_sparse else 1)
+            # Compaction also deletes the start of a shard, but only messages that later ones have superseded.
+            is_trimmed = is_trimmed and (drops or topic not in self._steps.compacted)
+            if is_trimmed:
+                rows += min(floor, own.start_offset) - needed
+            if rows:
+                position = f"{shard}:{needed}" if len(shards) == 1 and not is_trimmed else "earliest"
+                remedy = self._remedy(topic, position, has_ttl=has_ttl, is_trimmed=is_trimmed)
+                return Skipped(topic, shard, unread, floor, rows if is_sparse else floor - needed, remedy)
+        return None
+
+    async def _drop_rules(self, topic: str) -> tuple[bool, bool]:
+        """Returns whether the topic has a TTL, and whether that or its quota drops messages."""
+        with suppress(NotAuthorized, OrderRefused):
+            policy = await self._client.admin.topics.policy(topic)
+            return bool(policy.ttl), bool(policy.ttl or (policy.quota_bytes and policy.quota_action == "drop-oldest"))
+        return False, False
+
+    def _remedy(self, topic: str, position: str, *, has_ttl: bool, is_trimmed: bool) -> str:
+        if is_trimmed:
+            return (
+                f"{topic} has deleted such rows, so the results cannot be repaired: to keep rows in future, run "
+                f"`magnetar topics policy {topic} --retention 3650d`"
+            )
+        ending = f"`magnetar topics policy {topic} --ttl 0`, because the TTL drops them, and " if has_ttl else ""
+        return (
+            f"{topic} still has the rows: to process them, run {ending}`magnetar subscriptions seek {topic} "
+            f"{self._subscription} --to {position}`, which repeats no result"
+        )
+
+    async def _stored(self, description: TopicDescription, shard: int, offsets: range, *, limit: int) -> int:
+        """Counts the messages that a shard stores at these offsets, up to about `limit`."""
+        own, count = next(one for one in description.shards if one.shard == shard), 0
+        if (first := max(offsets.start, own.start_offset)) >= offsets.stop:
+            return 0
+        start = {one.shard: one.end_offset for one in description.shards} | {shard: first}
+        async with self._client.reader(description.topic, start=start, stop=LATEST, create=False) as reader:
+            while count < limit and (messages := await reader.receive_batch()):
+                found = [one.batch.offsets[one.index] for one in messages if one.batch.shard == shard]
+                count += sum(offset in offsets for offset in found)
+                if found and found[-1] + 1 >= offsets.stop:
+                    break
+        return count
