@@ -214,3 +214,58 @@ async def test_a_running_kafka_producer_finds_each_key_in_one_partition(tmp_path
     for key in range(13):
         own = [one for one in messages if one.key == f"k{key}"]
         assert ([int(one.payload) for one in own], len({one.id.shard for one in own})) == ([*range(key, 120, 13)], 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+async def test_a_running_kafka_consumer_ends_with_every_message_in_order(tmp_path, protocol):
+    kafka = pytest.importorskip("confluent_kafka")
+    async with undoable_cluster(tmp_path, kafka_listen="127.0.0.1:0") as cluster:
+        settings = {"bootstrap.servers": f"127.0.0.1:{cluster.broker.protocols[0].port}", "group.id": GROUP}
+        settings |= {"group.protocol": protocol, "auto.offset.reset": "earliest", "auto.commit.interval.ms": 100}
+        consumer, found = kafka.Consumer(settings | {"topic.metadata.refresh.interval.ms": 300}), []
+
+        async def poll_until(ending):
+            async with asyncio.timeout(60):
+                while found[-len(ending) :] != ending:
+                    messages = await asyncio.to_thread(consumer.consume, 100, 0.2)
+                    found.extend(int(one.value()) for one in messages if not one.error())
+
+        await cluster.admin.topics.create("t", partitions=1)
+        await cluster.send("t", range(10))
+        at = await delete(cluster)
+        await cluster.admin.topics.create("t", partitions=1)
+        await cluster.send("t", range(10, 13))
+        try:
+            consumer.subscribe(["t"])
+            await poll_until([10, 11, 12])
+            await merge(cluster, at)
+            await cluster.send("t", [13])
+            await poll_until([10, 11, 12, 13])
+        finally:
+            await asyncio.to_thread(consumer.close)
+
+
+@pytest.mark.long
+async def test_running_pulsar_clients_continue(tmp_path):
+    pulsar = pytest.importorskip("pulsar")
+    async with undoable_cluster(tmp_path, pulsar_listen="127.0.0.1:0") as cluster:
+        await cluster.admin.topics.create("t")
+        await cluster.admin.subscriptions.create("t", "s")
+        await cluster.send("t", [0, 1])
+        at, client = await delete(cluster), pulsar.Client(f"pulsar://127.0.0.1:{cluster.broker.protocols[0].port}")
+
+        def exchange(number, expected):
+            producer.send(b"%d" % number)
+            for one in expected:
+                consumer.acknowledge(message := consumer.receive(30_000))
+                assert int(message.data()) == one
+
+        try:
+            consumer = await asyncio.to_thread(client.subscribe, "t", "s")
+            producer = await asyncio.to_thread(client.create_producer, "t")
+            await asyncio.to_thread(exchange, 2, [2])
+            await merge(cluster, at)
+            await asyncio.to_thread(exchange, 3, [0, 1, 2, 3])
+        finally:
+            await asyncio.to_thread(client.close)

@@ -210,3 +210,19 @@ def test_an_erasure_leaves_nothing_in_the_files_of_bookies(cluster, folder):
     assert (files_with(folder, secret), files_with(folder, name)) == ([], [])
     assert other in cluster.call("read", "others").out
     assert json.loads(cluster.call("topics", "erasure", "person", "--output", "json").out)["complete"]
+
+
+def test_a_deletion_names_the_clients_and_is_undone_although_they_create_the_topic_again(cluster):
+    cluster.call("topics", "create", "busy")
+    cluster.call("topics", "policy", "busy", "--cleanup", "compact", "--yes")
+    with connect(cluster.environment["MAGNETAR_SERVER"]) as client, client.producer("busy", name="web") as producer:
+        producer.send(b"old", key="k")
+        with client.queue_consumer("busy", subscription="billing"):
+            clients = "1 producer (web), 1 consumer of billing"
+            assert clients in cluster.call("topics", "delete", "busy", "--dry-run").err
+    printed = cluster.call("topics", "delete", "busy").err
+    cluster.call("produce", "busy", "-m", "new", "--key", "k")
+    restored = cluster.call(*printed.partition("to undo this, run: magnetar ")[2].split())
+    assert "merged messages" in restored.out
+    assert cluster.call(*restored.err.partition("`magnetar ")[2].partition("`")[0].split()).code == 0
+    assert cluster.call("read", "busy", "--table").out.split() == ["k:", "new"]

@@ -13,6 +13,7 @@ import pytest
 
 from magnetar.client import LATEST, TopicNotFound, connect
 from magnetar.pipelines import DuckDB, Pipeline
+from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import state_topic
 from magnetar.pipelines._tools.admin import describe_pipeline, subscriptions_of
 from testing.pipeline_operator import Operator, undoable_server, until
@@ -183,3 +184,23 @@ async def test_a_running_pipeline_does_not_start_over_when_its_state_is_deleted(
         with pytest.raises(TopicNotFound):
             await asyncio.wait_for(story.operator._task, 30)
         assert story.operator.query("SELECT count(*) FROM raw") == [(rows,)]
+
+
+@pytest.mark.parametrize("windows", [{"every": "1 day"}, {"every": "1 minute"}, {"session": "1 minute", "per": "k"}])
+async def test_a_row_from_the_future_closes_no_live_window_at_the_end_of_an_import(server, windows):
+    name, now = f"future{len(str(windows))}", datetime.now(UTC)
+    pipeline = Pipeline(name)
+    pipeline.stream(name, name="t", time="time")
+    pipeline.sql("SELECT count(*) AS n FROM t", to=f"{name}-out", **windows)
+    async with connect(server[1]) as client, client.producer(name) as producer:
+        results = 0
+        for times, closes in [
+            ((now - timedelta(days=30), now + timedelta(hours=9)), True),
+            ((now + timedelta(seconds=30),), False),
+        ]:
+            for time in times:
+                await producer.send(json.dumps({"k": "a", "time": time.isoformat()}).encode())
+            run = PipelineRun(client, pipeline, wait=False, close_windows=closes)
+            await run.run()
+            results += run.results
+        assert (results, (await describe_pipeline(client, name)).late_rows) == (1, 0)

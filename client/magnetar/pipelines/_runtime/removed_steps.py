@@ -122,9 +122,13 @@ def _topic_of(space: str) -> str:
 
 
 async def note_topics(client: Client, pipeline: Pipeline, state: PipelineState, report: Callable[[str], None]) -> None:
-    """Records in the state which topics the pipeline reads from now on, and its steps."""
-    _note(state, PROGRAM, [[step.name, [*step.topics], step.target] for step in pipeline.steps])
+    """Records in the state which topics the pipeline reads from now on."""
     _note(state, "topics", [*pipeline.topics, *await _topics_without_step(client, pipeline, state, report)])
+
+
+def note_steps(pipeline: Pipeline, state: PipelineState) -> None:
+    """Records what each step reads and writes, for the commands that read only the summary of the state."""
+    _note(state, PROGRAM, [[step.name, [*step.topics], step.target] for step in pipeline.steps])
 
 
 def note_tables(pipeline: Pipeline, state: PipelineState) -> None:

@@ -176,8 +176,7 @@ class PipelineRun:
     async def _is_free(self) -> bool:
         """Waits until no other instance runs. Returns False if this run is stopped first. Raises OrderRefused."""
         with self.waiting.on("the check for another running instance completes"):
-            if not self.statistics.starts:  # A state that was deleted meanwhile must not be replaced by an empty one.
-                await create_state_topic(self.client, self.pipeline.name)
+            await create_state_topic(self.client, self.pipeline.name)
             if not await is_running(self.client, self.pipeline.name):
                 return True
         self.statistics.role = Role.STANDBY

@@ -240,11 +240,7 @@ class StepsOfRun:
             StepFailed: A query failed.
         """
         results: dict[str, list[StepResult]] = {}
-        ordered, topics = (
-            self.partitioned.intersection(self._pipeline.tables),
-            self.queries.topics if self.queries else (),
-        )
-        for_queries = {topic: ReceivedRows(orders_partitions=topic in ordered) for topic in topics}
+        for_queries = self._empty_groups()
         failure, has_functions, repeats = None, bool(self._pipeline.functions), False
         at, self._ends, self._bytes = start, time.monotonic() + GROUP_S, 0
         while at < len(messages) and failure is None:
@@ -288,11 +284,16 @@ class StepsOfRun:
                 if has_rows and topic in for_queries:
                     for_queries[topic].add(some, len(some) if repeats and topic not in self._pipeline.tables else old)
             at += len(some)
-        for topic, rows in for_queries.items():
-            if rows:
-                self._query(topic, rows, results, repeats=repeats)
+        for topic in (one for one, rows in for_queries.items() if rows):
+            self._query(topic, for_queries[topic], results, repeats=repeats)
         self._add(results)
         return at, failure
+
+    def _empty_groups(self) -> dict[str, ReceivedRows]:
+        """Returns a group of rows for each topic that a query reads."""
+        ordered = self.partitioned.intersection(self._pipeline.tables)
+        topics = self.queries.topics if self.queries else ()
+        return {topic: ReceivedRows(orders_partitions=topic in ordered) for topic in topics}
 
     def _may_repeat(self, step: EachStep | SqlStep, topic: str) -> bool:
         """Returns whether a step handles processed rows again after missed ones, so that the newer values win."""

@@ -67,7 +67,8 @@ class Progress:
     def after_loss(self, floor: int, rows: int, closed: Mapping[str, int]) -> Progress:
         """Returns the position after the subscription has passed rows that the pipeline needs."""
         missed = [*self.missed, *_without((self.next, floor), self.done)][-MISSED_MAX:]
-        moved = self.at(max(self.next, floor))
+        # The time is dropped, because the missed rows are newer, which would look like offsets that are used again.
+        moved = replace(self.at(floor), time=0) if floor > self.next else self
         return replace(moved, missed=missed, lost=self.lost + rows, skipped_to=floor, closed=self.closed or closed)
 
     def moved_back(self, floor: int) -> Progress:
@@ -119,7 +120,7 @@ class Seen:
     """What the last start has seen of a topic.
 
     Attributes:
-        floors: The subscription's floor in each shard from which no row had been processed, by shard id.
+        floors: The subscription's floor in each shard before a row was processed there, by shard id.
     """
 
     floors: Mapping[str, int]
@@ -135,8 +136,10 @@ def seen_of(state: PipelineState, topic: str) -> Seen | None:
 
 
 def note_seen(state: PipelineState, topic: str, floors: Mapping[int, int], *, is_compacted: bool) -> None:
-    unread = {str(id): floor for id, floor in floors.items() if str(id) not in state.rows(POSITIONS + topic)}
-    if (seen := Seen(unread, is_compacted, generation_in(state))) != seen_of(state, topic):
+    before, read = seen_of(state, topic), state.rows(POSITIONS + topic)
+    kept = {id: floor for id, floor in (before.floors.items() if before else ()) if int(id) in floors}
+    unread = {str(id): floor for id, floor in floors.items() if str(id) not in read}
+    if (seen := Seen(kept | unread, is_compacted, generation_in(state))) != before:
         state.put(PIPELINE, SEEN + topic, StateRow(json.dumps(asdict(seen)).encode()))
 
 

@@ -20,6 +20,7 @@ from magnetar.broker.undo.space import kept_bytes_max
 from magnetar.catalog import layout
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
 from magnetar.catalog.policy import policy_of
+from magnetar.catalog.producer_names import named_producer_id
 from magnetar.catalog.updates import RecordUpdater, update_topic
 from magnetar.ledger.errors import LedgerError
 from magnetar.ledger.transport.copy_rpc import CopyUnavailable
@@ -194,8 +195,14 @@ class UndoAdmin:
 
         shards = await bounded_map(describe, layout.open_shards(await self._topics.get(topic)))
         found = {name for shard in shards if shard is not None for name in shard.traffic.producers}
-        names = sorted(name for name in found if not _PRODUCER_ID.fullmatch(name))
-        return pb.DescribeUndoResponse(producers=len(found), producer_names=names[:NAMED_PRODUCERS_MAX])
+        names, prefix = (
+            [name for name in found if not _PRODUCER_ID.fullmatch(name)],
+            self._keyspace.producers_prefix(topic),
+        )
+        if len(names) < len(found):  # A shard knows only the id of a native producer.
+            registered = [item.key.removeprefix(prefix) async for item in self._records.under(prefix)]
+            names += [name for name in registered if named_producer_id(topic, name).hex() in found]
+        return pb.DescribeUndoResponse(producers=len(found), producer_names=sorted(names)[:NAMED_PRODUCERS_MAX])
 
     @rpc("ConfigureUndo", needs=Rule.VIEW, changes=sets_more_than(), to_change=Rule.OPERATE)
     async def configure(self, request: pb.ConfigureUndoRequest, _context: Context) -> pb.ConfigureUndoResponse:

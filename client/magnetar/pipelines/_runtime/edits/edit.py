@@ -22,7 +22,7 @@ from magnetar.pipelines._runtime.edits.plan import Action
 from magnetar.pipelines._runtime.edits.retention import report_retention
 from magnetar.pipelines._runtime.edits.survey import Survey, Surveyor
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
-from magnetar.pipelines._runtime.removed_steps import note_tables
+from magnetar.pipelines._runtime.removed_steps import note_steps, note_tables
 from magnetar.pipelines._runtime.run_state import RunOptions
 from magnetar.pipelines._state import former_results as former
 from magnetar.pipelines._state.former_results import STAGED_TARGETS, SWEEPS, Work
@@ -290,6 +290,7 @@ class Edit:
             state.put(PIPELINE, RESET_FROM, None)
             state.put(PIPELINE, LAST_RESET, reset)
         note_tables(self._pipeline, state)
+        note_steps(self._pipeline, state)
 
     def _copied(self, rebuild: Rebuild) -> Work:
         """Copies what a rebuild has computed, except the definitions that make it valid."""

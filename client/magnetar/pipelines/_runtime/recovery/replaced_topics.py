@@ -131,6 +131,8 @@ class ReplacedTopics:
             rows[min(new.keys() & deleted.ends.keys())] += _unread_rows(deleted, known)
         closed = closed_windows(self._pipeline, state, topic)
         for id, one in new.items():
+            if not rows[id] and str(id) not in state.rows(POSITIONS + topic):
+                continue  # A position would keep the steps from being rebuilt, although they lack nothing.
             lacks = {} if fate.deleted and not any(rows.values()) else closed
             after = replace(one, is_deleted=True, lost=one.lost + rows[id], closed=one.closed or lacks)
             state.put(POSITIONS + topic, str(id), after.encode())
@@ -171,7 +173,7 @@ class ReplacedTopics:
                     state.put(WINDOWS + step.name, str(shard), row)
         for former in formers:
             state.put(POSITIONS + topic, str(former), None)
-        note_seen(state, topic, {}, is_compacted=False)
+        note_seen(state, topic, floors, is_compacted=False)
         count_missing(state, -(returned := sum(known[id].lost for id in formers) - lost))
         returning = f", and processes its {returned:,} missing rows" if returned > 0 else ""
         self._options.report(f"{topic} was restored, and the pipeline continues after its last rows{returning}")
