@@ -488,6 +488,7 @@ class World:
         self._observe_its_own_hand_offs(broker)
         if shape.has_probes:
             self.spawn(process, keep_confirming(directory, name), f"probes {name}")
+            self.spawn(process, broker.ensembles.run(), f"placement {name}")
         return broker
 
     def _observe_its_own_hand_offs(self, broker: Broker) -> None:

@@ -91,6 +91,8 @@ space.
 """
 DISK_REPORT_S = 60.0
 """How often the free space in the registration is refreshed if nothing else updates the registration."""
+WRITTEN_S = 30.0
+"""For this long after a broker's last entry, the bookie counts as written to."""
 DISK_REPORT_CHANGE = 0.005
 """The registration is refreshed earlier if the free space has changed by this fraction of the disk."""
 QUEUE_SHARE = 4
@@ -353,6 +355,7 @@ class Bookie:
             unknown_uncounted=not self.collector.unknown.is_counted,
             unreached_by=self.unreached_by(),
             wal_disk_full=self._disk.is_log_disk_full,
+            is_written=self.priority.idle_s < WRITTEN_S,
         )
 
     def room_bytes(self) -> int:

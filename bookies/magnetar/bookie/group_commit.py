@@ -28,6 +28,7 @@ import os
 import time
 from collections import ChainMap, OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any, NoReturn
 
@@ -45,6 +46,7 @@ from magnetar.bookie.admission import (
     needed_lookups,
     reject_all,
 )
+from magnetar.bookie.disk_meter import STUCK_S, DiskMeter
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.storage.entry_store import (
     ITEM_OVERHEAD_BYTES,
@@ -80,7 +82,6 @@ STALL_PAUSE_S = 0.002
 STALL_PAUSE_MAX_S = 0.05
 SLOW_COMMIT_S = 0.25
 SLOW_COMMITS_MIN = 8
-STUCK_S = 2.0
 """The disk is reported as slow after SLOW_COMMITS_MIN recent slow commits, or while a commit takes STUCK_S."""
 
 log = structlog.get_logger("magnetar.bookie")
@@ -146,6 +147,8 @@ class GroupCommit:
         self._loop = asyncio.get_running_loop()
         self._delays = RecentDelays(SLOW_COMMIT_S)
         self._began_s = 0.0
+        self.meter = DiskMeter(self._loop.time())
+        self._is_test_due = False
         self._work = Wakeup()
         self.has_capacity = True
         """Whether the queue is less than half full."""
@@ -202,6 +205,12 @@ class GroupCommit:
         delays = self._delays.recent(now_s)
         return int(1000 * delays.slow_s / delays.slow) if delays.slow >= SLOW_COMMITS_MIN else 0
 
+    def test_soon(self) -> None:
+        """Makes an empty commit before the next group, if the meter lacks the duration of a small one."""
+        if self.meter.needs_test(self._loop.time()):
+            self._is_test_due = True
+            self._work.notify()
+
     def remembered(self, ledger_id: int) -> LedgerStatus | None:
         """Returns the ledger's state as of the last durable group, or None if it is not cached."""
         return self._states.get(ledger_id)
@@ -229,16 +238,24 @@ class GroupCommit:
     async def _run(self) -> None:
         try:
             while self._queue or not self._closing:
-                if not self._queue:
+                if self._is_test_due:
+                    await self._commit_nothing()
+                if self._queue:
+                    await self._commit_group(self._take())
+                elif not self._closing:
                     await self._work.wait()
-                    continue
-                await self._commit_group(self._take())
         except StoreFailed as failure:
             self._die(str(failure))
         except Exception as error:
             log.exception("the group commit failed")
             end = self._die if may_be_of_the_disk(error) else self._crash
             end(f"the group commit failed: error=`{error}`")
+
+    async def _commit_nothing(self) -> None:
+        with suppress(StoreFull):
+            await self._make_durable(GroupWrites(), 0)
+        self._end_commit()
+        self._is_test_due = False
 
     def _take(self) -> list[_Queued]:
         group: list[_Queued] = []
@@ -253,14 +270,15 @@ class GroupCommit:
 
     async def _commit_group(self, group: list[_Queued]) -> None:
         items = [item for queued in group for item in queued.items]
+        size_bytes = sum([queued.size_bytes for queued in group])
         try:
-            admission = await self._admit_and_write(items)
+            admission = await self._admit_and_write(items, size_bytes)
         except StoreFull as full:
             admission = reject_all(items, str(full))
             self._end_commit()
         for ledger_id, state in admission.states.items():
             self._remember(ledger_id, state)
-        self.held_bytes -= sum([queued.size_bytes for queued in group])
+        self.held_bytes -= size_bytes
         if self._large_bytes:
             self._large_bytes -= sum(one.size_bytes for one in group if one.size_bytes > LARGE_BATCH_BYTES)
         if not self.has_capacity and self.held_bytes * 2 < self._queue_bytes_max:
@@ -271,14 +289,16 @@ class GroupCommit:
             queued.set_result(list(islice(verdicts, len(queued.items))))
         self._metrics.commits.count_group(admission, self.held_bytes)
 
-    async def _admit_and_write(self, items: Sequence[Item]) -> AdmissionResult:
+    async def _admit_and_write(self, items: Sequence[Item], size_bytes: int) -> AdmissionResult:
         missing = self._not_remembered(items)
         states = ChainMap(await self._store.load(missing), self._states) if missing else self._states
         keys = needed_lookups(items, states)
         stored: dict[tuple[int, int], bytes | Damaged | None] = await self._store.lookup(keys) if keys else {}
         admission = admit(items, states, stored, self._conditions())
         if admission.needs_sync:
-            await self._make_durable(admission.writes)
+            await self._make_durable(
+                admission.writes, size_bytes if admission.writes.table is None else admission.writes.table.size_bytes
+            )
         return admission
 
     def _not_remembered(self, items: Sequence[Item]) -> list[int]:
@@ -295,11 +315,12 @@ class GroupCommit:
         while len(self._states) > LEDGERS_REMEMBERED_MAX:
             self._states.popitem(last=False)
 
-    async def _make_durable(self, writes: GroupWrites) -> None:
+    async def _make_durable(self, writes: GroupWrites, size_bytes: int) -> None:
         if writes.marks:
             self.on_marks()
         self._committing = writes
         self._began_s = self._loop.time()
+        self.meter.begin(self._began_s)
         started = time.perf_counter()
         pause_s = STALL_PAUSE_S
         while True:
@@ -307,6 +328,7 @@ class GroupCommit:
                 await self._store.commit(writes)
                 break
             except StoreFull:
+                self.meter.end(0, self._loop.time())
                 raise
             except StoreStalled:
                 # In the meantime, the queue fills up to its limit and then rejects adds.
@@ -314,7 +336,8 @@ class GroupCommit:
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, STALL_PAUSE_MAX_S)
         self._metrics.commits.seconds.observe(time.perf_counter() - started)
-        self._delays.add(self._began_s, self._loop.time())
+        self._delays.add(self._began_s, ended_s := self._loop.time())
+        self.meter.end(size_bytes, ended_s)
         self._end_commit()
 
     def _end_commit(self) -> None:

@@ -30,7 +30,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     ReadResult,
     TimedWrites,
 )
-from magnetar.ledger.transport.probe import NO_LEDGER, REACHED_BY
+from magnetar.ledger.transport.probe import NO_LEDGER, REACHED_BY, TEST_COMMIT
 from magnetar.rpc.message_sizes import LARGEST_FRAME_BYTES
 from magnetar.runtime.clock import wall_clock_us
 from magnetar.runtime.tasks import TaskSet
@@ -180,7 +180,10 @@ class BookieHandlers:
         result = await self._reads.read_lac(query)
         if query.ledger_id != NO_LEDGER:
             return result
-        return replace(result, time_us=self._now_us(), slow_commit_ms=self._commits.slow_commit_ms())
+        load = self._commits.meter.load(asyncio.get_running_loop().time(), self._priority.idle_s)
+        if query.token == TEST_COMMIT:
+            self._commits.test_soon()
+        return replace(result, time_us=self._now_us(), slow_commit_ms=self._commits.slow_commit_ms(), load=load)
 
     def _call(self, work: Coroutine[Any, Any, T], unknown: Callable[[str], T]) -> asyncio.Future[T]:
         if len(self._calls) >= CALLS_MAX:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from magnetar.ledger.driver import NO_ADD_RESPONSE, log, response_of
+from magnetar.ledger.metrics import PlainCounter
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, BatchingBookieRpc, Bookies, PendingResult
 from magnetar.ledger.transport.bookie_wire import FRAME_BYTES_MAX, ITEMS_PER_FRAME_MAX, frame_bytes_of
 
@@ -46,7 +47,8 @@ class _Batch:
 class AddQueue:
     """Collects adds by bookie. It must be created and used on one running event loop."""
 
-    def __init__(self, bookies: Bookies) -> None:
+    def __init__(self, bookies: Bookies, frames: PlainCounter | None = None) -> None:
+        self._frames = frames
         self._loop = asyncio.get_running_loop()
         self._bookies = bookies
         self._flushes: list[Callable[[float], None]] = []
@@ -116,6 +118,8 @@ class AddQueue:
                 log.exception("flushing a ledger's entries failed")
         batches, self._batches, self._flushes, self._newest = self._batches, [], [], {}
         self._is_due = False
+        if self._frames is not None:
+            self._frames.value += len(batches)
         for batch in batches:
             rpc = self._bookies.rpc(batch.bookie)
             if isinstance(rpc, BatchingBookieRpc):

@@ -14,6 +14,7 @@ from random import Random
 from prometheus_client import CollectorRegistry
 
 from magnetar.ledger.add_queue import AddQueue
+from magnetar.ledger.ensembles.current_task import CurrentEnsemblesTask
 from magnetar.ledger.errors import (
     EntryMissing,
     EntryUnavailable,
@@ -99,6 +100,7 @@ class LedgerSettings:
     hedge_s: float = 0.5
     recovery_give_up_s: float = 10.0
     rack: str = ""
+    segment_bytes: int = 64 << 20
 
 
 class LedgerClient:
@@ -126,6 +128,7 @@ class LedgerClient:
         self._slow = SlowBookies()
         self.priority = Priority(self._metrics.background_wait.inc)
         self.traffic = TrafficReports(bookies, now_us)
+        self.ensembles = CurrentEnsemblesTask(bookies, rng, self.settings.segment_bytes, self._metrics.ensembles)
 
     @property
     def bookies(self) -> Bookies:
@@ -134,7 +137,7 @@ class LedgerClient:
     @cached_property
     def _adds(self) -> AddQueue:
         """The queue of all writers. It is created with the first writer, because it needs a running event loop."""
-        return AddQueue(self._bookies)
+        return AddQueue(self._bookies, self._metrics.add_frames)
 
     def defer(self, write: Callable[[], None]) -> None:
         """Calls `write` soon, at a time when its entries can share their calls to bookies with other entries."""
@@ -148,9 +151,11 @@ class LedgerClient:
         """
         return max((bookie.ledger_floor for bookie in self._bookies.registered()), default=0)
 
-    def bookie_states(self) -> list[tuple[str, BookieState, str, int]]:
+    def bookie_states(self) -> list[tuple[str, BookieState, str, int, bool]]:
         """Returns the facts about the bookies on which the questions below depend, so that a change can be detected."""
-        return [(one.bookie_id, one.state, one.rack, one.ledger_floor) for one in self._bookies.registered()]
+        return [
+            (one.bookie_id, one.state, one.rack, one.ledger_floor, one.cordoned) for one in self._bookies.registered()
+        ]
 
     def has_lost_copies(self, ledger: LedgerRecord) -> bool:
         """Returns whether a member lost its data after the ledger was created.
@@ -164,7 +169,7 @@ class LedgerClient:
 
     def could_gain_rack(self, ledger: LedgerRecord) -> bool:
         """Returns whether a new ledger would span more racks than a fragment of this ledger does."""
-        return could_gain_rack(ledger, self._bookies.registered())
+        return could_gain_rack(ledger, self._bookies.registered(), self.ensembles.core.conditions.avoided)
 
     def replication(self, policy: PlacementPolicy | None) -> Replication:
         """Returns how new ledgers are replicated under a topic's effective policy, or without a policy."""
@@ -218,6 +223,7 @@ class LedgerClient:
             rack=rack,
             reserve=purpose is LedgerPurpose.CURSOR,
             rack_members_max=wanted.rack_members_max,
+            preference=self.ensembles.preference(shard_id, is_cursor=purpose is LedgerPurpose.CURSOR),
         )
         record = LedgerRecord(
             ledger_id=ledger_id,
@@ -232,6 +238,7 @@ class LedgerClient:
             created_us=self._now_us(),
             rack_members_max=wanted.rack_members_max,
         )
+        self.ensembles.placed(record)
         return with_racks(record, racks_of(registered))
 
     def writer(
@@ -267,6 +274,7 @@ class LedgerClient:
             rng=self._rng,
             limits=self._writer_limits,
             metrics=self._metrics,
+            ensembles=self.ensembles,
         )
 
     async def recover(self, record: LedgerRecord) -> RecoveredLedger:

@@ -10,6 +10,7 @@ from prometheus_client.core import CounterMetricFamily
 from prometheus_client.registry import Collector
 
 from magnetar.ledger.effects import Report, ReportKind
+from magnetar.ledger.ensembles.metrics import EnsembleMetrics
 
 
 class PlainCounter(Collector):
@@ -48,6 +49,7 @@ class LedgerMetrics:
         self.confirmed_entries = PlainCounter(
             "magnetar_ledger_confirmed_entries", "Entries confirmed by an ack quorum", registry
         )
+        self.add_frames = PlainCounter("magnetar_ledger_add_frames", "Frames of entries sent to bookies", registry)
         self.lost = counter("lost", "Open ledgers that their writer lost, by reason", "reason")
         # Create the series now, because an alert on its increase would miss the increment that creates it.
         self.lost.labels("fenced")
@@ -63,6 +65,7 @@ class LedgerMetrics:
         self.background_wait = counter(
             "background_wait_seconds", "Time that background work waited because live traffic has priority"
         )
+        self.ensembles = EnsembleMetrics(registry)
         reports = counter("reports", "Events of ensemble members by kind", "kind")
         self._reports = {kind: reports.labels(kind.name.lower()) for kind in ReportKind}
 

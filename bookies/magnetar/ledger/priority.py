@@ -45,6 +45,11 @@ class Priority:
     def has_live_traffic(self) -> bool:
         return _now() < self._live_until
 
+    @property
+    def idle_s(self) -> float:
+        """The time since the last write, which is infinite if there was none."""
+        return _now() - (self._live_until - LIVE_S)
+
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
         """Runs the block as one step of background work."""

@@ -30,7 +30,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from itertools import pairwise
@@ -63,7 +63,7 @@ from magnetar.ledger.member import (
     Outstanding,
     PendingEntry,
 )
-from magnetar.ledger.placement.ensemble import Randomness, choose_replacements, racks_of
+from magnetar.ledger.placement.ensemble import Preference, Randomness, choose_replacements, racks_of
 from magnetar.ledger.quorum import Quorum, filled_mask
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus
 from magnetar.metadata.model.racks import with_racks
@@ -179,6 +179,7 @@ class WriterCore:
         *,
         recovery: bool = False,
         last_confirmed: int = NO_ENTRY,
+        preference: Callable[[], Preference] = Preference,
     ) -> None:
         expected = LedgerState.IN_RECOVERY if recovery else LedgerState.OPEN
         if record.state is not expected:
@@ -197,6 +198,7 @@ class WriterCore:
         self._recovery = recovery
         self._reserve = recovery or record.purpose is LedgerPurpose.CURSOR
         self._rng = rng
+        self._preference = preference
         self._registered = {bookie.bookie_id: bookie for bookie in registered}
         self._members = [Member(replica, bookie) for replica, bookie in enumerate(record.fragments[-1].bookies)]
         self._history = [(record.fragments[-1].first_entry, tuple(self._members))]
@@ -744,7 +746,7 @@ class WriterCore:
             [member.bookie for member in self._members],
             replicas, list(self._registered.values()), self.ledger_id, self._rng, avoid=self._avoid,
             rack_members_max=self.record.rack_members_max, recorded_racks=self.record.racks,
-            write_quorum=self.record.write_quorum,
+            write_quorum=self.record.write_quorum, preference=self._preference(),
         )  # fmt: skip
 
     def _request_roll(self, reason: str) -> None:

@@ -9,13 +9,14 @@ from enum import Enum
 from magnetar.ledger.add_queue import AddQueue, Listener
 from magnetar.ledger.driver import NO_LAC_RESPONSE, Alarm, do_nothing, log, log_report, response_of
 from magnetar.ledger.effects import Broadcast, Commit, Confirmed, Lost, Report, RollNeeded, Send, Wake, WriterEffect
+from magnetar.ledger.ensembles.current_task import CurrentEnsemblesTask, key_of
 from magnetar.ledger.errors import LedgerLost, LostReason, WriterClosed
 from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.ledger.placement.ensemble import Randomness
 from magnetar.ledger.transport.bookie_rpc import AddResult, Bookies, EntryOutcome, LacQuery, LacResult
 from magnetar.ledger.writer import CommitOutcome, Phase, WriterCore, WriterLimits
-from magnetar.metadata.model.records import VACANT, LedgerRecord
+from magnetar.metadata.model.records import VACANT, LedgerPurpose, LedgerRecord
 
 SLOW_MEMBERS_S = 1.0
 """How long close() waits for slow members to store all entries, so that the ledger does not need repair."""
@@ -52,9 +53,16 @@ class WriterTask:
         rng: Randomness,
         limits: WriterLimits,
         metrics: LedgerMetrics,
+        ensembles: CurrentEnsemblesTask,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._core = WriterCore(record, bookies.registered(), rng, limits)
+        self._core = WriterCore(record, bookies.registered(), rng, limits, preference=ensembles.preference)
+        self._ensembles = ensembles
+        self._key = key_of(record)
+        # A ledger of a compaction or a merge is not the shard's open segment, and cannot be asked to end.
+        self._is_live = on_roll_needed is not None or record.purpose is LedgerPurpose.CURSOR
+        if self._is_live:
+            ensembles.opened(self)
         self._bookies = bookies
         self._queue = queue
         self._commit_change = commit
@@ -104,7 +112,7 @@ class WriterTask:
 
     @property
     def needs_roll(self) -> bool:
-        """Whether the ensemble needs to change but the ledger already has the maximum number of fragments."""
+        """Whether the log should continue in a new ledger, because this one has too many fragments or has to move."""
         return bool(self._core.needs_roll)
 
     @property
@@ -149,6 +157,8 @@ class WriterTask:
             if self._lost is not None:
                 raise self._lost from None
             raise
+        if self._is_live:
+            self._ensembles.written[self._key] += len(payload)
         if not self._flush_due:
             self._flush_due = True
             self._queue.before_sending(self._flush)
@@ -213,6 +223,12 @@ class WriterTask:
         The owner then recovers and closes the ledger, after which it can be deleted to free space.
         """
         self._drive(self._core.lose(LostReason.NO_SPACE, "the ledger's bookies are read-only"))
+
+    def ask_to_roll(self, reason: str) -> None:
+        """Asks the owner to continue in a new ledger."""
+        self._core.needs_roll = reason
+        if self._on_wants_roll is not None:
+            self._on_wants_roll(reason)
 
     def hold_changes(self, held: bool) -> None:
         """Suspends or resumes the start of ensemble changes. Used while the metadata store is unavailable."""
@@ -338,6 +354,7 @@ class WriterTask:
         self._listener = self._on_confirmed = self._on_lost = do_nothing
         self._alarm.close()
         self._forget_bookies()
+        self._ensembles.ended(self)
         waiters, self._waiters = self._waiters, []
         for _, future in waiters:
             if not future.done():

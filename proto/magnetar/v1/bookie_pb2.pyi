@@ -190,7 +190,7 @@ class ReadLacResponse(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., results: _Optional[_Iterable[_Union[LacResult, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class LacResult(_message.Message):
-    __slots__ = ("request_id", "outcome", "lac", "last_entry", "fenced", "epoch", "message", "time_us", "silence_ms", "slow_commit_ms", "copied_revision", "pace")
+    __slots__ = ("request_id", "outcome", "lac", "last_entry", "fenced", "epoch", "message", "time_us", "silence_ms", "slow_commit_ms", "copied_revision", "pace", "load")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     LAC_FIELD_NUMBER: _ClassVar[int]
@@ -203,6 +203,7 @@ class LacResult(_message.Message):
     SLOW_COMMIT_MS_FIELD_NUMBER: _ClassVar[int]
     COPIED_REVISION_FIELD_NUMBER: _ClassVar[int]
     PACE_FIELD_NUMBER: _ClassVar[int]
+    LOAD_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     outcome: EntryOutcome
     lac: int
@@ -215,7 +216,22 @@ class LacResult(_message.Message):
     slow_commit_ms: int
     copied_revision: int
     pace: _metadata_pb2.BookiePace
-    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[EntryOutcome, str]] = ..., lac: _Optional[int] = ..., last_entry: _Optional[int] = ..., fenced: bool = ..., epoch: _Optional[int] = ..., message: _Optional[str] = ..., time_us: _Optional[int] = ..., silence_ms: _Optional[int] = ..., slow_commit_ms: _Optional[int] = ..., copied_revision: _Optional[int] = ..., pace: _Optional[_Union[_metadata_pb2.BookiePace, _Mapping]] = ...) -> None: ...
+    load: DiskLoad
+    def __init__(self, request_id: _Optional[int] = ..., outcome: _Optional[_Union[EntryOutcome, str]] = ..., lac: _Optional[int] = ..., last_entry: _Optional[int] = ..., fenced: bool = ..., epoch: _Optional[int] = ..., message: _Optional[str] = ..., time_us: _Optional[int] = ..., silence_ms: _Optional[int] = ..., slow_commit_ms: _Optional[int] = ..., copied_revision: _Optional[int] = ..., pace: _Optional[_Union[_metadata_pb2.BookiePace, _Mapping]] = ..., load: _Optional[_Union[DiskLoad, _Mapping]] = ...) -> None: ...
+
+class DiskLoad(_message.Message):
+    __slots__ = ("busy_share", "bytes_per_s", "commit_s", "sync_s", "idle_s")
+    BUSY_SHARE_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_S_FIELD_NUMBER: _ClassVar[int]
+    SYNC_S_FIELD_NUMBER: _ClassVar[int]
+    IDLE_S_FIELD_NUMBER: _ClassVar[int]
+    busy_share: float
+    bytes_per_s: int
+    commit_s: float
+    sync_s: float
+    idle_s: float
+    def __init__(self, busy_share: _Optional[float] = ..., bytes_per_s: _Optional[int] = ..., commit_s: _Optional[float] = ..., sync_s: _Optional[float] = ..., idle_s: _Optional[float] = ...) -> None: ...
 
 class ListLedgersRequest(_message.Message):
     __slots__ = ()

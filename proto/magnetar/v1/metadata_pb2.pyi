@@ -1009,7 +1009,7 @@ class ProducerRecord(_message.Message):
     def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., noticed_us: _Optional[int] = ...) -> None: ...
 
 class BookieRegistration(_message.Message):
-    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "unknown_uncounted", "keep_deleted_s", "disk_kept_bytes", "undo_from_us", "history_from_us", "disk_full_in_s", "features", "disk_stored_bytes", "disk_garbage_bytes", "disk_reserve_bytes", "disk_id", "unreached_by", "wal_disk_full", "node")
+    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "unknown_uncounted", "keep_deleted_s", "disk_kept_bytes", "undo_from_us", "history_from_us", "disk_full_in_s", "features", "disk_stored_bytes", "disk_garbage_bytes", "disk_reserve_bytes", "disk_id", "unreached_by", "wal_disk_full", "cordoned", "is_written", "node")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -1038,6 +1038,8 @@ class BookieRegistration(_message.Message):
     DISK_ID_FIELD_NUMBER: _ClassVar[int]
     UNREACHED_BY_FIELD_NUMBER: _ClassVar[int]
     WAL_DISK_FULL_FIELD_NUMBER: _ClassVar[int]
+    CORDONED_FIELD_NUMBER: _ClassVar[int]
+    IS_WRITTEN_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     address: str
@@ -1067,8 +1069,10 @@ class BookieRegistration(_message.Message):
     disk_id: str
     unreached_by: _containers.RepeatedScalarFieldContainer[str]
     wal_disk_full: bool
+    cordoned: bool
+    is_written: bool
     node: str
-    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., unknown_uncounted: bool = ..., keep_deleted_s: _Optional[int] = ..., disk_kept_bytes: _Optional[int] = ..., undo_from_us: _Optional[int] = ..., history_from_us: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., disk_stored_bytes: _Optional[int] = ..., disk_garbage_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_id: _Optional[str] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ..., node: _Optional[str] = ...) -> None: ...
+    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., unknown_uncounted: bool = ..., keep_deleted_s: _Optional[int] = ..., disk_kept_bytes: _Optional[int] = ..., undo_from_us: _Optional[int] = ..., history_from_us: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., disk_stored_bytes: _Optional[int] = ..., disk_garbage_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_id: _Optional[str] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ..., cordoned: bool = ..., is_written: bool = ..., node: _Optional[str] = ...) -> None: ...
 
 class Restored(_message.Message):
     __slots__ = ("copied_us", "restored_us", "ledgers_below")

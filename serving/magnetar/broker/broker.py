@@ -357,7 +357,7 @@ class Broker:
     ) -> LogParts:
         settings = self.settings
         ledgers = LedgerClient(bookies, now_us=now_us, rng=rng, settings=_ledger_settings(settings), registry=registry)
-        self.traffic = ledgers.traffic
+        self.traffic, self.ensembles = ledgers.traffic, ledgers.ensembles
         cache = ReadCache(settings.cache_bytes)
         self._compaction = CompactionService(
             self.topics, self._owners, self._served_shards, registry, lambda: OLDER_VALUES in self.features
@@ -928,6 +928,7 @@ def _ledger_settings(settings: BrokerSettings) -> LedgerSettings:
         write_quorum=settings.write_quorum,
         ack_quorum=settings.ack_quorum,
         rack=settings.rack,
+        segment_bytes=settings.segment_bytes,
     )
 
 

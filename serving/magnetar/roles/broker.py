@@ -52,6 +52,14 @@ def run_broker(settings: BrokerSettings, on_ready: Callable[[Ready], None]) -> N
     run_role(settings, start, on_ready, (AuditFileError,), restores.until_restored)
 
 
+def _start_probes(broker: Broker, bookies: Bookies) -> Supervisor:
+    probes, broker_id = Supervisor(structlog.get_logger("magnetar.ledger")), broker.settings.id
+    probes.keep_running(lambda: keep_confirming(bookies, broker_id), "probe the bookies")
+    probes.keep_running(lambda: broker.traffic.run(broker_id), "report to the bookies")
+    probes.keep_running(broker.ensembles.run, "place segments")
+    return probes
+
+
 async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch) -> Ready:
     registry = new_registry()
     started: list[Broker] = []
@@ -99,10 +107,7 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
         protocols=[one for one in (kafka, pulsar) if one],
         identity_provider=await identity_provider(settings, registry, parts),
     )
-    probes = Supervisor(structlog.get_logger("magnetar.ledger"))
-    probes.keep_running(lambda: keep_confirming(directory, settings.id), "probe the bookies")
-    probes.keep_running(lambda: broker.traffic.run(settings.id), "report to the bookies")
-    parts.push_tasks("probes", probes)
+    parts.push_tasks("probes", _start_probes(broker, directory))
     broker.tasks.adopt(*parts.supervisors)
     parts.push("broker", broker.stop)
     parts.stop_s = broker.stop_s

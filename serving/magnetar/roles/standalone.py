@@ -259,6 +259,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
     )
     reports = Supervisor(log)
     reports.keep_running(lambda: broker.traffic.run(settings.id), "report to the bookies")
+    reports.keep_running(broker.ensembles.run, "place segments")
     parts.push_tasks("reports", reports)
     broker.tasks.adopt(*parts.supervisors)
     parts.push("broker", broker.stop)

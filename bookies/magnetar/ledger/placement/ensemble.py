@@ -8,10 +8,10 @@ Rules:
    ledger's id was allocated. Some ledgers, such as cursor ledgers, may use the disk space that read-only bookies keep
    in reserve. Such a ledger is placed on read-only bookies if there are not enough writable ones.
 2. Each member is placed in the rack that has the fewest members so far, and there on the host that has the fewest.
-   Bookies without a rack count as one rack. Within a rack, bookies that a broker cannot reach are the last choice. So
-   are nearly full ones if hosts have several bookies, because a small host would otherwise get a copy of every ledger.
-3. Among equally suitable bookies, the random choice is weighted by free disk space. A weight is capped at
-   WEIGHT_RATIO_MAX times the median.
+   Bookies without a rack count as one rack. Within a rack, slow bookies and those that a broker cannot reach are the
+   last choice. So are nearly full ones, unless the choice is random and no host has several bookies.
+3. Among equally suitable bookies, the broker's preference decides (see `ensembles/current.py`). Without one, the
+   choice is random, weighted by free disk space. A weight is capped at WEIGHT_RATIO_MAX times the median.
 4. A replacement takes the replica slot of the bookie that it replaces. The other members keep their slots.
 5. Replica slots may stay vacant as long as every write set has enough members for an ack quorum.
 6. With strict placement (see `replication.py`), a bookie is chosen only if it has a rack and that rack stays within the
@@ -19,6 +19,7 @@ Rules:
    rack's limit until it has been replaced, because it may respond again. Without strict placement, a slot never stays
    vacant because of racks.
 7. With striping, the racks and hosts of each write set come before those of the whole ensemble (see `striping.py`).
+8. A cordoned bookie is chosen only if no other fits, whatever its rack.
 
 Pure: the registered bookies and the source of randomness are passed as arguments.
 """
@@ -26,8 +27,8 @@ Pure: the registered bookies and the source of randomness are passed as argument
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from magnetar.ledger.errors import NotEnoughBookies
@@ -47,6 +48,22 @@ class Randomness(Protocol):
     def random(self) -> float:
         """Returns a number in [0, 1)."""
         ...
+
+
+@dataclass(frozen=True, slots=True)
+class Preference:
+    """How to choose among the bookies that suit the racks and hosts equally well.
+
+    Attributes:
+        avoided: The bookies that are the last choice within their racks.
+        rank: The bookie with the lowest rank is chosen. If it is None, the choice is random.
+    """
+
+    avoided: Collection[str] = ()
+    rank: Callable[[str], tuple[float, ...]] | None = None
+
+
+NO_PREFERENCE = Preference()
 
 
 def is_eligible(bookie: BookieRegistration, ledger_id: int) -> bool:
@@ -74,18 +91,21 @@ def members_possible(bookies: Iterable[BookieRegistration], rack_members_max: in
     return sum(min(size, rack_members_max) for rack, size in sizes.items() if rack)
 
 
-def could_gain_rack(record: LedgerRecord, registered: Collection[BookieRegistration]) -> bool:
+def could_gain_rack(
+    record: LedgerRecord, registered: Collection[BookieRegistration], slow: Collection[str] = ()
+) -> bool:
     """Returns whether a new ledger would be fully replicated, and span more racks or hosts than a fragment of this one.
 
-    Fragments with a vacant slot or an unregistered member are ignored, because their racks are not known.
+    Fragments with a vacant slot or an unregistered member are ignored, because their racks are not known. A new
+    ledger would not use `slow` bookies for the sake of a host.
     """
     known = {bookie.bookie_id: bookie for bookie in registered}
     ensembles = [[known[name] for name in one.bookies] for one in record.fragments if known.keys() >= set(one.bookies)]
-    writable = [bookie for bookie in registered if bookie.state is BookieState.WRITABLE]
+    writable = [bookie for bookie in registered if bookie.state is BookieState.WRITABLE and not bookie.cordoned]
     if members_possible(writable, record.rack_members_max) < record.ensemble_size:
         return False
     if record.is_striped:
-        hosts = hosts_of(registered)
+        hosts = hosts_of(registered, slow)
         complete = (one.bookies for one in record.fragments if known.keys() >= set(one.bookies))
         return any(_better_places(one, record.write_quorum, hosts.places, hosts.targets) for one in complete)
     possible = _racks_possible(record, {bookie.rack for bookie in writable})
@@ -93,7 +113,7 @@ def could_gain_rack(record: LedgerRecord, registered: Collection[BookieRegistrat
         return True
     # Brokers ask this for each open ledger again and again, so the hosts are examined only if members share one.
     shares_host = any(len({bookie.host for bookie in members}) < len(members) for members in ensembles)
-    return shares_host and hosts_of(registered).could_spread(record)
+    return shares_host and hosts_of(registered, slow).could_spread(record)
 
 
 def _better_places(
@@ -115,9 +135,9 @@ def unreachable(bookies: Collection[BookieRegistration]) -> dict[str, list[str]]
     return {one.bookie_id: brokers for one in bookies if (brokers := sorted(set(one.unreached_by) - isolated))}
 
 
-def hosts_of(bookies: Collection[BookieRegistration]) -> Hosts:
-    """Returns the hosts of the bookies. Copies may spread to those that are writable, reachable and not nearly full."""
-    cut_off = unreachable(bookies)
+def hosts_of(bookies: Collection[BookieRegistration], avoided: Collection[str] = ()) -> Hosts:
+    """Returns the hosts of the bookies. Copies may spread to the writable ones that are no last choice."""
+    cut_off = {*unreachable(bookies), *avoided, *(one.bookie_id for one in bookies if one.cordoned)}
     usable = (one for one in bookies if one.state is BookieState.WRITABLE and not _is_nearly_full(one))
     return Hosts(bookies, [one.bookie_id for one in usable if one.bookie_id not in cut_off])
 
@@ -198,6 +218,7 @@ def choose_ensemble(
     rack: str | None = None,
     reserve: bool = False,
     rack_members_max: int = 0,
+    preference: Preference = NO_PREFERENCE,
 ) -> tuple[str, ...]:
     """Returns the ensemble for a new ledger. Slots for which there is no eligible bookie are VACANT.
 
@@ -215,14 +236,20 @@ def choose_ensemble(
     ensemble = [VACANT] * quorum.ensemble_size
     candidates = [bookie for bookie in registered if is_eligible(bookie, ledger_id)]
     slots, racks = range(quorum.ensemble_size), racks_of(registered)
-    chosen = _draw(ensemble, slots, candidates, registered, racks, rack_members_max, rng, quorum.write_quorum, rack)
+    chosen = _draw(
+        ensemble, slots, candidates, registered, racks, rack_members_max, rng, quorum.write_quorum, preference, rack
+    )
     for replica, bookie in chosen.items():
         ensemble[replica] = bookie
     if not quorum.can_acknowledge(filled_mask(ensemble)):
         raise NotEnoughBookies(quorum.members_min, len(chosen), rack_members_max)
-    if quorum.striped and VACANT not in ensemble:
-        return _arranged(ensemble, quorum.write_quorum, candidates, registered, rng)
-    return tuple(ensemble)
+    if VACANT in ensemble:
+        return tuple(ensemble)
+    if quorum.striped:
+        return _arranged(ensemble, quorum.write_quorum, candidates, registered, rng, preference)
+    # Readers prefer the first slots, so ledgers with the same members do not all start with the same one.
+    first = ledger_id % len(ensemble) if preference.rank else 0
+    return (*ensemble[first:], *ensemble[:first])
 
 
 def _arranged(
@@ -231,9 +258,11 @@ def _arranged(
     candidates: Sequence[BookieRegistration],
     registered: Sequence[BookieRegistration],
     rng: Randomness,
+    preference: Preference,
 ) -> tuple[str, ...]:
     """Improves a striped ensemble until `could_gain_rack` finds nothing. Each step lowers `striping.repeats`."""
-    hosts, weights = hosts_of(registered), _weights({bookie.bookie_id: bookie for bookie in candidates})
+    hosts = hosts_of(registered, preference.avoided)
+    weights = weights_of({bookie.bookie_id: bookie for bookie in candidates})
     usable = sorted(weights.keys() & set(hosts.targets))
     while (places := _better_places(ensemble, write_quorum, hosts.places, usable)) is not None:
         left, arranged = list(ensemble), list[str]()
@@ -241,7 +270,8 @@ def _arranged(
             if (name := next((one for one in left if hosts.places[one] == place), None)) is not None:
                 left.remove(name)
             else:
-                name = _weighted([n for n in usable if hosts.places[n] == place and n not in ensemble], weights, rng)
+                spares = [n for n in usable if hosts.places[n] == place and n not in ensemble]
+                name = min(spares, key=preference.rank) if preference.rank else _weighted(spares, weights, rng)
             arranged.append(name)
         ensemble = arranged
     return tuple(ensemble)
@@ -258,6 +288,7 @@ def choose_replacements(
     rack_members_max: int = 0,
     recorded_racks: Iterable[tuple[str, str]] = (),
     write_quorum: int = ENSEMBLE_SIZE_MAX,
+    preference: Preference = NO_PREFERENCE,
 ) -> dict[int, str]:
     """Returns a spare bookie for each of the replicas, or for only some of them if there are too few spares.
 
@@ -270,7 +301,7 @@ def choose_replacements(
         if is_eligible(bookie, ledger_id) and bookie.bookie_id not in avoid and bookie.bookie_id not in ensemble
     ]
     racks = dict(recorded_racks) | racks_of(registered)
-    return _draw(ensemble, replicas, candidates, registered, racks, rack_members_max, rng, write_quorum)
+    return _draw(ensemble, replicas, candidates, registered, racks, rack_members_max, rng, write_quorum, preference)
 
 
 def _draw(
@@ -282,12 +313,14 @@ def _draw(
     rack_members_max: int,
     rng: Randomness,
     write_quorum: int,
+    preference: Preference,
     first_rack: str | None = None,
 ) -> dict[int, str]:
-    weights = _weights({bookie.bookie_id: bookie for bookie in candidates})
+    weights = weights_of({bookie.bookie_id: bookie for bookie in candidates})
     left, members = sorted(weights), list(ensemble)
-    hosts, avoided = Hosts(registered), set(unreachable(registered))
-    if hosts.matter:
+    hosts, avoided = Hosts(registered), {*unreachable(registered), *preference.avoided}
+    cordoned = {bookie.bookie_id for bookie in candidates if bookie.cordoned}
+    if hosts.matter or preference.rank:
         avoided.update(bookie.bookie_id for bookie in candidates if _is_nearly_full(bookie))
     staying = [name for replica, name in enumerate(ensemble) if replica not in replicas]
     in_rack = Counter(racks[name] for name in staying if name in racks)
@@ -303,9 +336,10 @@ def _draw(
         for one in preferred or fitting:
             place = hosts.places[one]
             shared = shared_sets(places, replica, write_quorum, place) if write_quorum < len(ensemble) else (0, 0)
-            ranks[one] = shared[0], in_rack[racks[one]], one in avoided, shared[1], on_host[place]
+            ranks[one] = one in cordoned, shared[0], in_rack[racks[one]], one in avoided, shared[1], on_host[place]
         best = min(ranks.values())
-        name = _weighted([one for one, rank in ranks.items() if rank == best], weights, rng)
+        suitable = [one for one, rank in ranks.items() if rank == best]
+        name = min(suitable, key=preference.rank) if preference.rank else _weighted(suitable, weights, rng)
         left.remove(name)
         in_rack[racks[name]] += 1
         on_host[hosts.places[name]] += 1
@@ -314,7 +348,7 @@ def _draw(
     return drawn
 
 
-def _weights(candidates: Mapping[str, BookieRegistration]) -> dict[str, float]:
+def weights_of(candidates: Mapping[str, BookieRegistration]) -> dict[str, float]:
     free = sorted(bookie.available_bytes for bookie in candidates.values())
     if not free or free[-1] <= 0:
         return dict.fromkeys(candidates, 1.0)

@@ -228,7 +228,8 @@ def _matters(
     """Returns whether the change could affect which bookies writers choose or replace."""
 
     def seen(bookie: BookieRegistration, session: int) -> tuple[object, ...]:
-        return session, bookie.address, bookie.rack, bookie.state, bookie.ledger_floor, bookie.unreached_by
+        usable = bookie.state, bookie.ledger_floor, bookie.unreached_by, bookie.cordoned
+        return session, bookie.address, bookie.rack, usable
 
     return before.keys() != after.keys() or any(
         seen(*before[name]) != seen(bookie, session)

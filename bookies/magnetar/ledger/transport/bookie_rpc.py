@@ -15,6 +15,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from itertools import repeat
+from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, overload
 
 from magnetar.metadata.model.records import BookieRegistration
@@ -187,6 +188,20 @@ class Pace(NamedTuple):
     unchecked: int = 0
 
 
+SMALL_COMMIT_BYTES = 32 << 10
+"""The duration of a commit up to this size is that of an fsync."""
+
+
+class DiskLoad(NamedTuple):
+    """The recent commits of a bookie. `DiskLoad` in `bookie.proto` has the details."""
+
+    busy_share: float = 0.0
+    bytes_per_s: int = 0
+    commit_s: float = 0.0
+    sync_s: float | None = None
+    idle_s: float = inf
+
+
 @dataclass(frozen=True, slots=True)
 class LacQuery:
     ledger_id: int
@@ -217,6 +232,7 @@ class LacResult:
         slow_commit_ms: For a probe, how long the bookie's commits take if its disk is slow or hangs, and otherwise 0.
         copied_revision: For a query with `needs_revision`, the revision of the bookie's copy, or 0 if it has none.
         pace: The response to a query with `timed`, unless the bookie is older.
+        load: The response to a probe, unless the bookie is older.
     """
 
     outcome: EntryOutcome
@@ -230,6 +246,7 @@ class LacResult:
     slow_commit_ms: int = 0
     copied_revision: int = 0
     pace: Pace | None = None
+    load: DiskLoad | None = None
 
 
 class PendingResult(Protocol[T_co]):

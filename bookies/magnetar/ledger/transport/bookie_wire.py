@@ -16,6 +16,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddResult,
     AddStatus,
     Copies,
+    DiskLoad,
     EntryOutcome,
     EntryReply,
     LacQuery,
@@ -268,6 +269,7 @@ def encode_lac_result(request_id: int, result: LacResult) -> Pieces:
         slow_commit_ms=result.slow_commit_ms,
         copied_revision=result.copied_revision,
         pace=None if result.pace is None else pace_message(result.pace),
+        load=None if result.load is None else pb.DiskLoad(**result.load._asdict()),
     )
     return [message.SerializeToString()]
 
@@ -291,7 +293,13 @@ def lac_result_from_message(message: pb.LacResult) -> LacResult:
         message.slow_commit_ms,
         message.copied_revision,
         _pace_from_message(message.pace) if message.HasField("pace") else None,
+        _load_from_message(message.load) if message.HasField("load") else None,
     )
+
+
+def _load_from_message(load: pb.DiskLoad) -> DiskLoad:
+    sync_s = load.sync_s if load.HasField("sync_s") else None
+    return DiskLoad(load.busy_share, load.bytes_per_s, load.commit_s, sync_s, load.idle_s)
 
 
 def pace_message(pace: Pace) -> metadata_pb2.BookiePace:

@@ -17,6 +17,8 @@ Even a bookie that has lost data denies having this ledger, so a response of UNK
 
 REACHED_BY = b"reached by "
 """A probe whose token is this prefix and a broker's id confirms that the broker got a response from the bookie."""
+TEST_COMMIT = b"test commit"
+"""A probe with this token asks the bookie to time an empty commit, unless it has made a small one recently."""
 CONFIRM_S = 3.0
 """The pause between two rounds of confirmations, and the timeout of each."""
 

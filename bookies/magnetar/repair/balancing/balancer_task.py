@@ -320,6 +320,7 @@ class Balancer:
                 await self._pinned(seen),
                 set(self._stalled),
                 self._continues,
+                await self._has_new_bookie(seen),
             )
             snapshot = replace(await self._records.snapshot(), promises=await self._read_promises())
             found = await compute(partial(plan_round, given=given), snapshot, can_wait=True)
@@ -332,6 +333,11 @@ class Balancer:
         self._promised = snapshot.promises if found.lacks_copies else None
         self._history, self._status = found.history, replace(self._status, skew=round(found.skew, 3))
         return found
+
+    async def _has_new_bookie(self, seen: Conditions) -> bool:
+        oldest = (await self._store.range(self._keyspace.ledgers_prefix(), limit=1)).items
+        done = (one.revision for one in seen.operations if one.operation.state is OperationState.DONE)
+        return max(seen.cookies.values(), default=0) > max([0, *done, *(item.create_revision for item in oldest)])
 
     async def _pinned(self, seen: Conditions) -> set[int]:
         pinned: set[int] = set()

@@ -8,16 +8,20 @@ A round has one of four triggers:
 3. Segments that will be kept span fewer racks or hosts than they could.
 4. The bookies are uneven, and will still be uneven without the segments that will soon be deleted.
 
-Balancing starts at a larger skew than it ends with, so that it does not react to every new segment.
+Balancing starts at a larger skew than it ends with, so that it does not react to every new segment. While
+brokers write, they even out the bookies themselves (see `ledger/ensembles/rotation.py`), so the fourth trigger ignores
+differences up to what one bookie has received in the last day. That does not apply after a bookie has joined.
 
 Pure: this module does no I/O.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 
+from magnetar.ledger.placement.disks import OTHER_SHARE_MIN, file_systems, used_share
 from magnetar.ledger.placement.promises import Promises
 from magnetar.metadata.model.records import BookieRegistration, CopyMove, Goal, LedgerRecord
 from magnetar.node.wording import number_of
@@ -31,6 +35,7 @@ from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 SKEW_START = 0.10
 SEGMENTS_START = 2
 """A bookie must also be more than this many segments from its even share."""
+ROTATION_US = 24 * 3600 * 1_000_000
 FILLING_ROOM_SHARE = 0.14
 """A disk is filling up once its room is below this fraction. With the default reserve, it is then 80 % full."""
 URGENT_ROOM_SHARE = 0.04
@@ -46,6 +51,7 @@ class RoundInput:
         pinned: The ledgers that an operator has moved.
         stalled: The ledgers that earlier rounds failed to copy.
         continues: Whether the previous check started a round, whose work should be finished.
+        has_new_bookie: Whether a bookie has joined since the oldest ledger was created and the last rebalance ended.
     """
 
     now_us: int
@@ -56,6 +62,7 @@ class RoundInput:
     pinned: Collection[int] = ()
     stalled: Collection[int] = ()
     continues: bool = False
+    has_new_bookie: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +87,7 @@ class Round:
 
 def filling(bookies: Mapping[str, BookieRegistration], room_share: float = FILLING_ROOM_SHARE) -> list[str]:
     """Returns the bookies whose disks are filling up, unless all share one disk, on which moves would free nothing."""
-    if len(space.file_systems(bookies)) < 2:
+    if len(file_systems(bookies)) < 2:
         return []
     return sorted(name for name, one in bookies.items() if space.room_bytes(one) < room_share * one.disk_total_bytes)
 
@@ -91,6 +98,10 @@ def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
     whole = Draft(snapshot, Goal.BYTES, lambda _: True, adds_copies=False)
     is_even = not _trigger(whole, given)
     found = Round("the bookies are even", whole.skew_before, history, is_even=is_even)
+    rotated_bytes = 0 if is_even else _rotated_bytes(snapshot, given)
+    is_due = bool(_trigger(whole, given, rotated_bytes))
+    if not is_even and not is_due:
+        found = replace(found, reason="new segments are evening out the bookies")
     full = [name for name in filling(snapshot.bookies) if snapshot.is_counted(name)]
     overfull = _with_excess(whole, full)
     is_short = whole.shortfall.ledgers > whole.shortfall.striped and snapshot.promises.is_enabled
@@ -101,11 +112,11 @@ def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
     adding = _add_copies(promised, given, found) if is_short else None
     if adding is not None and adding.moves:
         return adding
-    if not is_even:
+    if is_due:
         lasting = replace(snapshot, ledgers=filter(expiry.is_lasting, snapshot.ledgers))
         free_share = _free_share(snapshot)
         draft = Draft(lasting, Goal.BYTES, _except(given.pinned, given.stalled), given.max_bytes, (), free_share)
-        if (reason := _trigger(draft, given)) and (moves := draft.finish().moves):
+        if (reason := _trigger(draft, given, rotated_bytes)) and (moves := draft.finish().moves):
             return replace(found, reason=reason, moves=moves)
         reason = "the segments that could move will soon be deleted, were placed by an operator, or fit nowhere else"
         found = replace(found, reason=reason)
@@ -117,7 +128,7 @@ def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
 
 def _free_share(snapshot: LedgerSnapshot) -> float:
     """Moves within one disk make it only briefly fuller, so they need no more room than any plan."""
-    return FREE_SHARE_MIN if len(space.file_systems(snapshot.bookies)) > 1 else planner.FREE_SHARE_MIN
+    return FREE_SHARE_MIN if len(file_systems(snapshot.bookies)) > 1 else planner.FREE_SHARE_MIN
 
 
 def _add_copies(snapshot: LedgerSnapshot, given: RoundInput, found: Round) -> Round | None:
@@ -134,15 +145,26 @@ def _add_copies(snapshot: LedgerSnapshot, given: RoundInput, found: Round) -> Ro
     return replace(found, reason=reason, lacks_copies=True) if unplaced else None
 
 
-def _trigger(draft: Draft, given: RoundInput) -> str:
+def _rotated_bytes(snapshot: LedgerSnapshot, given: RoundInput) -> int:
+    """Returns the difference between bookies that the brokers are expected to even out."""
+    if given.continues or given.has_new_bookie or not any(bookie.is_written for bookie in snapshot.bookies.values()):
+        return 0
+    received = Counter[str]()
+    for record in snapshot.ledgers:
+        if record.created_us > given.now_us - ROTATION_US:
+            received.update(record.bytes_held())
+    return max(received.values(), default=0)
+
+
+def _trigger(draft: Draft, given: RoundInput, rotated_bytes: int = 0) -> str:
     if draft.spreading.gained:
         return f"{number_of(draft.spreading.gained, 'replica')} can move to a rack that has none"
     if draft.spreading.gained_hosts:
         return f"{number_of(draft.spreading.gained_hosts, 'replica')} can move off a host that has several"
     nodes, skew = draft.layout.nodes, TOLERANCE if given.continues else SKEW_START
-    least = SEGMENTS_START * draft.largest_bytes
+    least = max(SEGMENTS_START * draft.largest_bytes, rotated_bytes)
     # Other files come and go, and the even shares change with them.
-    noise = space.OTHER_SHARE_MIN if any(node.offset for node in nodes) else 0.0
+    noise = OTHER_SHARE_MIN if any(node.offset for node in nodes) else 0.0
     uneven = [n for n in nodes if abs(n.load - n.even) > max(least, skew * n.even, noise * n.weight)]
     if not uneven:
         return ""
@@ -156,9 +178,7 @@ def _with_excess(draft: Draft, names: Collection[str]) -> list[str]:
     """Returns those of the bookies that can give up a useful amount of data."""
     least = draft.largest_bytes
     nodes = (node for node in draft.layout.nodes if node.name in names)
-    return [
-        n.name for n in nodes if n.load - n.even >= max(1, min(n.load, max(least, space.OTHER_SHARE_MIN * n.weight)))
-    ]
+    return [n.name for n in nodes if n.load - n.even >= max(1, min(n.load, max(least, OTHER_SHARE_MIN * n.weight)))]
 
 
 def _relief(snapshot: LedgerSnapshot, given: RoundInput, expiry: Expiry, names: list[str]) -> tuple[CopyMove, ...]:
@@ -179,4 +199,4 @@ def _except(*excluded: Collection[int]) -> Callable[[LedgerRecord], bool]:
 
 
 def _how_full(snapshot: LedgerSnapshot, name: str) -> str:
-    return f"the disk of {name} is {space.used_share(snapshot.bookies[name]):.0%} full"
+    return f"the disk of {name} is {used_share(snapshot.bookies[name]):.0%} full"

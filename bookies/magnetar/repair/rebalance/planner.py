@@ -36,6 +36,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from magnetar.ledger.placement.disks import file_systems, used_share
 from magnetar.metadata.model.records import NEW_COPY, CopyMove, Goal, LedgerRecord
 from magnetar.metadata.store import TXN_BYTES_MAX
 from magnetar.node.wording import number_of
@@ -202,8 +203,8 @@ class Draft:
             added[move.source] -= move.size_bytes
             added[move.target] += move.size_bytes
         used = {
-            name: (space.used_share(bookies[name]), space.used_share(bookies[name], sum(added[n] for n in names)))
-            for names in space.file_systems(bookies)
+            name: (used_share(bookies[name]), used_share(bookies[name], sum(added[n] for n in names)))
+            for names in file_systems(bookies)
             for name in names
         }
         return tuple(

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
+from magnetar.ledger.placement.disks import disks_of
 from magnetar.ledger.placement.promises import Shortfall
 from magnetar.metadata.model.records import VACANT, BookieState, CopyMove, Fragment, Goal, LedgerRecord, write_sets
 from magnetar.repair import space
@@ -126,7 +127,7 @@ class Survey:
 
     def _add_disks(self, free_share_min: float) -> None:
         bookies = self.snapshot.bookies
-        disks = space.disks(bookies, self._held)
+        disks = disks_of(bookies, self._held)
         for node in self.layout.nodes:
             node.room = space.room_bytes(bookies[node.name], self.pending[node.name], free_share_min)
             if self.layout.by_bytes:

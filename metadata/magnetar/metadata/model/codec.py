@@ -1043,6 +1043,8 @@ def encode_bookie(registration: BookieRegistration) -> bytes:
         disk_id=registration.disk_id,
         unreached_by=registration.unreached_by,
         wal_disk_full=registration.wal_disk_full,
+        cordoned=registration.cordoned,
+        is_written=registration.is_written,
         features=registration.features,
     ).SerializeToString(deterministic=True)
 
@@ -1079,6 +1081,8 @@ def decode_bookie(data: bytes) -> BookieRegistration:
         disk_id=message.disk_id,
         unreached_by=tuple(message.unreached_by),
         wal_disk_full=message.wal_disk_full,
+        cordoned=message.cordoned,
+        is_written=message.is_written,
         features=tuple(message.features),
     )
 

@@ -1037,6 +1037,8 @@ class BookieRegistration:
         disk_id: Bookies with the same id share a file system; "" if unknown.
         unreached_by: The brokers whose probes have not reached the bookie for some time.
         wal_disk_full: Whether the bookie is read-only only because the disk of its write-ahead log is nearly full.
+        cordoned: Whether an operator wants the bookie to get no new data while other bookies can take it.
+        is_written: Whether brokers have recently added entries to the bookie.
     """
 
     bookie_id: str
@@ -1068,6 +1070,8 @@ class BookieRegistration:
     undo_from_us: int = 0
     history_from_us: int = 0
     node: str = ""
+    cordoned: bool = False
+    is_written: bool = False
 
     @property
     def available_bytes(self) -> int:

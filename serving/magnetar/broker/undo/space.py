@@ -13,8 +13,9 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable
 
 from magnetar.bookie.deleted.expiry import LEFT_SHARE_WANTED, SMALL_BUDGET_BYTES
+from magnetar.ledger.placement.disks import file_systems
 from magnetar.metadata.model.records import BookieRegistration, BookieState
-from magnetar.repair.space import UNLIMITED, file_systems, headroom_bytes, room_bytes
+from magnetar.repair.space import UNLIMITED, headroom_bytes, room_bytes
 
 UNREPORTED_S = 6.0
 """How long a write may be missing from the free space that its bookie has registered."""

@@ -1,0 +1,1 @@
+"""Keeps the few bookies to which a broker writes. Start with `current.py`."""
