@@ -124,3 +124,15 @@ async def test_a_deleted_target_is_reported_and_compacted_again(cluster):
     assert (await cluster.admin.topics.policy("out")).cleanup == "compact"
     assert "was deleted" not in await run(cluster, rebuild=["out"], is_table=True)
     assert await sums(cluster) == {"a": 1, "b": 1}
+
+
+async def test_the_gaps_of_a_merge_are_not_missing_rows(cluster):
+    await cluster.admin.topics.create("t", shards=3)
+    await send(cluster, 1)
+    before = await cluster.moment()
+    await cluster.admin.topics.delete("t")
+    await send(cluster, 2)
+    await cluster.admin.topics.restore("t", before, merge=True)
+    await send(cluster, 4)
+    assert "were deleted" not in await run(cluster)
+    assert await sums(cluster) == dict.fromkeys("abcdefgh", 7)

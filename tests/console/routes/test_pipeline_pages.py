@@ -82,6 +82,7 @@ async def test_lag_and_dead_letters_are_shown_and_a_reason_stays_text(browser: h
     assert re.search(r"checks stopped - orders 3 1 \d", await text_of(browser, "/pipelines"))
     response = await browser.get("/pipelines/checks")
     assert "messages of lag 3 dead letters 1" in main_text(response)
+    assert re.search(r"Steps step reads writes \S+ orders ", main_text(response))
     assert "&lt;script&gt;alert(1)&lt;/script&gt; {{ 7 * 7 }} `magnetar topics delete orders`" in response.text
     [link] = re.findall(r'href="(/messages/[^"]+)"', response.text)
     assert "price" in await text_of(browser, link)

@@ -65,6 +65,7 @@ class StepsOfRun:
     Attributes:
         queries: The SQL steps, or None if the pipeline has only functions.
         compacted: The compacted topics. A gap in their offsets does not mean that rows are missing.
+        merged_to: For the shards among which a restore has divided messages, the end of the gaps that this has left.
         partitioned: The topics that have partitions.
         replaced: The rows that the queries skip, by topic.
     """
@@ -74,6 +75,7 @@ class StepsOfRun:
     ) -> None:
         self.queries: Queries | None = None
         self.compacted: Collection[str] = ()
+        self.merged_to: dict[tuple[str, int], int] = {}
         self.partitioned: set[str] = set()
         self.replaced: Mapping[str, ReplacedRows] = {}
         self._pipeline, self._state, self._columns = pipeline, state, columns
@@ -136,7 +138,8 @@ class StepsOfRun:
 
     def is_sparse(self, topic: str, shard: int) -> bool:
         """Returns whether a gap in the next offsets of a shard need not mean that rows are missing."""
-        return topic in self.compacted or self.next_in(topic, shard) < self.progress(topic, shard).sparse_to
+        end = max(self.progress(topic, shard).sparse_to, self.merged_to.get((topic, shard), 0))
+        return topic in self.compacted or self.next_in(topic, shard) < end
 
     def count_missing(self, rows: int) -> None:
         self._count(MISSING_ROWS, rows)

@@ -32,7 +32,7 @@ class Progress:
         lost: How many rows of the shard count as missing.
         skipped_to: The subscription's floor after the last loss. A lower floor means that it was moved back.
         closed: For each step with windows, the end of its last closed window at the first loss.
-        sparse_to: Below this offset, a restore has left offsets without messages.
+        sparse_to: Below this offset, a restored shard has the gaps of compaction, even if it is no longer compacted.
         is_deleted: Whether the pipeline has reported that the shard was deleted with its topic.
     """
 

@@ -161,11 +161,11 @@ class ReplacedTopics:
             found = await describe_all_shards(self._client, topic, names_in(state, self._pipeline.name)[1])
             floors = {one.shard: one.floor for one in found.shards}
         formers, lost = {one.former_id for one in restored}, 0
-        is_sparse = len(formers) < len(restored) or (seen is not None and seen.is_compacted)
+        was_compacted = seen is not None and seen.is_compacted
         for shard in {one.shard_id for one in restored}:
             own = sorted((one for one in restored if one.shard_id == shard), key=lambda one: one.shift)
             progress = merged([(known[one.former_id], one.shift) for one in own], floors.get(shard, 0))
-            ends = [one.end_offset + one.shift if is_sparse else known[one.former_id].sparse_to for one in own]
+            ends = [one.end_offset + one.shift if was_compacted else known[one.former_id].sparse_to for one in own]
             state.put(POSITIONS + topic, str(shard), replace(progress, sparse_to=max(ends)).encode())
             lost += progress.lost
             for step in steps_with_windows(self._pipeline, topic):

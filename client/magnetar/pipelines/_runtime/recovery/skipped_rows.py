@@ -11,12 +11,23 @@ processes them and no others (see `_state/progress.py`).
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from magnetar.client import LATEST, Client, Message, NotAuthorized, OrderRefused, TopicDescription, TopicNotFound
+from magnetar.client import (
+    LATEST,
+    Client,
+    InvalidArgument,
+    Message,
+    NotAuthorized,
+    OrderRefused,
+    TopicDescription,
+    TopicNotFound,
+)
+from magnetar.client._tooling.admin import describe_former_shards
 from magnetar.pipelines._runtime.recovery.repairs import (
     InputChanged,
     advice_on_windows,
@@ -63,6 +74,8 @@ class SkippedRows:
         self._subscription = names_in(state, pipeline.name)[1]
         self._checked: dict[tuple[str, int], int] = {}
         """The last floor of each shard that `check_floors` has examined."""
+        self._looked_up: set[str] = set()
+        """The topics for which the steps know the gaps of a restore."""
 
     async def check_start(self) -> None:
         """Compares the positions with the subscriptions. Call it before the steps have received a row."""
@@ -105,6 +118,8 @@ class SkippedRows:
             if first > unread:
                 gaps.setdefault(place, []).append((at, unread, first))
             following[place] = max(unread, offsets[some[-1].index] + 1)
+            if following[place] - unread > len(some):
+                await self._look_up_gaps(place[0])
             at += len(some)
         floors, found = {topic: await self._floors(topic) for topic in {topic for topic, _ in gaps}}, {}
         for (topic, shard), all_gaps in gaps.items():
@@ -131,6 +146,19 @@ class SkippedRows:
         self._report(SKIPPED.format(sum(one.rows for one in losses)))
         for remedy in dict.fromkeys(one.remedy for one in losses):
             self._report(remedy)
+
+    async def _look_up_gaps(self, topic: str) -> None:
+        """Finds the gaps that a restore has left by dividing the messages of one shard among several."""
+        if topic in self._looked_up or topic in self._steps.compacted:
+            return
+        with suppress(InvalidArgument, NotAuthorized, OrderRefused):
+            copied = (
+                await describe_former_shards(self._client.admin.topics, topic, await self._floors(topic))
+            ).restored
+            targets = Counter(one.former_id for one in copied)
+            for one in sorted((one for one in copied if targets[one.former_id] > 1), key=lambda one: one.shift):
+                self._steps.merged_to[topic, one.shard_id] = one.end_offset + one.shift
+        self._looked_up.add(topic)
 
     def _unread(self, topic: str, shard: int) -> int:
         seen = None if (following := self._steps.next_in(topic, shard)) else seen_of(self._state, topic)

@@ -34,10 +34,11 @@ async def describe_former_shards(parts: UndoParts, topic: str, shards: Set[int])
     if (stored := await common.topics.find(topic)) is not None:
         if stored.record.restoring:
             raise topic_being_merged(topic)
-        for one in (one for one in stored.record.former_shards if one.former_id in shards):
+        for one in (one for one in stored.record.former_shards if {one.former_id, one.shard_id} & shards):
             response.restored.add(
                 former_id=one.former_id, end_offset=one.end_offset, shard_id=one.shard_id, shift=one.shift
             )
+        shards = shards - {one.shard_id for one in stored.record.shards}
     if unknown := shards - {one.former_id for one in response.restored}:
         with suppress(RpcError, CopyUnavailable):
             response.deleted.extend(await _deleted(parts, topic, unknown))
