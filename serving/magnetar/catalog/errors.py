@@ -8,6 +8,7 @@ from __future__ import annotations
 from magnetar.catalog.internal_topics import KAFKA_GROUPS, TRANSACTION_IDS
 from magnetar.ledger.errors import LedgerError
 from magnetar.managed_log.errors import ArchiveDamaged, LogError, LogReleased, OffsetTrimmed
+from magnetar.metadata.backends.etcd_channel import Exhausted
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.shards import ClaimLost, OutcomeUnknown, OwnershipLost, StaleChange
 from magnetar.metadata.model.keyspace import Keyspace
@@ -159,7 +160,7 @@ def rpc_error_of(error: Exception) -> RpcError | None:
         return RpcError(
             common_pb2.ERROR_REASON_NOT_OWNER, f"{error}: resolve the topic again", retry_after_ms=RETRY_AFTER_MS
         )
-    if isinstance(error, ClaimLost | OwnershipLost | StaleChange | OutcomeUnknown | LogError | LedgerError):
+    if isinstance(error, ClaimLost | OwnershipLost | StaleChange | OutcomeUnknown | LogError | LedgerError | Exhausted):
         return unavailable(str(error), retry_after_ms=RETRY_AFTER_MS)
     if isinstance(error, MetadataError):
         return unavailable(
