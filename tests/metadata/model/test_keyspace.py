@@ -47,6 +47,7 @@ KINDS: dict[KeyKind, tuple[str, tuple[st.SearchStrategy[Any], ...]]] = {
     KeyKind.ELECTION: ("election", (NAMES,)),
     KeyKind.COPY: ("copy", (NUMBERS, NAMES)),
     KeyKind.BOOKIE_DRAIN: ("bookie_drain", (NAMES,)),
+    KeyKind.CORDON: ("cordon", (NAMES,)),
     KeyKind.LOSS: ("loss", (NAMES,)),
     KeyKind.ERASURE: ("erasure", (TOPICS,)),
     KeyKind.GEO_PEER: ("geo_peer", (NAMES,)),

@@ -31,6 +31,10 @@ class ClusterRecords:
         """All keys under the prefix."""
         return listing.items(self._store, prefix, after=after)
 
+    async def cordoned(self) -> set[str]:
+        """Returns the bookies that an operator has cordoned."""
+        return {self._keyspace.parse_cordon(item.key) async for item in self.under(self._keyspace.cordons_prefix())}
+
     async def repair(self) -> RepairSettings:
         found = await self._store.get(self._keyspace.repair())
         return RepairSettings() if found is None else decode_repair(found.value)

@@ -49,6 +49,7 @@ drains/brokers/<broker>             empty: it is drained        any broker, for 
 elections/<name>                    leader's name, leased       a candidate that finds it absent    with its lease
 copies/<ledger>/<replica slot>      CopyTask                    the closing owner; auditor, CAS     done, or not needed
 drains/bookies/<bookie>             Drain                       any broker, for an operator, CAS    undrained, removed
+cordons/<bookie>                    empty: it is cordoned       any broker, for an operator, CAS    uncordoned, removed
 losses/<bookie>                     Loss                        the auditor, CAS                    bookie back, removed
 repair                              RepairSettings              any broker, for an operator, CAS    never
 undo                                UndoSettings                first server; any broker, CAS       never
@@ -142,6 +143,7 @@ class KeyKind(Enum):
     ELECTION = ("elections", NAME)
     COPY = ("copies", NUMBER, NAME)
     BOOKIE_DRAIN = ("drains", "bookies", NAME)
+    CORDON = ("cordons", NAME)
     LOSS = ("losses", NAME)
     REPAIR = ("repair",)
     UNDO = ("undo",)
@@ -335,6 +337,15 @@ class Keyspace:
 
     def parse_bookie_drain(self, key: str) -> str:
         return self._names(KeyKind.BOOKIE_DRAIN, key)[0]
+
+    def cordon(self, bookie_id: str) -> str:
+        return self._key(KeyKind.CORDON, bookie_id)
+
+    def cordons_prefix(self) -> str:
+        return self._prefix(KeyKind.CORDON)
+
+    def parse_cordon(self, key: str) -> str:
+        return self._names(KeyKind.CORDON, key)[0]
 
     def loss(self, bookie_id: str) -> str:
         return self._key(KeyKind.LOSS, bookie_id)

@@ -15,6 +15,7 @@ from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port, without_pulsar_port
 from magnetar.broker.health.client_addresses import shared_addresses, without_certificate_port
 from magnetar.broker.health.copies import CopyFindings, promises_in
+from magnetar.broker.health.cordons import cordon_notices
 from magnetar.broker.health.down_servers import down_servers
 from magnetar.broker.health.held_shards import HeldShards, SealedShards
 from magnetar.broker.health.incidents import Incident, incidents_of
@@ -185,6 +186,7 @@ class HealthAdmin:
         findings.restored = None if restored is None else decode_restored(restored.value)
         findings.of_bookies = [f"bookie {b.bookie_id}: {notice}" for b in bookies.values() for notice in b.notices]
         findings.of_bookies += in_maintenance(repair, self._now_us())
+        findings.of_bookies += cordon_notices(bookies.values(), await self._records.cordoned(), in_use.scopes)
         can_balance = len(bookies) > 1 and not versions.obstacle(BALANCING)
         if can_balance and await self._store.get(self._keyspace.balancing()) is None:
             findings.of_bookies.append(

@@ -62,7 +62,8 @@ class StorageRisks:
             if confirms_alone(writable, replicas, attrgetter("host")):
                 remedy = "add a bookie on another host"
             elif confirms_alone(chosen, replicas, attrgetter("host")):
-                remedy = "new segments avoid the bookies that are 90 % full or unreachable, see `magnetar bookies list`"
+                kinds = "cordoned, 90 % full" if any(one.cordoned for one in writable) else "90 % full"
+                remedy = f"new segments avoid the bookies that are {kinds} or unreachable, see `magnetar bookies list`"
             else:
                 continue
             found.append(

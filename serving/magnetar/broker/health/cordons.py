@@ -1,0 +1,59 @@
+"""Describes the cordoned bookies, and what they mean for new segments.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from operator import attrgetter
+
+from magnetar.broker.health.storage_risks import confirms_alone
+from magnetar.catalog.placement import CLUSTER
+from magnetar.ledger.placement.ensemble import members_possible
+from magnetar.ledger.placement.replication import Replication
+from magnetar.metadata.model.records import BookieRegistration, BookieState
+from magnetar.node.wording import number_of
+
+
+def cordon_notices(
+    bookies: Iterable[BookieRegistration], cordoned: Collection[str], scopes: Mapping[Replication, str]
+) -> list[str]:
+    reminders = [
+        f"bookie {name} is cordoned, so it receives no new data while other bookies can: end that with "
+        f"`magnetar bookies uncordon {name}`"
+        for name in sorted(cordoned)
+    ]
+    return [*cordon_drawbacks(bookies, cordoned, scopes), *reminders]
+
+
+def cordon_drawbacks(
+    bookies: Iterable[BookieRegistration], cordoned: Collection[str], scopes: Mapping[Replication, str]
+) -> list[str]:
+    """Returns one warning of each kind if the cordons leave too few bookies, racks or hosts for some policy."""
+    writable = [one for one in bookies if one.state is BookieState.WRITABLE]
+    others = [one for one in writable if one.bookie_id not in cordoned]
+    found: dict[str, str] = {}
+    for wanted, scope in scopes.items() if len(others) < len(writable) else ():
+        segments = "new segments" if scope == CLUSTER else f"new segments of {scope}"
+        size, limit = wanted.replicas.ensemble_size, wanted.rack_members_max
+        if (left := members_possible(others, limit)) < size:
+            if left < members_possible(writable, limit):
+                found.setdefault(
+                    "bookies",
+                    f"cordoned bookies still receive data, because {segments} need {number_of(size, 'bookie')} and "
+                    f"can use only {left} without them: start another bookie{' in another rack' if limit else ''}",
+                )
+            continue
+        for kind in ("rack", "host"):
+            place_of = attrgetter(kind)
+            if (places := len(set(map(place_of, others)))) < min(size, len(set(map(place_of, writable)))):
+                is_at_risk = wanted.replicas.ack_quorum > 1 and confirms_alone(others, wanted.replicas, place_of)
+                risk = f", and the loss of one {kind} can lose messages" if is_at_risk else ""
+                found.setdefault(
+                    kind,
+                    f"{segments} span only {number_of(places, kind)} without the cordoned bookies{risk}: add a bookie "
+                    f"or end a cordon",
+                )
+                break
+    return list(found.values())
