@@ -4,6 +4,7 @@ Adding a copy is a move whose source is NEW_COPY. The rules are:
 
 1. All ledgers with one copy get their second before any ledger gets its third, and so on.
 2. The target is in the rack with the fewest members, there on the host with the fewest, and has the emptiest disk.
+   It is a cordoned bookie only if no other has room.
 3. The target must not be in any fragment yet, because all fragments of a ledger have the same number of members. If
    replaced bookies have left every possible target in some fragment, an ordinary move first frees one of them.
 4. A ledger that gets a copy makes no other move in the same plan.
@@ -67,7 +68,7 @@ class Additions:
             self._freed.add(record.ledger_id)
             record = self._make(record, move)
         outsiders = self._outsiders(record)
-        fitting = [bookie for bookie in outsiders if record.length <= layout.nodes[bookie].room]
+        fitting = layout.preferred([bookie for bookie in outsiders if record.length <= layout.nodes[bookie].room])
         if not fitting:
             is_partly_freed = record.ledger_id in self._freed and len(record.bookies()) > record.ensemble_size
             self.lacking[NO_SPACE if outsiders else LIMIT if is_partly_freed else NO_BOOKIE] += 1
@@ -88,7 +89,8 @@ class Additions:
         """Returns a move from a member with few fragments to one with at least as many, so that repeating it ends."""
         snapshot, numbers = self._survey.snapshot, self._survey.numbers
         counts = Counter(name for fragment in record.fragments for name in fragment.bookies)
-        for source, target in sorted(permutations(counts, 2), key=lambda pair: (counts[pair[0]], -counts[pair[1]])):
+        pairs = sorted(permutations(counts, 2), key=lambda pair: (counts[pair[0]], -counts[pair[1]]))
+        for source, target in sorted(pairs, key=lambda pair: snapshot.bookies[pair[1]].cordoned):
             move = CopyMove(record.ledger_id, source, target, 0, wanted=wanted)
             if counts[source] <= counts[target] and not objection(snapshot, record, source, target, wanted):
                 is_staying = self._layout.staying >> numbers[source] & 1

@@ -92,6 +92,7 @@ class Layout:
         bytes_left: How many more bytes the plan may move.
         moves_left: How many more moves the plan may have.
         touched: The segments that were relocated, in order.
+        cordoned: The bookies that receive only copies that have to be made and fit nowhere else.
     """
 
     nodes: list[Node]
@@ -101,6 +102,7 @@ class Layout:
     moves_left: int
     segments: list[Segment] = field(default_factory=list)
     touched: dict[Segment, None] = field(default_factory=dict)
+    cordoned: int = 0
 
     def unit(self, size_bytes: int) -> int:
         """Returns what a copy of this size adds to a load."""
@@ -117,13 +119,14 @@ class Layout:
         yield from list(node.received)
         yield from (segment for segment in node.own if bookie in segment.at)
 
-    def targets(self, segment: Segment, source: int, *, keep_racks: bool = True) -> int:
+    def targets(self, segment: Segment, source: int, *, keep_racks: bool = True, with_cordoned: bool = False) -> int:
         """Returns the bookies to which the copy may move without breaking a rule about copies, racks or hosts."""
         nodes, origin = self.nodes, mask_of(segment.origin)
+        eligible = segment.eligible if with_cordoned else segment.eligible & ~self.cordoned
         if segment.pieces:
-            allowed = segment.eligible & ~origin | 1 << segment.origin[segment.at.index(source)]
+            allowed = eligible & ~origin | 1 << segment.origin[segment.at.index(source)]
         else:
-            allowed = segment.eligible | origin
+            allowed = eligible | origin
         for members in segment.ensembles():
             if source not in members:
                 continue
@@ -138,6 +141,10 @@ class Layout:
                     if hosts.count(host) > hosts.count(nodes[source].host):
                         allowed &= ~host
         return allowed & self.staying & ~mask_of(segment.at)
+
+    def preferred(self, bookies: list[int]) -> list[int]:
+        """Returns the bookies that are not cordoned, or all of them if there is no other."""
+        return [bookie for bookie in bookies if not self.cordoned >> bookie & 1] or bookies
 
     def crowding(self, bookie: int, others: int) -> tuple[int, int]:
         """Returns how many of the other bookies are in the bookie's rack, and how many are on its host."""

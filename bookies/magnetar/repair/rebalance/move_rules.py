@@ -24,10 +24,15 @@ _DELETED = "it was trimmed or deleted"
 _CHANGED = "it was closed, moved or repaired after the plan was created"
 _ENOUGH = "its policy demands no further copy"
 _OBSOLETE = _DELETED, _CHANGED, _ENOUGH
+AMPLE_FREE_SHARE = 0.25
+"""Every plan uses a bookie with this much free space, so a move that is skipped in its favour does not return."""
 
 
-def target_objection(snapshot: LedgerSnapshot, target: str) -> str:
-    """Returns why the bookie must not receive copies, or an empty string if it may."""
+def target_objection(snapshot: LedgerSnapshot, target: str, *, is_required: bool = False) -> str:
+    """Returns why the bookie must not receive a copy, or an empty string if it may.
+
+    `is_required` says that the copy is needed for a drain or a policy, so that a cordoned bookie may receive it.
+    """
     bookie = snapshot.bookies.get(target)
     if bookie is None:
         return f"{target} has no session"
@@ -37,6 +42,18 @@ def target_objection(snapshot: LedgerSnapshot, target: str) -> str:
         return f"{target} is read-only"
     if target in snapshot.unreachable:
         return not_reached(target, snapshot.unreachable[target])
+    return f"{target} is cordoned" if bookie.cordoned and not is_required else ""
+
+
+def cordon_objection(snapshot: LedgerSnapshot, record: LedgerRecord, move: CopyMove) -> str:
+    """Returns an objection if the target is cordoned, and another bookie could easily take the copy."""
+    if not snapshot.bookies[move.target].cordoned:
+        return ""
+    for name, other in snapshot.bookies.items():
+        if other.cordoned or name in record.roles() or room_bytes(other, 0, AMPLE_FREE_SHARE) < move.size_bytes:
+            continue
+        if not objection(snapshot, record, move.source, name, move.wanted):
+            return f"{move.target} is cordoned"
     return ""
 
 
@@ -47,10 +64,11 @@ def objection(
 
     `wanted` has the replicas of the topic's policy if the move serves to add a copy (see `additions.py`).
     """
-    if refusal := target_objection(snapshot, target):
+    is_short = wanted is not None and record.write_quorum < wanted.write_quorum
+    is_required = is_short or source == NEW_COPY or source in snapshot.draining
+    if refusal := target_objection(snapshot, target, is_required=is_required):
         return refusal
     racks = _racks(snapshot, record, target)
-    is_short = wanted is not None and record.write_quorum < wanted.write_quorum
     if source == NEW_COPY:
         return _objection_to_copy(with_racks(record, racks, target), target) if is_short else _ENOUGH
     hosts = snapshot.hosts

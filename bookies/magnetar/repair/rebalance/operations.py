@@ -10,7 +10,7 @@ A step does the following, in order:
    move that may have finished or is about to start.
 2. A move without a task is done if its ledger lists the target and not the source. If the move has become impossible,
    it is skipped and the reason is recorded: the ledger was trimmed, another task moved the copy, or the target is
-   permanently lost.
+   permanently lost or has been cordoned.
 3. RUNNING: Give each target enough tasks for the next FEED_S seconds at the operation's rate. Some moves must wait,
    because their ledger is being copied for another reason, or because their target has no session, has no disk space or
    is unreachable. Leave these moves for a later step, and report them as problems of the operation.
@@ -43,7 +43,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.txns.copies import StoredLedger, StoredTask, fragments_to_fill, is_claim_of
 from magnetar.repair.reachability import not_reached
-from magnetar.repair.rebalance.move_rules import SKIPPED_DELETED, objection
+from magnetar.repair.rebalance.move_rules import SKIPPED_DELETED, cordon_objection, objection
 from magnetar.repair.rebalance.progress import MoveIndex, OperationProgress
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 from magnetar.repair.window import SMALL_WEIGHT, is_small
@@ -222,6 +222,7 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
         reason = _lost_reason(move.target, observed)
         if not reason and ledger.record.copy is None and not _wait_reason(move.target, observed):
             reason = objection(observed.snapshot, ledger.record, move.source, move.target, move.wanted)
+            reason = reason or cordon_objection(observed.snapshot, ledger.record, move)
             if any(self.move(i).state is MoveState.PENDING for i in self._by_ledger[move.ledger_id] if i < index):
                 return False  # An earlier move of the ledger may remove the objection.
         return bool(reason) and self._finish(index, MoveState.SKIPPED, reason)

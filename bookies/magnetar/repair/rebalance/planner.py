@@ -17,6 +17,8 @@ Every plan follows these rules:
    other choice. As in placement, bookies without a rack count as one rack. Except in a drain, no copy moves to a host
    that has more copies of its fragment.
 3. The target is writable and reachable, is not draining, and has room for the copy (see `space.py`).
+   A cordoned bookie receives only the copies of drains and policies that fit nowhere else. It is a source like any
+   other, so it keeps its data unless it is fuller than the rest.
 4. A ledger is left to repair if it is being copied, lacks a copy, or has a copy on a bookie that is already draining.
 
 The steps are:
@@ -224,6 +226,9 @@ class Draft:
             yield from (f"bookie {name} is draining and not counted" for name in draining)
         for name, brokers in sorted(self._snapshot.unreachable.items()):
             yield f"{not_reached(name, brokers)}, so it receives nothing: check its address and the firewall"
+        if cordoned := [layout.nodes[bookie].name for bookie in members_of(layout.cordoned & layout.staying)]:
+            names = f"{len(cordoned)} bookies" if len(cordoned) > REASONS_MAX else ", ".join(cordoned)
+            yield f"cordoned bookies receive only the required copies that fit nowhere else ({names})"
         for why, count in survey.busy.most_common(REASONS_MAX):
             yield f"skipped {number_of(count, 'segment')} because {why}"
         if survey.incomplete:
@@ -292,7 +297,9 @@ class Draft:
         elif is_uneven:
             yield "this plan cannot make the bookies more even, because only whole segments move"
         else:
-            fills = [layout.nodes[bookie].fill(layout.unit(1)) for bookie in members_of(layout.staying)]
+            fills = [
+                layout.nodes[bookie].fill(layout.unit(1)) for bookie in members_of(layout.staying & ~layout.cordoned)
+            ]
             if layout.segments and fills and min(fills) < max(fills) / 2:
                 yield (
                     "some bookies stay much fuller than others: a plan stays within --topic, never reduces a segment's "

@@ -31,7 +31,8 @@ def evacuate(layout: Layout, *, may_crowd: bool) -> int:
     Segments with many copies go first, because they have the fewest possible targets.
 
     Args:
-        may_crowd: Whether a lack of room in the other racks is enough reason for that. Otherwise the copy stays.
+        may_crowd: Whether a lack of room in the other racks is enough reason for that, or for a cordoned target.
+            Otherwise the copy stays.
     """
     nodes, unplaced_bytes = layout.nodes, 0
     affected = [segment for segment in layout.segments if mask_of(segment.at) & ~layout.staying]
@@ -40,12 +41,13 @@ def evacuate(layout: Layout, *, may_crowd: bool) -> int:
             size_bytes = segment.size_on(source)
             if layout.moves_left <= 0:
                 return unplaced_bytes
-            allowed = list(members_of(layout.targets(segment, source, keep_racks=False)))
+            allowed = list(members_of(layout.targets(segment, source, keep_racks=False, with_cordoned=True)))
             together = layout.staying & mask_of([b for one in segment.ensembles() if source in one for b in one])
             used = {nodes[bookie].rack for bookie in members_of(together)}
             if not may_crowd:
+                allowed = layout.preferred(allowed)
                 allowed = [bookie for bookie in allowed if nodes[bookie].rack not in used] or allowed
-            fitting = [bookie for bookie in allowed if size_bytes <= nodes[bookie].room]
+            fitting = layout.preferred([bookie for bookie in allowed if size_bytes <= nodes[bookie].room])
             if not fitting:
                 unplaced_bytes += size_bytes if allowed else 0
                 continue
@@ -133,7 +135,7 @@ class Spreading:
         used, size_bytes = [nodes[bookie].rack for bookie in members], max(segment.sizes)
         sharing = [bookie for bookie in members if used.count(nodes[bookie].rack) > 1]
         targets = [bookie for bookie in members_of(layout.staying) if nodes[bookie].rack not in used]
-        targets.sort(key=lambda bookie: nodes[bookie].fill(layout.unit(size_bytes)))
+        targets = sorted(layout.preferred(targets), key=lambda bookie: nodes[bookie].fill(layout.unit(size_bytes)))
         on_host = {bookie: layout.crowding(bookie, mask_of(members))[1] for bookie in sharing}
         for source in sorted(sharing, key=lambda b: (b in segment.origin, -on_host[b], -nodes[b].fill())):
             allowed = layout.targets(segment, source)

@@ -82,7 +82,7 @@ def _classes(layout: Layout) -> dict[_Rules, _Class]:
     alike: Counter[tuple[int, int, int]] = Counter()
     for segment in layout.segments:
         at = mask_of(segment.at)
-        others = (segment.eligible | mask_of(segment.origin)) & ~at
+        others = (segment.eligible & ~layout.cordoned | mask_of(segment.origin)) & ~at
         if segment.is_striped:
             # Its write sets cannot move apart. They keep their racks roughly if no rack gets more members than one has.
             most = max((layout.nodes[bookie].rack & at).bit_count() for bookie in segment.at)
