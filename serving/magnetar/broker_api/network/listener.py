@@ -229,8 +229,10 @@ class ClientPort:
         return None
 
     async def _attach(self, client: socket.socket, kind: PortKind, context: ssl.SSLContext | None) -> ClientConnection:
-        transport, protocol = await asyncio.get_running_loop().connect_accepted_socket(
-            lambda: self._new_connection(kind),
+        # With TLS, uvloop returns its own protocol in place of the one that the factory has made.
+        protocol = self._new_connection(kind)
+        transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: protocol,
             client,
             ssl=context,
             ssl_handshake_timeout=HANDSHAKE_S if context else None,
