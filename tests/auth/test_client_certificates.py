@@ -1,6 +1,7 @@
 """Clients of all protocols log in with certificates, which never make them anyone else."""
 
 import asyncio
+import socket
 import ssl
 import subprocess
 from contextlib import suppress
@@ -194,6 +195,16 @@ async def test_at_expiry_connections_end_and_a_renewed_native_client_continues(c
         await producer.send(b"after")
     expired = [one for one in certified.audited(principal="cert:app") if "has expired" in one["reason"]]
     assert {one["method"] for one in expired} >= {"Pulsar", "Produce"}
+
+
+async def test_the_cluster_check_finds_an_unreachable_port_for_certificates(certified):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        wrong = f"127.0.0.1:{closed.getsockname()[1]}"
+        await certified.add_broker("broker1", **certified.settings, certificate_advertised_address=wrong)
+        ports = {port.address: port for port in (await certified.admin.cluster.check_ports()).ports}
+    assert ports[certified.broker.ports.certificate_address].reached_from == ("this client",)
+    assert list(ports[wrong].failures) == ["this client"]
 
 
 async def test_removing_a_ca_ends_its_connections_and_others_may_use_an_intermediate_ca(certified, tmp_path):

@@ -122,6 +122,7 @@ def _client_ports(broker: BrokerRegistration) -> Iterator[pb.ServerPort]:
     for address, is_tls in (
         (broker.tls_address, True),
         (plain, False),
+        (broker.certificate_address, False),  # A handshake would need a client's certificate.
         (broker.kafka_address, False),
         (broker.pulsar_address, False),
     ):
