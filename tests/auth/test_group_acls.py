@@ -165,6 +165,18 @@ async def test_the_dry_run_lists_who_would_lose_what_and_changes_nothing(shared)
     assert len(shared.audited(method="ConfigureGroupAcls")) == 1
 
 
+async def test_the_grant_that_an_error_suggests_allows_the_subscription(shared):
+    await shared.admin.topics.create(ORDERS)
+    await shared.admin.access.group_acls("required")
+    client = await shared.native(await shared.token("b"))
+    await shared.admin.access.grant("token:b", "other", "consume")
+    for name in "first", "second":
+        with pytest.raises(NotAuthorized, match=f"grant token:b consume {ORDERS} --subscription NAME`"):
+            await client.admin.subscriptions.create(ORDERS, name)
+        await shared.admin.access.grant("token:b", ORDERS, "consume", subscriptions=name)
+        await client.admin.subscriptions.create(ORDERS, name)
+
+
 async def test_open_consumers_end_when_the_rule_or_an_acl_changes(shared):
     await shared.admin.topics.create(ORDERS)
     token = await reader(shared)

@@ -111,8 +111,12 @@ def checked_principal(text: str) -> str:
     return text
 
 
-def denial_message(principal: str, rule: Rule, resource: Resource | None) -> str:
-    """Returns the error message for a principal without a sufficient grant, including how to get access."""
+def denial_message(principal: str, rule: Rule, resource: Resource | None, *, needs_name: bool = False) -> str:
+    """Returns the error message for a principal without a sufficient grant, including how to get access.
+
+    Args:
+        needs_name: Whether `consume` allows the subscription only if the grant names it.
+    """
     named = {} if resource is None else {"topic": resource.topic, "subscription": resource.subscription}
     details = " ".join(f"{key}=`{value}`" for key, value in named.items() if value)
     where = f" ({details})" if details else ""
@@ -132,6 +136,8 @@ def denial_message(principal: str, rule: Rule, resource: Resource | None) -> str
         topics = "TENANT/NAMESPACE/*" if topics == "TOPIC" else f"{topics.rpartition('/')[0]}/*"
     if "*" in topics:
         topics = f"'{topics}'"  # A shell would expand the pattern.
+    if needs_name and actions == [Action.CONSUME]:
+        topics += " --subscription NAME"
     commands = " or ".join(f"`magnetar access grant {quote(principal)} {action.value} {topics}`" for action in actions)
     return (
         f"{principal} does not have permission for this request: an administrator can grant it with {commands}{where}"

@@ -74,7 +74,7 @@ class Permissions:
         needs_acl = self._is_restricted and resource.operation and (is_group or resource.transactional_id)
         if needs_acl and self.indexed_acls.allowing(resource) is None:
             return missing_acl_message(self.principal, resource)
-        return denial_message(self.principal, rule, resource)
+        return denial_message(self.principal, rule, resource, needs_name=is_group and self._requires_group_acls)
 
     def _is_group(self, rule: Rule, resource: Resource) -> bool:
         """Returns whether the request names a consumer group, or a subscription that counts as one."""
