@@ -71,6 +71,7 @@ def test_servers_have_settings_that_they_take_and_ports_that_they_open(variant: 
             settings.internal_listen,
             settings.http_address,
             getattr(settings, "tls_listen", ""),
+            getattr(settings, "certificate_listen", ""),
             getattr(settings, "kafka_listen", ""),
             getattr(settings, "pulsar_listen", ""),
             getattr(settings, "pulsar_relay_listen", ""),
@@ -351,6 +352,20 @@ def test_the_rack_of_a_server_is_the_zone_of_its_pod(role: str) -> None:
     container = next(container for component, _, container in workloads(next(iter(VARIANTS))) if component == role)
     [rack] = [one for one in container["env"] if one["name"] == f"MAGNETAR_{role.upper()}__RACK"]
     assert "topology.kubernetes.io/zone" in rack["valueFrom"]["fieldRef"]["fieldPath"]
+
+
+def test_clients_with_certificates_reach_brokers_that_have_their_ca_without_its_key() -> None:
+    variant = "client certificates"
+    [(role, pod, container)] = [one for one in workloads(variant) if "company-ca" in str(one[1])]
+    settings = settings_of(variant, role)
+    file = Path(settings.client_ca_file)
+    [mount] = [one for one in container["volumeMounts"] if one["mountPath"] == str(file.parent)]
+    secret = {"secretName": "company-ca", "items": [{"key": "ca.crt", "path": file.name}]}
+    assert {"name": mount["name"], "secret": secret} in pod["volumes"]
+    assert {"name": "certificates", "port": 7770} in of_kind(variant, "Service")["magnetar"]["spec"]["ports"]
+    assert balancers(rendered(variant))[settings.certificate_host] == {7750, 7770}
+    inside, outside, *_ = of_kind(variant, "NetworkPolicy")["magnetar-broker"]["spec"]["ingress"]
+    assert inside["ports"] == outside["ports"] == [{"port": "clients"}, {"port": "certificates"}]
 
 
 def test_only_brokers_get_the_files_for_single_sign_on() -> None:

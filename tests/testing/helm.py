@@ -33,6 +33,10 @@ VARIANTS: dict[str, list[str]] = {
         "security.issuer=ca,metadata.kind=single,jwt.secret=provider-keys,jwt.kubernetes=true,"
         "brokers.settings.jwt_issuer=https://kubernetes.default.svc.cluster.local,brokers.settings.jwt_audience=mq",
     ],
+    "client certificates": [
+        "--set",
+        "security.issuer=ca,metadata.kind=single,security.clientCaSecret=company-ca,outside.domain=mq.example.com",
+    ],
     "four bookies": ["--values", str(CHART / "values-trial.yaml"), "--set", "bookies.replicas=4"],
     "outside": [
         "--set",

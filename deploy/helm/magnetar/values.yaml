@@ -82,6 +82,9 @@ security:
   # and only network policies protect them.
   issuer: ""
   issuerKind: Issuer
+  # A secret whose key ca.crt has the CAs of clients that log in with certificates. They must be independent of this
+  # release's CA. Python clients then connect to port 7770, which outside.host does not expose. Requires `issuer`.
+  clientCaSecret: ""
   # The user and group id of all pods. With `platform`, the chart sets none, so that OpenShift can assign them.
   userId: 65530
 

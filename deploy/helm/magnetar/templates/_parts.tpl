@@ -68,6 +68,9 @@ app.kubernetes.io/managed-by: {{ .root.Release.Service }}
 
 {{/* The name of the one load balancer for external clients, or empty if there is none. */}}
 {{- define "magnetar.outsideHost" -}}
+{{- if and .Values.security.clientCaSecret (not .Values.security.issuer) }}
+{{- fail "security.clientCaSecret needs security.issuer: clients can present certificates only over TLS" }}
+{{- end }}
 {{- if and .Values.outside.host (not .Values.security.issuer) }}
 {{- fail "outside.host needs security.issuer: without TLS and tokens, everyone could read and delete messages" }}
 {{- end }}

@@ -1,6 +1,7 @@
 {{- $name := include "magnetar.name" . }}
 {{- $part := dict "root" . "role" "broker" }}
 {{- $secure := ne .Values.security.issuer "" }}
+{{- $clientCa := .Values.security.clientCaSecret }}
 {{- $domain := include "magnetar.domain" . }}
 {{- $outside := include "magnetar.outsideHost" . }}
 {{- $isCurrent := not (include "magnetar.isOlderImage" .) }}
@@ -31,6 +32,9 @@ spec:
     - {name: internal, port: 7850}
     {{- else }}
     - {name: clients, port: 7650}
+    {{- end }}
+    {{- if $clientCa }}
+    - {name: certificates, port: 7770}
     {{- end }}
     {{- if $.Values.brokers.kafka }}
     - {name: kafka, port: 9092}
@@ -112,6 +116,10 @@ spec:
             {{- $_ := set $settings "tls_listen" "0.0.0.0:7750" }}
             {{- $_ := set $settings "tls_advertised_address" (printf "%s:7750" $clients) }}
             {{- $_ := set $settings "tls_dir" "/etc/magnetar/tls" }}
+            {{- if $clientCa }}
+            {{- $_ := set $settings "client_ca_file" "/etc/magnetar/clients/ca.crt" }}
+            {{- $_ := set $settings "certificate_listen" "0.0.0.0:7770" }}
+            {{- end }}
             {{- if .Values.monitoring }}
             {{- $_ := set $settings "metrics_token_file" "/etc/magnetar/tls/metrics.token" }}
             {{- end }}
@@ -148,6 +156,9 @@ spec:
             {{- else }}
             - {name: clients, containerPort: 7650}
             {{- end }}
+            {{- if $clientCa }}
+            - {name: certificates, containerPort: 7770}
+            {{- end }}
             {{- if .Values.brokers.kafka }}
             - {name: kafka, containerPort: 9092}
             {{- if $outside }}
@@ -168,6 +179,9 @@ spec:
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             {{- include "magnetar.tlsMount" $part | nindent 12 }}
+            {{- if $clientCa }}
+            - {name: client-ca, mountPath: /etc/magnetar/clients, readOnly: true}
+            {{- end }}
             {{- if (.Values.jwt).secret }}
             - {name: jwt, mountPath: /etc/magnetar/jwt, readOnly: true}
             {{- end }}
@@ -176,6 +190,10 @@ spec:
             {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
+        {{- with $clientCa }}
+        # The secret may also hold the CA's key, which brokers must not get.
+        - {name: client-ca, secret: {secretName: {{ . | quote }}, items: [{key: ca.crt, path: ca.crt}]}}
+        {{- end }}
         {{- with (.Values.jwt).secret }}
         - {name: jwt, secret: {secretName: {{ . | quote }}}}
         {{- end }}

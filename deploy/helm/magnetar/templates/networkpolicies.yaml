@@ -41,10 +41,10 @@ spec:
         - podSelector: {}
         - namespaceSelector:
             matchLabels: {"{{ $name }}-client": "true"}
-      ports: [{port: clients}{{ if .Values.brokers.kafka }}, {port: kafka}{{ end }}{{ if .Values.brokers.pulsar }}, {port: pulsar}{{ end }}]
+      ports: [{port: clients}{{ if .Values.security.clientCaSecret }}, {port: certificates}{{ end }}{{ if .Values.brokers.kafka }}, {port: kafka}{{ end }}{{ if .Values.brokers.pulsar }}, {port: pulsar}{{ end }}]
     {{- if include "magnetar.domain" . }}
     # The load balancers enforce outside.networks, because a pod does not see the client's original address.
-    - ports: [{port: clients}{{ if .Values.brokers.kafka }}, {port: kafka}{{ end }}{{ if .Values.brokers.pulsar }}, {port: pulsar}{{ end }}]
+    - ports: [{port: clients}{{ if .Values.security.clientCaSecret }}, {port: certificates}{{ end }}{{ if .Values.brokers.kafka }}, {port: kafka}{{ end }}{{ if .Values.brokers.pulsar }}, {port: pulsar}{{ end }}]
     {{- end }}
     {{- if include "magnetar.outsideHost" . }}
     - ports: [{port: clients}{{ if .Values.brokers.kafka }}, {port: kafka-outside}{{ end }}{{ if .Values.brokers.pulsar }}, {port: pulsar-relay}{{ end }}]

@@ -50,6 +50,7 @@ spec:
 {{- if $domain }}
 {{- $hosts = append $hosts (printf "%s.%s" $pod $domain) }}
 {{- $_ := set $ports "clients" 7750 }}
+{{- if $.Values.security.clientCaSecret }}{{ $_ := set $ports "certificates" 7770 }}{{ end }}
 {{- if $brokers.kafka }}{{ $_ := set $ports "kafka" 9092 }}{{ end }}
 {{- if $brokers.pulsar }}{{ $_ := set $ports "pulsar" 6650 }}{{ end }}
 {{- end }}
