@@ -8,7 +8,7 @@ Shutdown runs in the reverse order.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -30,6 +30,7 @@ from magnetar.bookie.metadata_copy.relinking_task import relink_merged
 from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.bookie.metadata_copy.store import CopyStore
 from magnetar.bookie.metrics import BookieMetrics
+from magnetar.bookie.orders import StoredOrder
 from magnetar.bookie.reads import Reads
 from magnetar.bookie.scrub_position import ScrubPosition
 from magnetar.bookie.service import BookieService
@@ -67,8 +68,7 @@ from magnetar.metadata.model.codec import DamagedRecord, encode_bookie, encode_c
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import BOOKIE_FEATURES
 from magnetar.metadata.model.records import BookieRegistration, BookieState
-from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore
-from magnetar.metadata.watch_prefix import Follower
+from magnetar.metadata.store import MetadataError, MetadataStore
 from magnetar.node.authorization import Authorizer, certificates_only
 from magnetar.node.lifecycle import Stack
 from magnetar.node.memory_limit import memory_notices
@@ -162,8 +162,8 @@ class Bookie:
         It is at most the size of one full group.
         """
         self._state_changed = asyncio.Event()
-        self._draining = False
-        self._drain = Follower(metadata, keyspace.bookie_drain(settings.id), self._drain_listed, self._drain_changed)
+        self._drain = StoredOrder(metadata, keyspace.bookie_drain(settings.id), self._state_changed.set)
+        self._cordon = StoredOrder(metadata, keyspace.cordon(settings.id), self._state_changed.set)
         self._registered: BookieRegistration | None = None
         self._metrics = BookieMetrics(registry, settings.id)
         self._commits = GroupCommit(
@@ -297,7 +297,7 @@ class Bookie:
         READ_ONLY takes precedence over DRAINING: both states keep new ledgers away, but a full disk needs an operator's
         attention.
         """
-        if self._disk.state is BookieState.WRITABLE and self._draining:
+        if self._disk.state is BookieState.WRITABLE and self._drain.applies:
             return BookieState.DRAINING
         return self._disk.state
 
@@ -355,6 +355,7 @@ class Bookie:
             unknown_uncounted=not self.collector.unknown.is_counted,
             unreached_by=self.unreached_by(),
             wal_disk_full=self._disk.is_log_disk_full,
+            cordoned=self._cordon.applies,
             is_written=self.priority.idle_s < WRITTEN_S,
         )
 
@@ -393,7 +394,7 @@ class Bookie:
         return True
 
     async def check_disk(self) -> None:
-        """Measures the disk. A state change, including one caused by a drain, is registered immediately."""
+        """Measures the disk. A state change, including one caused by a drain or a cordon, is registered immediately."""
         self._measure()
         self._forecast.add(self._loop.time(), self._disk.usage.free_bytes + self.deleted.kept_bytes)
         self._state_changed.clear()
@@ -405,6 +406,7 @@ class Bookie:
         metrics.garbage_bytes.set(usage.garbage_bytes)
         metrics.live_bytes.set(usage.stored_bytes - usage.garbage_bytes)
         metrics.extents.set(usage.extents)
+        metrics.cordoned.set(self._cordon.applies)
         metrics.read_only.set(self._disk.state is BookieState.READ_ONLY)
         metrics.wal_disk_free_bytes.set(self._disk.log_usage.free_bytes)
         floor = self.identity.incomplete_below
@@ -420,7 +422,8 @@ class Bookie:
         if set(unreached_by) - set(before.unreached_by):
             log.warning("brokers cannot reach this bookie", bookie=self.id, address=self._address, brokers=unreached_by)
         reported = before.state, before.unreached_by, before.wal_disk_full, bool(before.history_from_us)
-        if reported != (self.state, unreached_by, is_log_disk_full, bool(self._history_from_us())):
+        current = self.state, unreached_by, is_log_disk_full, bool(self._history_from_us())
+        if reported != current or before.cordoned != self._cordon.applies:
             await self._report()
 
     def _history_from_us(self) -> int:
@@ -448,8 +451,9 @@ class Bookie:
         else:
             self._address = self.settings.advertised_address
         await self.check_disk()
-        await self._drain.start()
-        self._stack.push("drain", self._drain.close)
+        for name, order in (("drain", self._drain), ("cordon", self._cordon)):
+            await order.follower.start()
+            self._stack.push(name, order.follower.close)
         await self._register()
         if self.copy_follower is not None:
             self._spawn("metadata copy", self.copy_follower.run)
@@ -557,19 +561,6 @@ class Bookie:
             await self._registration.register()
         except IdInUse as error:
             raise BookieStartError(str(error)) from None
-
-    def _drain_listed(self, items: Sequence[KeyValue]) -> None:
-        # The prefix also matches the keys of other bookies whose ids start with this bookie's id.
-        self._set_draining(any(item.key == self._keyspace.bookie_drain(self.id) for item in items))
-
-    def _drain_changed(self, changes: Sequence[Change]) -> None:
-        for change in changes:
-            if change.key == self._keyspace.bookie_drain(self.id):
-                self._set_draining(change.current is not None)
-
-    def _set_draining(self, draining: bool) -> None:
-        self._draining = draining
-        self._state_changed.set()
 
     async def _close_locals(self) -> None:
         for bookie in self._locals:

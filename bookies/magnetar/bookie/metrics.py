@@ -43,6 +43,7 @@ class _Families:
         self.copied_revision = gauge(
             "metadata_copy_revision", "Revision of the bookie's copy of the metadata, or 0 if it has no current copy"
         )
+        self.cordoned = gauge("cordoned", "1 if an operator has cordoned the bookie")
         self.read_only = gauge("read_only", "1 if the bookie refuses new entries because its disk is nearly full")
 
 
@@ -75,4 +76,5 @@ class BookieMetrics:
         self.wal_disk_free_bytes = families.wal_disk_free_bytes.labels(bookie_id)
         self.incomplete = families.incomplete.labels(bookie_id)
         self.copied_revision = families.copied_revision.labels(bookie_id)
+        self.cordoned = families.cordoned.labels(bookie_id)
         self.read_only = families.read_only.labels(bookie_id)

@@ -21,6 +21,7 @@ the move. Otherwise the slot may stay on its bookie.
    fragments, the host with the fewest members, and the most free space. If there is no possible target, the task waits
    and reports this as its problem. It also waits while the best targets have reached their task limit. A copy that may
    wait (see `urgency.py`) goes only to a target that has room for it (see `space.py`) and that the brokers can reach.
+   A cordoned bookie is the target only if no other is possible.
 4. A target that is lost, draining, full or unreachable is replaced. A rebalancing move is abandoned instead, because
    its plan is obsolete.
 5. If a replica slot may stay after all, because its bookie has returned or is no longer draining, its task is removed.
@@ -338,6 +339,7 @@ def _assigned(
         elif task.reason is CopyReason.DRAINING and len(cluster.known - cluster.drains) < record.ensemble_size:
             problem = NO_OUTSIDER
         return replace(task, target="", problem=problem)
+    suitable = [bookie for bookie in suitable if not bookie.cordoned] or suitable
     best = _best(cluster, task.replica_slot, record, suitable, others)
     free = [bookie for bookie in best if load[bookie.bookie_id] < TARGET_TASKS_MAX]
     if not free:

@@ -1633,7 +1633,7 @@ class ListBookiesResponse(_message.Message):
     def __init__(self, bookies: _Optional[_Iterable[_Union[BookieDescription, _Mapping]]] = ...) -> None: ...
 
 class BookieDescription(_message.Message):
-    __slots__ = ("bookie_id", "address", "http_address", "version", "rack", "state", "ledgers", "bytes", "disk_free_bytes", "disk_total_bytes", "draining", "copies", "unknown_gaps", "disk_full_in_s", "bytes_incomplete", "maintenance_until_us", "unreached_by", "wal_disk_full", "disk_garbage_bytes", "disk_kept_bytes")
+    __slots__ = ("bookie_id", "address", "http_address", "version", "rack", "state", "ledgers", "bytes", "disk_free_bytes", "disk_total_bytes", "draining", "copies", "unknown_gaps", "disk_full_in_s", "bytes_incomplete", "maintenance_until_us", "unreached_by", "wal_disk_full", "disk_garbage_bytes", "disk_kept_bytes", "cordoned", "write_bytes_per_s")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     HTTP_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -1654,6 +1654,8 @@ class BookieDescription(_message.Message):
     WAL_DISK_FULL_FIELD_NUMBER: _ClassVar[int]
     DISK_GARBAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_KEPT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    CORDONED_FIELD_NUMBER: _ClassVar[int]
+    WRITE_BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     address: str
     http_address: str
@@ -1674,7 +1676,9 @@ class BookieDescription(_message.Message):
     wal_disk_full: bool
     disk_garbage_bytes: int
     disk_kept_bytes: int
-    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., http_address: _Optional[str] = ..., version: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[_metadata_pb2.BookieState, str]] = ..., ledgers: _Optional[int] = ..., bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., draining: bool = ..., copies: _Optional[int] = ..., unknown_gaps: bool = ..., disk_full_in_s: _Optional[int] = ..., bytes_incomplete: bool = ..., maintenance_until_us: _Optional[int] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ..., disk_garbage_bytes: _Optional[int] = ..., disk_kept_bytes: _Optional[int] = ...) -> None: ...
+    cordoned: bool
+    write_bytes_per_s: int
+    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., http_address: _Optional[str] = ..., version: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[_metadata_pb2.BookieState, str]] = ..., ledgers: _Optional[int] = ..., bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., draining: bool = ..., copies: _Optional[int] = ..., unknown_gaps: bool = ..., disk_full_in_s: _Optional[int] = ..., bytes_incomplete: bool = ..., maintenance_until_us: _Optional[int] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ..., disk_garbage_bytes: _Optional[int] = ..., disk_kept_bytes: _Optional[int] = ..., cordoned: bool = ..., write_bytes_per_s: _Optional[int] = ...) -> None: ...
 
 class SplitShardRequest(_message.Message):
     __slots__ = ("topic", "shard_id", "at_slots", "parts", "key", "mark", "dry_run", "reason", "passed_on", "parts_max")

@@ -68,7 +68,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         """,
     frozenset({*CLIENTS, *CERTIFICATES}): "WhoAmI",
     frozenset({OPERATE, OPERATOR}): """
-        DrainBroker UndrainBroker ForgetBroker DrainBookie UndrainBookie SetMaintenance
+        DrainBroker UndrainBroker ForgetBroker DrainBookie UndrainBookie SetMaintenance CordonBookies UncordonBookies
         DecommissionBookie PlanRebalance ApplyRebalance RollBackRebalance ChangeRebalance ForgetDisk
         DescribeLedger VerifyLedger RecoverLedger OffloadTopic VerifyArchive RestoreTopic
         ConfigureAccess CreateToken ListTokens RevokeToken ImportSchema AbortTransaction AddPeer RemovePeer

@@ -146,21 +146,23 @@ def _is_nearly_full(bookie: BookieRegistration) -> bool:
     return bookie.available_bytes < FREE_SHARE_MIN * bookie.disk_total_bytes
 
 
-def lacks_racks(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
+def lacks_racks(record: LedgerRecord, racks: Mapping[str, str], cordoned: Collection[str] = ()) -> bool:
     """Returns whether a write set spans fewer racks than it could. Returns False if the ledger is missing a member.
 
     Args:
         record: The ledger record.
         racks: The rack of each bookie that has a session and is not being drained. Other bookies count as missing.
+        cordoned: The bookies that offer their racks only to the fragments that they already store.
     """
-    used = [{racks.get(name) for name in fragment.bookies} for fragment in record.fragments]
-    if any(None in some for some in used):
+    if any(name not in racks for fragment in record.fragments for name in fragment.bookies):
         return False
+    used = [{racks[name] for name in fragment.bookies} for fragment in record.fragments]
+    usable = {name: rack for name, rack in racks.items() if name not in cordoned} if cordoned else racks
     if record.is_striped:
         places = {name: (rack, "") for name, rack in racks.items()}
-        return any(_better_places(one.bookies, record.write_quorum, places, racks) for one in record.fragments)
-    possible = _racks_possible(record, set(racks.values()))
-    return any(len(some) < possible for some in used)
+        return any(_better_places(one.bookies, record.write_quorum, places, usable) for one in record.fragments)
+    offered = set(usable.values())
+    return any(len(some) < _racks_possible(record, offered | some) for some in used)
 
 
 def _racks_possible(record: LedgerRecord, racks: set[str]) -> int:

@@ -21,6 +21,8 @@ TEST_COMMIT = b"test commit"
 """A probe with this token asks the bookie to time an empty commit, unless it has made a small one recently."""
 CONFIRM_S = 3.0
 """The pause between two rounds of confirmations, and the timeout of each."""
+RATES_S = 0.5
+"""How long a listing waits for the write rate of a bookie."""
 
 SLOW_WRITES_S = 0.05, 0.2
 """The durations from which writes are counted as slow. The second, TCP's shortest timeout, stands out on busy hosts."""
@@ -39,6 +41,21 @@ async def probe(bookies: Bookies, bookie_id: str, timeout_s: float) -> tuple[str
     except TimeoutError:
         return f"no response in {timeout_s:g} s", 0
     return "" if result.outcome is EntryOutcome.PROVABLY_NOT else result.message or "no response", result.slow_commit_ms
+
+
+async def write_rates(bookies: Bookies) -> dict[str, int]:
+    """Returns the bytes per second that each bookie is writing. Silent and older bookies are left out."""
+    rates = {}
+
+    async def ask(bookie_id: str) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RATES_S):
+                result = await bookies.rpc(bookie_id).read_lac(LacQuery(NO_LEDGER, 0, b"-"))
+            if result.load is not None:
+                rates[bookie_id] = result.load.bytes_per_s
+
+    await asyncio.gather(*(ask(bookie.bookie_id) for bookie in bookies.registered()))
+    return rates
 
 
 async def keep_confirming(bookies: Bookies, broker_id: str) -> None:

@@ -224,7 +224,8 @@ class Balancer:
         cluster, delay_s = seen.cluster, seen.settings.delay_s
         by_operator = [one.revision for one in seen.operations if not one.operation.trigger]
         cut_off = unreachable(cluster.bookies.values()).keys()
-        bookies_s = self._unchanged_s("bookies", (cluster.sessions, cluster.draining, cut_off))
+        cordoned = {name for name, bookie in cluster.bookies.items() if bookie.cordoned}
+        bookies_s = self._unchanged_s("bookies", (cluster.sessions, cluster.draining, cut_off, cordoned))
         operator_s = self._unchanged_s("operator", by_operator[-1:])
         brokers_s = self._unchanged_s("brokers", seen.brokers)
         if bookies_s < delay_s:

@@ -62,6 +62,7 @@ class Survey:
                 node.host = mask_of([n for n, one in bookies if places.get(one.bookie_id) == places[node.name]])
         staying = mask_of([n for n, one in bookies if one.bookie_id not in leaving])
         self.layout = Layout(nodes, staying, goal is Goal.BYTES, space.UNLIMITED, space.UNLIMITED)
+        self.layout.cordoned = mask_of([n for n, one in bookies if one.cordoned])
         reached = [(n, one) for n, one in bookies if one.bookie_id not in snapshot.unreachable]
         self._writable = mask_of([n for n, one in reached if one.state is BookieState.WRITABLE])
         self._with_rack = mask_of([n for n, one in bookies if one.rack])

@@ -180,6 +180,9 @@ MORE_PRINCIPALS = "more-principals"
 MERGED_RESTORES = "merged-restores"
 """A restore can replace the topic that has its name, and the record of a restored topic names its former shards."""
 
+CORDONS = "cordons"
+"""An operator can cordon bookies, which then receive no new data while other bookies can take it."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -235,6 +238,7 @@ FEATURE_LEVELS = {
     SIZE_CEILINGS: 12,
     MORE_PRINCIPALS: 12,
     MERGED_RESTORES: 12,
+    CORDONS: 12,
 }
 """The minimum feature level of each feature."""
 
@@ -250,6 +254,7 @@ BOOKIE_FEATURES = (
     LARGE_MESSAGES,
     ADDED_COPIES,
     MERGED_RESTORES,
+    CORDONS,
 )
 """The features that bookies must support, too.
 

@@ -1,17 +1,20 @@
-"""Admin handlers for bookies: list, drain, undrain, decommission, maintenance and lost disks.
+"""Admin handlers for bookies: list, drain, cordon, decommission, maintenance and lost disks.
 
 Draining a bookie moves all its ledgers to other bookies. A drain is a record in the metadata store, which the auditor
 (the bookie elected to coordinate repair) and the shard owners watch. Any broker can write the record, and the drain
-continues even if that broker exits.
+continues even if that broker exits. A cordon is such a record too. The bookie watches it, and all other servers learn
+of it from the bookie's registration.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+from magnetar.broker.health.cordons import cordon_drawbacks
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.catalog.placement import CLUSTER, read_promises, replication_scopes
 from magnetar.catalog.updates import RecordUpdater
@@ -31,7 +34,7 @@ from magnetar.metadata.model.codec import (
     encode_repair,
 )
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import MAINTENANCE
+from magnetar.metadata.model.levels import CORDONS, MAINTENANCE
 from magnetar.metadata.model.records import (
     NO_ENTRY,
     REPAIRED,
@@ -56,7 +59,11 @@ from magnetar.v1 import admin_pb2, repair_pb2
 
 MAINTENANCE_S_MAX = 7 * 24 * 3600
 DRAINS_AT_ONCE_MAX = 32
-"""The drains of one request start in one transaction."""
+"""The drains or cordons of one request start in one transaction."""
+
+
+async def _no_rates() -> Mapping[str, int]:
+    return {}
 
 
 class BookieAdmin:
@@ -65,6 +72,7 @@ class BookieAdmin:
     Args:
         replicas: The quorums that apply if no policy sets any.
         open_bytes: Returns the bytes that each bookie stores in open ledgers, and the shards that were counted.
+        write_rates: Returns the bytes per second that the bookies report to be writing.
     """
 
     def __init__(
@@ -74,7 +82,9 @@ class BookieAdmin:
         replicas: Replicas,
         now_us: Callable[[], int],
         open_bytes: Callable[[], Awaitable[tuple[Mapping[str, int], Container[int]]]],
+        write_rates: Callable[[], Awaitable[Mapping[str, int]]] = _no_rates,
     ) -> None:
+        self._write_rates = write_rates
         self._store = store
         self._keyspace = keyspace
         self._records = ClusterRecords(store, keyspace)
@@ -90,7 +100,7 @@ class BookieAdmin:
         known = set(registered)
         async for item in self._records.under(self._keyspace.cookies_prefix()):
             known.add(self._keyspace.parse_cookie(item.key))
-        open_bytes, counted = await self.open_bytes()
+        (open_bytes, counted), rates = await asyncio.gather(self.open_bytes(), self._write_rates())
         held = Counter(open_bytes)
         ledgers: Counter[str] = Counter()
         async for item in self._records.under(self._keyspace.index_prefix()):
@@ -100,6 +110,9 @@ class BookieAdmin:
         response = admin_pb2.ListBookiesResponse(
             bookies=[_bookie(one, registered.get(one), ledgers[one], held[one]) for one in sorted(known | set(ledgers))]
         )
+        for bookie in response.bookies:
+            if bookie.state and bookie.bookie_id in rates:
+                bookie.write_bytes_per_s = rates[bookie.bookie_id]
         await self._add_drains_and_copies(response)
         await self._add_absences(response)
         await self._mark_uncounted(response, counted)
@@ -130,13 +143,14 @@ class BookieAdmin:
             bookie.bytes_incomplete = bookie.bookie_id in incomplete
 
     async def _add_drains_and_copies(self, response: admin_pb2.ListBookiesResponse) -> None:
-        """Adds whether each bookie is drained, and how many of its replicas still have to be copied elsewhere."""
-        drained = await self._drained()
+        """Adds whether each bookie is drained or cordoned, and how many of its replicas still have to be copied."""
+        drained, cordoned = await self._drained(), await self._records.cordoned()
         copies = Counter(
             [self._keyspace.parse_copy(i.key)[1] async for i in self._records.under(self._keyspace.copies_prefix())]
         )
         for bookie in response.bookies:
             bookie.draining = bookie.bookie_id in drained
+            bookie.cordoned = bookie.bookie_id in cordoned
             bookie.copies = copies[bookie.bookie_id]
 
     @rpc("DrainBookie", needs=Rule.OPERATE, changes=Changes.AUDITED)
@@ -235,11 +249,52 @@ class BookieAdmin:
         ledgers = await self._count_ledgers(bookie)
         return repair_pb2.UndrainBookieResponse(changed=found is not None, ledgers=ledgers)
 
+    @rpc("CordonBookies", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def cordon(
+        self, request: repair_pb2.CordonBookiesRequest, _context: Context
+    ) -> repair_pb2.CordonBookiesResponse:
+        """Cordons all of the bookies, or none. Too few other bookies are only a warning, because placement copes."""
+        keys, found = self._keyspace, await self._cordons(request)
+        if obstacle := await feature_blocker(self._store, keys, CORDONS):
+            raise operation_refused(f"bookies cannot be cordoned yet: {obstacle}")
+        new = [name for name, stored in found.items() if stored is None]
+        drained, scopes = await self._drained(), await replication_scopes(self._store, keys, self._replicas)
+        staying = [one for name, one in (await self._registered()).items() if name not in drained]
+        warning = "; ".join(cordon_drawbacks(staying, {*await self._records.cordoned(), *found}, scopes))
+        ledgers = {name: await self._count_ledgers(name) for name in found}
+        if new and not request.dry_run:
+            await self._change([exists(keys.cookie(name)) for name in new], [Put(keys.cordon(one), b"") for one in new])
+        return repair_pb2.CordonBookiesResponse(changed=new, ledgers=ledgers, warning=warning)
+
+    @rpc("UncordonBookies", needs=Rule.OPERATE, changes=Changes.AUDITED)
+    async def uncordon(
+        self, request: repair_pb2.CordonBookiesRequest, _context: Context
+    ) -> repair_pb2.CordonBookiesResponse:
+        found = await self._cordons(request)
+        ending = {name: stored for name, stored in found.items() if stored is not None}
+        ledgers = {name: await self._count_ledgers(name) for name in found}
+        if ending and not request.dry_run:
+            await self._change([], [Delete(stored.key) for stored in ending.values()])
+        return repair_pb2.CordonBookiesResponse(changed=ending, ledgers=ledgers)
+
+    async def _cordons(self, request: repair_pb2.CordonBookiesRequest) -> dict[str, KeyValue | None]:
+        """Returns the stored cordon of each bookie of the request. Raises RpcError if one of them is unknown."""
+        bookies = sorted(set(request.bookie_ids))
+        if not 0 < len(bookies) <= DRAINS_AT_ONCE_MAX:
+            raise invalid_argument(
+                f"between 1 and {DRAINS_AT_ONCE_MAX} cordons can change together: name some of the bookies by their "
+                f"ids (bookies=`{len(bookies)}`)"
+            )
+        for bookie in bookies:
+            self._drain_key(bookie)
+            await self._check_known(bookie)
+        return {name: await self._read(self._keyspace.cordon(name), request.dry_run) for name in bookies}
+
     @rpc("DecommissionBookie", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def decommission(
         self, request: repair_pb2.DecommissionBookieRequest, _context: Context
     ) -> repair_pb2.DecommissionBookieResponse:
-        """Deletes the bookie's cookie (its identity record), and its drain and loss records.
+        """Deletes the bookie's cookie (its identity record), and its drain, cordon and loss records.
 
         A broker that has not yet seen the bookie's session end may place a new ledger on it meanwhile. The auditor then
         treats the bookie as lost, because it has no cookie.
@@ -259,7 +314,7 @@ class BookieAdmin:
             compares = [unchanged(keys.cookie(bookie), cookie), absent(keys.bookie(bookie))]
             deletions = [Delete(keys.cookie(bookie)), Delete(keys.bookie_drain(bookie)), Delete(keys.loss(bookie))]
             async with deleting(self._store, keys.cookie(bookie), cookie):
-                await self._change(compares, [*deletions])
+                await self._change(compares, [*deletions, Delete(keys.cordon(bookie))])
         return repair_pb2.DecommissionBookieResponse()
 
     @rpc("ForgetDisk", needs=Rule.OPERATE, changes=Changes.AUDITED)

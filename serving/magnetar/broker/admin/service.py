@@ -57,6 +57,7 @@ from magnetar.catalog.placement import read_promises
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.pacing.traffic_reports import TrafficReports
 from magnetar.ledger.transport.bookie_rpc import Bookies
+from magnetar.ledger.transport.probe import write_rates
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.model.keyspace import Keyspace
@@ -133,7 +134,9 @@ def admin_parts(
     shard_operations = ShardOperations(store, keyspace, rebalances, broker.view, broker.peers)
     open_ledgers = OpenLedgers(lambda: broker.served, reports)
     replicas = Replicas(settings.ensemble_size, settings.write_quorum, settings.ack_quorum)
-    bookie_admin = BookieAdmin(store, keyspace, replicas, now_us, open_ledgers.bytes_held)
+    bookie_admin = BookieAdmin(
+        store, keyspace, replicas, now_us, open_ledgers.bytes_held, partial(write_rates, bookies)
+    )
     groups, own_loads = broker.group_reports, broker.placement.balance_task.load_report
     storage = _storage_reports(broker, bookies, store, reports)
     tier = TierAdmin(broker.tier, topics, store, keyspace, reports, now_us, rng)
