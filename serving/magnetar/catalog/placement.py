@@ -9,16 +9,26 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
+import structlog
+
 from magnetar.catalog.policy import InvalidPolicy, policy_of, resolved
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.ledger.placement.promises import Promises
 from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata import listing
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import read_level
-from magnetar.metadata.model.codec import decode_broker, decode_topic
+from magnetar.metadata.model.codec import DamagedRecord, decode_broker, decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import ADDED_COPIES, FEATURE_LEVELS
-from magnetar.metadata.model.records import BrokerRegistration, PlacementPolicy, Policy, Replicas, TopicRecord
+from magnetar.metadata.model.records import (
+    BrokerRegistration,
+    PlacementPolicy,
+    Policy,
+    Replicas,
+    ShardRecord,
+    TopicRecord,
+)
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.wording import number_of
 
@@ -28,6 +38,8 @@ ENSEMBLE_SIZE_MAX = 16
 CLUSTER = "the cluster"
 TOPICS_PER_PAGE = 50
 """A server that reads all topics serves its clients between two pages."""
+
+log = structlog.get_logger("magnetar.catalog")
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,15 +133,28 @@ def promised_by(record: TopicRecord, policies: Mapping[str, Policy], defaults: C
 
 
 async def read_promises(store: MetadataStore, keyspace: Keyspace) -> Promises:
-    """Reads the replicas that each shard demands. Raises MetadataUnavailable or DamagedRecord."""
+    """Reads the replicas that each shard demands. Raises MetadataUnavailable or DamagedRecord.
+
+    The shards of a topic whose record is damaged are undecided, so that the other topics still get their copies.
+    """
     policies = await PolicyRecords(store, keyspace).all()
     brokers = [decode_broker(item.value) async for item in listing.items(store, keyspace.brokers_prefix())]
     defaults, by_shard, undecided = defaults_of(brokers), dict[int, Replicas](), set[int]()
+    damaged: set[str] = set()
     async for item in listing.items(store, keyspace.topics_prefix(), page_keys=TOPICS_PER_PAGE):
-        record = decode_topic(item.value)
+        try:
+            record = decode_topic(item.value)
+        except DamagedRecord as reason:
+            log.warning("a topic's ledgers cannot be compared with its policy", key=item.key, reason=str(reason))
+            damaged.add(item.key)
+            continue
         shards = [] if record.deleting else [shard.shard_id for shard in record.shards]
         if (replicas := promised_by(record, policies, defaults)) is not None:
             by_shard.update(dict.fromkeys(shards, replicas))
         if len(defaults) != 1 and policy_of(record, policies).placement.replicas is None:
             undecided.update(shards)
+    if damaged:
+        async for shard in ClusterRecords(store, keyspace).shards():
+            if isinstance(shard, ShardRecord) and keyspace.topic(shard.topic) in damaged:
+                undecided.add(shard.shard_id)
     return Promises(by_shard, undecided, await read_level(store, keyspace) >= FEATURE_LEVELS[ADDED_COPIES])

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack
 import pytest
 from prometheus_client import CollectorRegistry
 
+from magnetar.catalog.placement import read_promises
 from magnetar.client import EARLIEST, LATEST, CopyShortfall, DeadLetter, connect
 from magnetar.console.data.query_cache import Seen
 from magnetar.console.views.cluster import _summary
@@ -203,6 +204,18 @@ async def test_maintenance_warns_only_for_the_bookie_with_the_only_copy(grown):
         "bookie0 stores 1 ledger with fewer copies than the policy demands, and 1 of them cannot be read"
     )
     assert (await grown.admin.bookies.maintenance("bookie1", "1h")).warning == ""
+
+
+async def test_a_damaged_topic_record_stops_neither_plans_nor_maintenance(single):
+    await single.write(OTHER)
+    await single.add_bookies(3)
+    await single.restart()
+    ledgers = dict(await single.ledgers())
+    await single.store.txn([], [Put(single.keyspace.topic(OTHER), b"\xff")])
+    assert {move.ledger for move in (await single.admin.rebalance.plan()).moves} == {ledgers[TOPIC].ledger_id}
+    assert "stores 1 ledger with fewer copies" in (await single.admin.bookies.maintenance("bookie0", "1h")).warning
+    promises = await read_promises(single.store, single.keyspace)
+    assert promises.may_need_copy(ledgers[OTHER]), "after a restore, its unlisted copies must be kept"
 
 
 @pytest.mark.parametrize("dry_run", [True, False])
