@@ -134,6 +134,15 @@ async def test_one_rack_alone_confirms_nothing_of_a_strict_topic(tmp_path: Path)
         assert [racks(ledger) for ledger in await cluster.ledgers()] == ["aabc"]
 
 
+@pytest.mark.parametrize(("replicas", "can_raise"), [("3/2/2", False), ("4/3/2", True)])
+async def test_health_advises_a_higher_ack_quorum_only_if_the_write_quorum_allows_it(tmp_path, replicas, can_raise):
+    async with started(tmp_path, "a1 a2 b1 b2") as (_, client):
+        await client.admin.cluster.policy(replicas=replicas)
+        [notice] = (await client.admin.cluster.health()).notices
+        assert "or lower the ensemble size to the write quorum" in notice
+        assert ("raise the ack quorum" in notice) == can_raise
+
+
 async def test_a_new_policy_ends_the_open_ledgers_and_leaves_closed_ones_as_they_are(tmp_path: Path) -> None:
     async with started(tmp_path, "a1 a2 b1 b2") as (cluster, client):
         await send_and_acknowledge(client)

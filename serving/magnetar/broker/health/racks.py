@@ -85,9 +85,9 @@ class RackFindings:
                 then = "and set the policy --racks strict"
                 if replicas.ensemble_size > replicas.write_quorum:  # Strict placement would be refused.
                     then = "or lower the ensemble size to the write quorum"
+                higher = " or raise the ack quorum" if replicas.ack_quorum < replicas.write_quorum else ""
                 found.append(
                     f"one rack alone can confirm messages of {scope}, so the loss of that rack can lose them: add "
-                    f"bookies in another rack or raise the ack quorum, {then} "
-                    f"(replicas=`{replicas}` racks=`{len(sizes)}`)"
+                    f"bookies in another rack{higher}, {then} (replicas=`{replicas}` racks=`{len(sizes)}`)"
                 )
         return found
