@@ -156,7 +156,10 @@ async def test_a_new_policy_ends_the_open_ledgers_and_leaves_closed_ones_as_they
         found = {(ledger.purpose, ledger.ack_quorum, racks(ledger)) for ledger in await cluster.ledgers()}
         assert found == {(LedgerPurpose.DATA, 3, "aabb"), (LedgerPurpose.CURSOR, 3, "aabb")}
         assert [ledger.ack_quorum for ledger in await cluster.ledgers(LedgerState.CLOSED)] == [2]
-        [notice] = (await client.admin.cluster.health()).notices
+        findings = (await client.admin.cluster.health()).findings
+        [shortfall] = [one.text for one in findings if one.about == "copies"]
+        assert shortfall.startswith("1 ledger with fewer copies than the policy demands")
+        [notice] = [one.text for one in findings if one.about != "copies"]
         assert "one rack may hold an ack quorum of 1 older ledger" in notice
         policy = await client.admin.topics.policy(TOPIC)
         assert (policy.sources["replicas"], policy.sources["racks"]) == ("cluster", "namespace")
