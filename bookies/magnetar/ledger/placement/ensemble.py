@@ -335,7 +335,7 @@ def _draw(
             continue
         preferred = [name for name in fitting if racks[name] == first_rack] if first_rack and not drawn else []
         ranks = {}
-        for one in preferred or fitting:
+        for one in [name for name in preferred if name not in cordoned] or fitting:
             place = hosts.places[one]
             shared = shared_sets(places, replica, write_quorum, place) if write_quorum < len(ensemble) else (0, 0)
             ranks[one] = one in cordoned, shared[0], in_rack[racks[one]], one in avoided, shared[1], on_host[place]
