@@ -81,16 +81,18 @@ def test_the_storage_page_has_the_totals_of_each_rack():
 
 
 def test_waiting_for_copies_ends_only_if_none_is_known_to_be_missing():
-    def lacking(short, notice="", **health):
+    def lacking(short, notice="", state="OFF", **health):
         findings = (HealthFinding("notice", notice, "copies", None, None, ()),) if notice else ()
         found = replace(ClusterHealth(True, 1, 3, 0, 0, (), findings=findings, below_policy=short), **health)
-        return lacking_copies(found, AutoBalancing(False, "OFF", "", None, 0, 0))
+        return lacking_copies(found, AutoBalancing(state != "OFF", state, "its reason", None, 0, 0))
 
     none = CopyShortfall(0, 0, 0, 0, 0, 0)
     assert lacking(none) == ""
     assert "the brokers disagree" in lacking(none, "the brokers disagree")
     assert "repair of 2 segments" in lacking(none, under_replicated_ledgers=2)
     assert "turn it on" in lacking(replace(none, ledgers=1), "turn it on")
+    for state in ("HELD", "BLOCKED"):
+        assert f"{state.lower()} (its reason)" in lacking(replace(none, ledgers=1), "balancing adds them", state)
     for short in (None, replace(none, ledgers=1, striped=1)):
         with pytest.raises(CommandFailed, match="the drain is done, but"):
             lacking(short)

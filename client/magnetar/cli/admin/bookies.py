@@ -197,7 +197,7 @@ def lacking_copies(health: ClusterHealth, automatic: AutoBalancing) -> str:
     notice = next((one.text for one in health.findings if one.about == "copies"), "")
     if short.ledgers and short.striped == short.ledgers:
         raise CommandFailed(f"the drain is done, but some copies cannot be added: {notice}")
-    if short.ledgers and automatic.state in ("WAITING", "MOVING"):
+    if short.ledgers and automatic.state in ("WAITING", "MOVING", "HELD", "BLOCKED"):
         state = f"automatic balancing is {automatic.state.lower()} ({automatic.reason})"
         return f"waiting for the copies of {number_of(short.ledgers, 'segment')}: {state}"
     if short.ledgers or notice:
