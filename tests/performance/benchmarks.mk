@@ -121,6 +121,12 @@ bench-replacement: $(VENV)/.dev etcd ## Compare the replacement of a storage nod
 bench-scaling: $(VENV)/.dev ## Measure the throughput of 3, 6 and 9 bookies that each have the same limited disk bandwidth
 	$(BIN)/python tests/performance/scaling.py --data-dir $(or $(DATA_DIR),.)
 
+bench-more-bookies: $(VENV)/.dev ## Measure what more bookies cost and gain; RUN='cost --brokers 3', or relief, disks, slow, failures, reads or filling; AGAINST=path compares with another checkout
+	$(BIN)/python tests/performance/more_bookies.py $(or $(RUN),cost) $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.)
+
+bench-placement: $(VENV)/.dev ## Simulate the placement of segments on 100 bookies for a month, with 3, 10 and 100 brokers; takes 15 minutes
+	$(BIN)/python tests/performance/placement_month.py
+
 bench-topics: $(VENV)/.dev etcd ## Measure memory, idle CPU time, listings and failover with 10,000 and 100,000 topics; TOPICS='n m' sets other numbers
 	$(BIN)/python tests/performance/many_topics.py $(if $(TOPICS),--topics $(TOPICS)) --data-dir $(or $(DATA_DIR),.)
 

@@ -20,6 +20,7 @@ from magnetar.metadata.model.records import BookieRegistration, Replicas
 
 HOUR, DAY = 3600, 86400
 SEGMENT_BYTES = 64 << 20
+SEEN_AFTER_S = 5
 THREE_COPIES = Replication(Replicas(3, 3, 2))
 
 
@@ -116,11 +117,14 @@ class Model:
         self._registered = [bookie.registration() for bookie in self.bookies.values()]
         loads = {name: self._loads(bookie) for name, bookie in self.bookies.items()}
         for broker in self.brokers:
+            before = [shard.members for shard in broker.shards]
             if not self.is_random:
                 self._review(broker, loads)
             for shard in broker.shards:
                 if shard.offered and (shard.is_full or not shard.members):
                     self._place(broker, shard)
+            if self.step_s > SEEN_AFTER_S:
+                self._show_changes(broker, before, loads)
         self._write()
         self.now += self.step_s
         for bookie in self.bookies.values():
@@ -137,6 +141,14 @@ class Model:
         tested = DiskLoad(busy, round(bookie.rate), commit_s, bookie.sync_s)
         is_small = 0 < bookie.rate * commit_s <= SMALL_COMMIT_BYTES
         return tested if is_small else tested._replace(sync_s=None), tested
+
+    def _show_changes(self, broker, before, loads):
+        """Lets the brokers that decide later in a long step see where this one writes now."""
+        for shard, members in zip(broker.shards, before, strict=True):
+            for name in set(members) ^ set(shard.members):
+                bookie = self.bookies[name]
+                bookie.rate = max(0.0, bookie.rate + shard.rate * _part(shard) * (-1 if name in members else 1))
+                loads[name] = self._loads(bookie)
 
     def _review(self, broker, loads):
         core = broker.core

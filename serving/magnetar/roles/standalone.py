@@ -210,6 +210,13 @@ async def _open_store(data_dir: Path, parts: lifecycle.Stack) -> SqliteStore:
     return store
 
 
+def _start_reports(broker: Broker) -> Supervisor:
+    reports = Supervisor(log)
+    reports.keep_running(lambda: broker.traffic.run(broker.settings.id), "report to the bookies")
+    reports.keep_running(broker.ensembles.run, "place segments")
+    return reports
+
+
 async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.Stack) -> ReadyStandalone:
     data_dir = standalone.data_dir
     registry = new_registry()
@@ -257,10 +264,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         protocols=[one for one in (kafka, pulsar) if one],
         identity_provider=await identity_provider(settings, registry, parts),
     )
-    reports = Supervisor(log)
-    reports.keep_running(lambda: broker.traffic.run(settings.id), "report to the bookies")
-    reports.keep_running(broker.ensembles.run, "place segments")
-    parts.push_tasks("reports", reports)
+    parts.push_tasks("reports", _start_reports(broker))
     broker.tasks.adopt(*parts.supervisors)
     parts.push("broker", broker.stop)
     parts.stop_s = broker.stop_s

@@ -22,18 +22,18 @@ from magnetar.ledger.placement.disks import disks_of, needed_bytes
 from magnetar.ledger.placement.ensemble import Randomness, weights_of
 from magnetar.metadata.model.records import BookieRegistration
 
-LEAD_SHARE = 0.02
+LEAD_SHARE = 0.01
 """A bookie is ahead once it holds this much more than its even share."""
 LEAD_SEGMENTS = 2
 """The difference must also be this many full segments, so that a new cluster does not rotate all the time."""
 NOTICEABLE_SHARE = 0.01
-URGENT_LEAD_SHARE = 0.04
+URGENT_LEAD_SHARE = 0.025
 """A lead of NOTICEABLE_SHARE of a disk waits only for the tail, or not at all if it is this much of the share."""
 TAIL_SHARE = 0.25
 """The tail is over when the former bookies get this much of what they got before."""
 DWELL_FACTOR = 2
 CONSIDERED_MIN = 0.05
-NOISE_SHARE = 0.08
+NOISE_SHARE = 0.03
 """Candidates look fuller by a random part of their share, up to this one for a broker with little of the traffic."""
 OVERLOAD_FACTOR = 2
 ABSENT_KEPT = 64
