@@ -926,6 +926,38 @@ class BookieServers(AdminCalls):
         response = await self._call("UndrainBookie", request, repair_pb2.UndrainBookieResponse)
         return BookieOrder(bookie, response.changed, response.ledgers)
 
+    async def cordon(self, bookie: str, *, dry_run: bool = False) -> BookieOrder:
+        """Keeps new data off a bookie while other bookies can take it. The bookie keeps and serves what it has.
+
+        The cordon lasts until `uncordon`, also across restarts. The result has a warning if too few bookies, racks or
+        hosts are left.
+
+        Args:
+            bookie: The bookie id.
+            dry_run: If true, nothing is changed.
+
+        Raises:
+            OrderRefused: There is no such bookie, or the cluster's feature level is below 12.
+        """
+        return (await self._change_cordons("CordonBookies", [bookie], dry_run))[0]
+
+    async def cordon_rack(self, rack: str, *, dry_run: bool = False) -> tuple[BookieOrder, ...]:
+        """Cordons all bookies that a rack has now (at most 32), or none. All results have the same `warning`."""
+        return await self._change_cordons("CordonBookies", [one.id for one in await self.in_rack(rack)], dry_run)
+
+    async def uncordon(self, bookie: str, *, dry_run: bool = False) -> BookieOrder:
+        """Ends a cordon, so that the bookie receives new data again."""
+        return (await self._change_cordons("UncordonBookies", [bookie], dry_run))[0]
+
+    async def uncordon_rack(self, rack: str, *, dry_run: bool = False) -> tuple[BookieOrder, ...]:
+        """Ends the cordons of all bookies of a rack, which may have at most 32."""
+        return await self._change_cordons("UncordonBookies", [one.id for one in await self.in_rack(rack)], dry_run)
+
+    async def _change_cordons(self, method: str, bookies: Sequence[str], dry_run: bool) -> tuple[BookieOrder, ...]:
+        request = repair_pb2.CordonBookiesRequest(bookie_ids=bookies, dry_run=dry_run)
+        found = await self._call(method, request, repair_pb2.CordonBookiesResponse)
+        return tuple(BookieOrder(name, name in found.changed, found.ledgers[name], found.warning) for name in bookies)
+
     async def decommission(self, bookie: str, *, dry_run: bool = False) -> None:
         """Removes a bookie that has stopped and has no ledgers. Raises OrderRefused if it still has ledgers."""
         request = repair_pb2.DecommissionBookieRequest(bookie_id=bookie, dry_run=True)

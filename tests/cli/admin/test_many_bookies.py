@@ -73,7 +73,7 @@ def test_the_storage_page_has_the_totals_of_each_rack():
     down = replace(up, id="b1", rack="b", state="LOST", ledgers=0, bytes=0, disk_free_bytes=0, disk_total_bytes=0)
     bookies = [up, replace(up, id="a1", disk_free_bytes=500), replace(up, id="b0", rack="b"), down]
     [racks] = racks_sections(bookies)
-    assert [row[:4] + row[5:] for row in texts(racks)] == [
+    assert [row[:4] + row[5:7] for row in texts(racks)] == [
         ["a", "2", "0", "50", "200", "6"],
         ["b", "2", "1", "10", "100", "3"],
     ]

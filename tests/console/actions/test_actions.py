@@ -165,6 +165,17 @@ async def test_servers_are_drained_and_load_is_spread(
     assert ">Rebalance</a>" in (await browser.get("/storage")).text
 
 
+async def test_a_bookie_is_cordoned_on_its_page(browser, client):
+    name = (await client.admin.bookies.list())[0].id
+    assert ">Cordon</a>" in (await browser.get(f"/bookies/{name}")).text
+    planned, _ = await change(browser, f"/bookies/{name}/change/cordon")
+    assert "cordoned bookies still receive data" in planned
+    assert "cordoned" in await text_of(browser, "/storage")
+    assert ">Uncordon</a>" in (await browser.get(f"/bookies/{name}")).text
+    await change(browser, f"/bookies/{name}/change/uncordon")
+    assert not any(one.cordoned for one in await client.admin.bookies.list())
+
+
 async def test_a_change_counts_once(browser: httpx.AsyncClient, client: Client) -> None:
     await publish(client, 5)
     await client.admin.subscriptions.create("orders", "mailer", start=EARLIEST)

@@ -179,6 +179,16 @@ async def test_a_round_yields_and_is_planned_again_later(world: World, change: P
     assert await world.after() == MOVING
 
 
+async def test_a_cordon_ends_the_round_and_leaves_balancing_idle(world):
+    assert await world.after() == MOVING
+    key = KEYS.bookie("b")
+    cordoned = replace(codec.decode_bookie((await world.store.get(key)).value), cordoned=True)
+    await world.write(Put(key, codec.encode_bookie(cordoned)))
+    assert (await world.after(1)).startswith("WAITING: the bookies have changed")
+    assert await world.finish() == []
+    assert await world.after() == EVEN
+
+
 async def test_nothing_moves_during_a_rolling_restart(world: World) -> None:
     for name in "abab":
         await world.write(Delete(KEYS.bookie(name)))

@@ -29,6 +29,7 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import Counted, Size, emit_json, human_seconds, note, number_of, plain
 from magnetar.cli.framework.quantities import parse_period
+from magnetar.text.quantities import human_rate
 from magnetar.text.throttles import human_pace
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ def _state(bookie: BookieDescription) -> str:
     left_s = 0.0 if bookie.maintenance_until is None else bookie.maintenance_until.timestamp() - time.time()
     remarks = {
         "DRAINING": bookie.draining and bookie.state != "DRAINING",
+        "CORDONED": bookie.cordoned,
         "UNREACHABLE": bookie.unreached_by,
         "wal_dir full": bookie.wal_disk_full,
         f"MAINTENANCE for {human_seconds(max(0.0, left_s))}": bookie.maintenance_until,
@@ -76,11 +78,11 @@ add_list(
     app,
     "Lists all bookies, including lost ones. The column `to copy` counts the segments that must move or be repaired. "
     "`bytes` is the live data, `kept` is deleted data that is kept for undo while there is space, and `garbage` is the "
-    "space that other deleted data still occupies.",
+    "space that other deleted data still occupies. `writes` is the rate of the last seconds, including copies.",
     lambda client: client.admin.bookies.list(),
     [
         "bookie", "address", "state", "rack", "segments", "to copy", "bytes", "kept", "garbage", "used", "disk free",
-        "full in", "version",
+        "full in", "writes", "version",
     ],
     lambda one: (
         one.id, one.address, _state(one), one.rack, one.ledgers, one.copies or "",
@@ -88,7 +90,8 @@ add_list(
         Size(one.kept_bytes) if one.kept_bytes else "",
         "" if one.garbage_bytes is None else Size(one.garbage_bytes),
         _used(one), Counted(Size(one.disk_free_bytes), is_complete=one.state != "LOST"),
-        "" if one.disk_full_in_s is None else human_seconds(one.disk_full_in_s), one.version,
+        "" if one.disk_full_in_s is None else human_seconds(one.disk_full_in_s),
+        "unknown" if one.write_bytes_per_s is None else human_rate(one.write_bytes_per_s), one.version,
     ),
 )  # fmt: skip
 
@@ -282,6 +285,64 @@ def undrain(
     else:
         segments = number_of(sum(one.ledgers for one in results), "segment")
         note(f"{subject} {'would keep' if dry_run else 'keeps'} {segments}")
+
+
+@app.command()
+def cordon(
+    bookie: OptionalBookieArgument = None,
+    rack: RackOption = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Keeps new data off a bookie while other bookies can take it. The bookie keeps and serves its segments.
+
+    The cordon lasts until `uncordon`, also across restarts.
+    """
+    subject = _subject("cordon", bookie, rack)
+
+    async def body(client: Client) -> Sequence[BookieOrder]:
+        if rack is None:
+            return [await client.admin.bookies.cordon(subject, dry_run=dry_run)]
+        return await client.admin.bookies.cordon_rack(rack, dry_run=dry_run)
+
+    results = run_with_client(server, timeout, body)
+    if results[0].warning:
+        note(f"warning: {results[0].warning}")
+    if output is Output.json:
+        _emit_orders(results, is_one=rack is None, dry_run=dry_run)
+    elif not any(one.changed for one in results):
+        note(f"{subject} is already cordoned")
+    else:
+        segments = number_of(sum(one.ledgers for one in results), "segment")
+        note(f"{subject} {'would be cordoned and keep' if dry_run else 'is cordoned and keeps'} {segments}")
+
+
+@app.command()
+def uncordon(
+    bookie: OptionalBookieArgument = None,
+    rack: RackOption = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Ends a cordon, so that the bookie receives new data again."""
+    subject = _subject("uncordon", bookie, rack)
+
+    async def body(client: Client) -> Sequence[BookieOrder]:
+        if rack is None:
+            return [await client.admin.bookies.uncordon(subject, dry_run=dry_run)]
+        return await client.admin.bookies.uncordon_rack(rack, dry_run=dry_run)
+
+    results = run_with_client(server, timeout, body)
+    if output is Output.json:
+        _emit_orders(results, is_one=rack is None, dry_run=dry_run)
+    elif not any(one.changed for one in results):
+        note(f"{subject} was not cordoned")
+    else:
+        note(f"{subject} {'would no longer be' if dry_run else 'is no longer'} cordoned")
 
 
 @app.command()

@@ -457,6 +457,9 @@ class BookieDescription:
         garbage_bytes: The disk space that deleted entries still occupy, which `bytes` does not include. None if the
             bookie is lost, or its version does not report it.
         kept_bytes: The size of the deleted data that the bookie keeps for undo, until it needs the space.
+        cordoned: Whether the bookie receives no new data while other bookies can take it.
+        write_bytes_per_s: What the bookie has written in the last seconds, for all brokers and for copies. None if the
+            bookie is lost or does not respond, or if it or the broker is older than 0.6.0.
     """
 
     id: str
@@ -479,6 +482,8 @@ class BookieDescription:
     wal_disk_full: bool = False
     garbage_bytes: int | None = None
     kept_bytes: int = 0
+    cordoned: bool = False
+    write_bytes_per_s: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -497,12 +502,12 @@ class BookieMaintenance:
 
 @dataclass(frozen=True, slots=True)
 class BookieOrder:
-    """The result of draining or undraining a bookie.
+    """The result of starting or ending the drain or the cordon of a bookie.
 
     Attributes:
         changed: False if the bookie was already in the requested state.
         ledgers: The number of ledgers with a replica on the bookie.
-        warning: A drawback of the drain, or an empty string.
+        warning: A drawback of the drain or the cordon, or an empty string.
     """
 
     id: str
@@ -780,6 +785,8 @@ def bookie_description(bookie: admin_pb2.BookieDescription) -> BookieDescription
         wal_disk_full=bookie.wal_disk_full,
         garbage_bytes=bookie.disk_garbage_bytes if bookie.HasField("disk_garbage_bytes") else None,
         kept_bytes=bookie.disk_kept_bytes,
+        cordoned=bookie.cordoned,
+        write_bytes_per_s=bookie.write_bytes_per_s if bookie.HasField("write_bytes_per_s") else None,
     )
 
 

@@ -189,7 +189,8 @@ class BookieAdmin:
         registered = await self._registered()
         staying = [registered[name] for name in await self._staying(registered, bookies)]
         needed: set[str] = set()
-        for wanted, scope in (await replication_scopes(self._store, keys, self._replicas)).items():
+        scopes = await replication_scopes(self._store, keys, self._replicas)
+        for wanted, scope in scopes.items():
             needed.update(_needed_for(wanted, scope, staying, ", ".join(bookies)))
         for other in sorted(needed):
             compares += [absent(keys.bookie_drain(other)), exists(keys.bookie(other))]
@@ -208,6 +209,7 @@ class BookieAdmin:
         for name, brokers in sorted(unreachable(registered.values()).items()):
             if name not in bookies:
                 warnings.append(f"{not_reached(name, brokers)}, so it receives nothing")
+        warnings += cordon_drawbacks(staying, await self._records.cordoned(), scopes)
         if space.fullest[0] > 1 - FREE_SHARE_MIN:
             warnings.append(f"little disk space will be left: {space.fullest[1]} will be {space.fullest[0]:.0%} full")
         return compares, warnings

@@ -132,11 +132,9 @@ def admin_parts(
     promises = partial(read_promises, store, keyspace)
     rebalances = RebalanceRequests(store, keyspace, now_us=now_us, rng=rng, promises=promises)
     shard_operations = ShardOperations(store, keyspace, rebalances, broker.view, broker.peers)
-    open_ledgers = OpenLedgers(lambda: broker.served, reports)
+    open_ledgers, rates = OpenLedgers(lambda: broker.served, reports), partial(write_rates, bookies)
     replicas = Replicas(settings.ensemble_size, settings.write_quorum, settings.ack_quorum)
-    bookie_admin = BookieAdmin(
-        store, keyspace, replicas, now_us, open_ledgers.bytes_held, partial(write_rates, bookies)
-    )
+    bookie_admin = BookieAdmin(store, keyspace, replicas, now_us, open_ledgers.bytes_held, rates)
     groups, own_loads = broker.group_reports, broker.placement.balance_task.load_report
     storage = _storage_reports(broker, bookies, store, reports)
     tier = TierAdmin(broker.tier, topics, store, keyspace, reports, now_us, rng)

@@ -1,4 +1,4 @@
-"""Console actions for brokers and bookies: draining and rebalancing."""
+"""Console actions for brokers and bookies: draining, cordoning and rebalancing."""
 
 from __future__ import annotations
 
@@ -75,7 +75,26 @@ def bookie_changes(client: Client, bookie: str) -> Changes:
         )
         return Outcome(text, "Stop draining" if found.changed else "", command=command("bookies", "undrain", bookie))
 
+    async def cordon(_values: Values, dry_run: bool) -> Outcome:
+        found = await bookies.cordon(bookie, dry_run=dry_run)
+        text = (
+            f"{bookie} {'would' if dry_run else 'will'} keep its {number_of(found.ledgers, 'ledger')}, and receive no "
+            "new data while other bookies can take it"
+            if found.changed
+            else f"{bookie} is already cordoned"
+        )
+        button, remarks = "Cordon bookie" if found.changed else "", notes([found.warning] if found.warning else [])
+        return Outcome(text, button, remarks=remarks, command=command("bookies", "cordon", bookie))
+
+    async def uncordon(_values: Values, dry_run: bool) -> Outcome:
+        found = await bookies.uncordon(bookie, dry_run=dry_run)
+        text = f"{bookie} {'would' if dry_run else 'will'} receive new data again"
+        text, button = (text, "Uncordon bookie") if found.changed else (f"{bookie} is not cordoned", "")
+        return Outcome(text, button, command=command("bookies", "uncordon", bookie))
+
     return {
+        "cordon": PageChange(f"Cordon {bookie}", cordon, back),
+        "uncordon": PageChange(f"Uncordon {bookie}", uncordon, back),
         "drain": PageChange(f"Drain {bookie}", drain, back),
         "undrain": PageChange(f"Stop draining {bookie}", undrain, back),
     }

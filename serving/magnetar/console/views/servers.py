@@ -169,9 +169,10 @@ def racks_sections(bookies: Sequence[BookieDescription]) -> list[Section]:
             else Cell("-", is_number=True),
             measured(at_least(human_bytes(sum(one.bytes for one in members)), is_complete=is_complete)),
             number(sum(one.ledgers for one in members)),
+            _writes(members, sum(one.write_bytes_per_s or 0 for one in bookies)),
         )
         rows.append(row)
-    columns = "rack", "bookies", "down", "fullest disk", "disk size", "stored", "replicas"
+    columns = "rack", "bookies", "down", "fullest disk", "disk size", "stored", "replicas", "writes"
     return [Section("Racks", columns, rows, note="A disk that bookies share counts once for each of them.")]
 
 
@@ -179,6 +180,7 @@ def bookies_section(
     bookies: Seen[list[BookieDescription]], title: str = "Storage", *, may_change: bool = False
 ) -> Section:
     is_complete = _are_sizes_complete(bookies.value or ())
+    top = max((one.write_bytes_per_s or 0 for one in bookies.value or ()), default=0)
     return Section(
         title,
         (
@@ -192,6 +194,7 @@ def bookies_section(
             "garbage",
             "ledgers",
             "to move off or repair",
+            "writes",
             "rack",
             *["action"] * may_change,
         ),
@@ -207,6 +210,7 @@ def bookies_section(
                 Cell("-", is_number=True) if one.garbage_bytes is None else measured(human_bytes(one.garbage_bytes)),
                 number(one.ledgers),
                 number(one.copies, tone="warn" if one.copies else ""),
+                _writes([one], top),
                 Cell(one.rack or "-"),
                 *([_drain("/bookies", one.id, is_draining=one.draining)] if may_change else []),
             )
@@ -221,7 +225,20 @@ _TONES: dict[str, Tone] = {"WRITABLE": "", "LOST": "bad", "READ_ONLY": "bad"}
 
 def _bookie_state(bookie: BookieDescription) -> Cell:
     state = "down" if bookie.state == "LOST" else bookie.state.lower().replace("_", "-")
-    return Cell(state, tone=_TONES.get(bookie.state, "warn"), is_state=True)
+    tone = _TONES.get(bookie.state, "warn")
+    if bookie.cordoned:
+        state, tone = "cordoned" if bookie.state == "WRITABLE" else f"{state}, cordoned", tone or "warn"
+    return Cell(state, tone=tone, is_state=True)
+
+
+def _writes(bookies: Sequence[BookieDescription], top: int) -> Cell:
+    """Returns the total write rate of the bookies, with a bar that is full at `top`."""
+    rates = [one.write_bytes_per_s for one in bookies if one.write_bytes_per_s is not None]
+    is_complete = all(one.write_bytes_per_s is not None or one.state == "LOST" for one in bookies)
+    total = sum(rates)
+    if not rates or not (is_complete or total):
+        return Cell("-", is_number=True)
+    return bar(measured(at_least(human_rate(total), is_complete=is_complete)), total, top)
 
 
 def _used(bookie: BookieDescription) -> Cell:
@@ -348,13 +365,15 @@ def bookie_page(
     if found is None:
         return Page(f"Bookie {id}", empty(bookies, "There is no bookie with this id."), missing([bookies]))
     drain = _drain("/bookies", id, is_draining=found.draining)
+    cordon = "uncordon" if found.cordoned else "cordon"
+    actions = [(drain.text, drain.href), (cordon.capitalize(), change_path(bookie_path(id), cordon))]
     facts = (found.rack, found.address, found.http_address, found.version)
-    row = (_bookie_state(found), *(Cell(fact or "-") for fact in facts), _full_in(found))
+    row = (_bookie_state(found), *(Cell(fact or "-") for fact in facts), _full_in(found), _writes([found], 0))
     return Page(
         f"Bookie {id}",
         "A bookie is a storage node. It stores ledgers, which hold segments of topics or positions of subscriptions",
         remarks=missing([bookies, usage]),
-        actions=[(drain.text, drain.href)] if may_change else [],
+        actions=actions if may_change else [],
         figures=[
             figure(at_least(human_bytes(found.bytes), is_complete=_are_sizes_complete(bookies.value or ())), "stored"),
             fullest_disk([found]),
@@ -362,7 +381,7 @@ def bookie_page(
             figure(f"{found.copies:,}", "ledgers to move off or repair"),
         ],
         sections=[
-            Section("", ("state", "rack", "address", "metrics address", "version", "disk full in"), [row]),
+            Section("", ("state", "rack", "address", "metrics address", "version", "disk full in", "writes"), [row]),
             usage_section(usage, DETAIL_ROWS, bookies.value or ()),
         ],
         command=command("cluster", "usage", "--bookie", id),
