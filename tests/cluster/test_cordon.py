@@ -35,8 +35,6 @@ def test_a_cordoned_bookie_keeps_its_data_and_receives_nothing_while_others_can(
             found = client.admin.ledgers.list()
         return {one.ledger for one in found if any(name in fragment.bookies for fragment in one.fragments)}
 
-    with cluster.connect() as client:
-        client.admin.cluster.repair(delay=5.0)
     load.run_until_answered(5_000)
     name = until("a bookie takes writes", writing)[0]
     assert json.loads(run(cluster, "bookies", "cordon", name, "--output", "json"))["changed"]
@@ -49,6 +47,8 @@ def test_a_cordoned_bookie_keeps_its_data_and_receives_nothing_while_others_can(
         cluster.restart(name, "broker0")
     load.run_until_answered(5_000)
     assert cluster.metric(name, "magnetar_bookie_cordoned") == 1
+    with cluster.connect() as client:
+        client.admin.cluster.repair(delay=1.0)
     victim = until("another bookie takes writes", lambda: [one for one in writing() if one != name])[0]
     with load.fault("SIGKILL of another bookie", redelivers=False):
         cluster.kill(victim)

@@ -127,6 +127,14 @@ async def test_a_restored_store_has_all_records_and_repeats_no_number(
     assert (mark.copied_us, mark.restored_us, mark.ledgers_below) == (5, 9, 1 + BLOCK_SIZE + IDS_SKIPPED)
 
 
+async def test_a_restored_store_has_the_cordons(stores, tmp_path):
+    old, new = stores
+    await fill(old)
+    await old.txn([], [Put(KEYS.cordon("bookie0"), b"")])
+    await restore(new, await copied(old, tmp_path / "backup"), now_us=9)
+    assert await new.get(KEYS.cordon("bookie0")) is not None
+
+
 def test_a_subscription_is_not_deleted_as_unused_for_the_time_since_the_backup() -> None:
     key, expire_us = KEYS.subscription("public/default/t", "s"), 10
     record = SubscriptionRecord("public/default/t", "s", 1, SubscriptionType.QUEUE, seeks=2, used_us=5)
