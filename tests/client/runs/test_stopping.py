@@ -211,3 +211,28 @@ CREATED_BY = {
 def test_a_patch_of_a_blocking_class_takes_effect(client, name):
     with mock.patch(f"magnetar.client.sync.{name}") as patched:
         assert CREATED_BY[name](client) is patched.return_value
+
+
+def test_a_worker_continues_with_fewer_threads_if_the_system_allows_no_more(client, topic, monkeypatch, caplog):
+    fill(client, topic, 40)
+    start, started, handled, is_refused = threading.Thread.start, [], [], threading.Event()
+
+    def start_at_most_two(thread):
+        if thread.name.startswith("magnetar-worker"):
+            if len(started) == 2:
+                is_refused.set()
+                raise RuntimeError("can't start new thread")
+            started.append(thread)
+        start(thread)
+
+    def handle(message):
+        assert is_refused.wait(WAIT_S)
+        handled.append(int(message.payload))
+        if len(handled) == 40:
+            queue.stop()
+
+    monkeypatch.setattr(threading.Thread, "start", start_at_most_two)
+    with client.queue_consumer(topic, subscription="s", start="earliest") as queue:
+        queue.run(handle, concurrency=8, stop_on=())
+    assert (sorted(handled), backlog(client, topic)) == (list(range(40)), 0)
+    assert caplog.text.count("fewer handlers at once") == 1

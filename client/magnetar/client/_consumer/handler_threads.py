@@ -8,6 +8,7 @@ The threads belong to an executor, so the process waits for running handlers whe
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -19,13 +20,15 @@ from magnetar.client._consumer.worker import LEFT_RUNNING_MAX
 
 THREAD_NAME = "magnetar-worker"
 
+log = logging.getLogger("magnetar.client")
+
 
 class HandlerThreads:
     """Runs jobs in at most `concurrency` threads, until `allow_overdue` is called.
 
     Args:
         run: Runs one job. It must not raise.
-        on_refused: Is called in any thread if Python starts no thread, as after the end of the main thread.
+        on_refused: Is called in any thread if no thread can take the jobs, as after the end of the main thread.
     """
 
     def __init__(
@@ -36,7 +39,9 @@ class HandlerThreads:
         self._on_refused = on_refused
         self._executors = [ThreadPoolExecutor(concurrency, THREAD_NAME)]
         self._queue = deque[Job]()
-        self._is_waking = False
+        self._is_waking = self._has_reported_limit = False
+        self._with_thread: ThreadPoolExecutor | None = None
+        """The latest executor that has started a thread."""
 
     def put(self, job: Job) -> None:
         self._queue.append(job)
@@ -64,15 +69,24 @@ class HandlerThreads:
             executor.shutdown(wait=False, cancel_futures=True)
 
     def _wake(self) -> None:
-        self._is_waking = True
+        self._is_waking, executor = True, self._executors[-1]
         try:
-            self._executors[-1].submit(self._serve)
+            executor.submit(self._serve, executor)
         except RuntimeError as error:
-            self._is_waking = False
-            self._on_refused(error)
+            if executor is not self._with_thread or "shutdown" in str(error):
+                self._is_waking = False
+                self._on_refused(error)
+            elif not self._has_reported_limit:  # The executor has kept the request for one of its existing threads.
+                self._has_reported_limit = True
+                log.warning(
+                    "the worker runs fewer handlers at once, because the system allows no more threads: raise its "
+                    "limit, or lower the concurrency (concurrency=`%d` error=`%s`)", self._concurrency, error,
+                )  # fmt: skip
 
-    def _serve(self) -> None:
-        self._is_waking = False  # This comes first, so that this thread finds any job for which nobody was woken.
+    def _serve(self, executor: ThreadPoolExecutor) -> None:
+        if executor is self._executors[-1]:
+            self._with_thread = executor
+        self._is_waking = False  # This precedes the loop, so that this thread finds any job for which nobody was woken.
         while True:
             try:
                 job = self._queue.popleft()
