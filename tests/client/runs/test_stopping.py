@@ -15,6 +15,7 @@ import pytest
 from magnetar.client import DeadLetter, sync, testing
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client.app import shared
+from magnetar.client.sync._futures import LazyFuture
 
 pytestmark = pytest.mark.process
 
@@ -236,3 +237,21 @@ def test_a_worker_continues_with_fewer_threads_if_the_system_allows_no_more(clie
         queue.run(handle, concurrency=8, stop_on=())
     assert (sorted(handled), backlog(client, topic)) == (list(range(40)), 0)
     assert caplog.text.count("fewer handlers at once") == 1
+
+
+@pytest.mark.parametrize("call", ["receive", "result"])
+def test_the_timeout_error_of_a_signal_handler_ends_a_blocking_call(client, topic, call):
+    def give_up(*_):
+        raise TimeoutError("the program's own deadline")
+
+    former = signal.signal(signal.SIGUSR1, give_up)
+    alarm = threading.Timer(0.25, os.kill, (os.getpid(), signal.SIGUSR1))
+    try:
+        with client.queue_consumer(topic, subscription="s") as queue:
+            wait = queue.receive if call == "receive" else LazyFuture(queue._outcomes).result
+            with pytest.raises(TimeoutError, match="own deadline"):  # noqa: PT012
+                alarm.start()
+                wait(10)
+    finally:
+        alarm.cancel()
+        signal.signal(signal.SIGUSR1, former)

@@ -10,7 +10,7 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from math import inf
 from queue import Empty, SimpleQueue
@@ -33,11 +33,10 @@ def wait_for_future(future: Future[Any], timeout: float | None = None) -> float 
         return timeout
     now = monotonic_clock()
     deadline = inf if timeout is None else now() + timeout
-    with suppress(CancelledError):
-        while (left_s := deadline - now()) > 0:
-            with suppress(TimeoutError):
-                Future.exception(future, min(left_s, SLICE_S))
-                break
+    # The future's own methods end a slice with TimeoutError, which the application's signal handlers may raise too.
+    with future._condition:
+        while not future.done() and (left_s := deadline - now()) > 0:
+            future._condition.wait(min(left_s, SLICE_S))
     return 0.0
 
 
