@@ -11,9 +11,10 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.health.metadata_space_task import ETCD_QUOTA_BYTES, MetadataSpaceTask
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.store import Put
+from magnetar.metadata.store import MetadataError, Put
 
 KEYS = Keyspace("space")
 
@@ -37,3 +38,12 @@ async def test_the_metadata_server_is_measured_against_its_disk(metadata_server:
         used, quota, _ = await measured(store, 8 << 30)
     assert used > 500_000
     assert quota == pytest.approx(shutil.disk_usage(tmp_path).free, rel=0.5)
+
+
+async def test_the_error_of_an_etcd_at_its_quota_begins_with_the_lack_of_space(etcd_cluster, monkeypatch) -> None:
+    monkeypatch.setenv("ETCD_QUOTA_BACKEND_BYTES", "400000")
+    (member,) = etcd_cluster(1)
+    async with await EtcdMetadata.open(member.url) as store:
+        with pytest.raises(MetadataError) as refused:
+            await store.txn([], [Put(KEYS.schema(1), bytes(500_000))])
+    assert str(rpc_error_of(refused.value)).startswith("the metadata store has no space left")
