@@ -175,8 +175,12 @@ class CurrentEnsembles:
         self._wide = frozenset(in_turn[: self._width.bookies])
 
     def _draw(self, ledger: OpenLedger, preference: Preference) -> tuple[str, ...]:
-        """Returns the bookies that a new ledger would get, or the present ones if it would lack a replica."""
-        wanted, registered = ledger.replication, list(self._registered.values())
+        """Returns the bookies that a new ledger would keep, or the present ones if it would lack a replica.
+
+        Its writer would replace a silent member, possibly with the very bookie that the move was meant to leave.
+        """
+        wanted, silent = ledger.replication, self.conditions.silent
+        registered = [bookie for name, bookie in self._registered.items() if name not in silent]
         try:
             members = choose_ensemble(
                 wanted.quorum,

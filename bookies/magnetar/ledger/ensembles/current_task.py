@@ -153,8 +153,10 @@ class CurrentEnsemblesTask:
         self._probing.discard(name)
         if future.cancelled():
             return
-        result = future.result()
-        self.core.follow(self._bookies.registered())
+        result, registered = future.result(), self._bookies.registered()
+        self.core.follow(registered)
+        if all(bookie.bookie_id != name for bookie in registered):
+            return  # The bookie has left, and no later probe would correct this result.
         if result.outcome is EntryOutcome.UNKNOWN:
             self.core.conditions.silent.add(name)
         else:
