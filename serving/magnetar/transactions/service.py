@@ -167,6 +167,19 @@ class Transactions(ShardFeature):
             return await requests.join(ids, request.tag, participant)
         return await self.join_named(ids, request)
 
+    async def decide(self, tag: bytes, participant: Participant) -> State:
+        """Returns the final state of a transaction, which is aborted if it is still open. Raises RpcError."""
+        question = pb.JoinTransactionRequest(tag=tag, participant=encode_participants([participant])[0])
+        if (state := State((await self.join(question)).state)) is not State.OPEN:
+            return state
+        try:
+            await self._abort_id(split_tag(tag)[0], pb.AbortTransactionRequest())
+        except RpcError:
+            if (state := State((await self.join(question)).state)) is State.OPEN:
+                raise
+            return state  # The client has ended it first.
+        return State((await self.join(question)).state)
+
     @rpc("SettleTransaction", needs=Rule.BROKERS, changes=Changes.ROUTINE)
     async def _settle(self, request: pb.SettleTransactionRequest, _context: Context) -> pb.SettleTransactionResponse:
         participants = decode_participants(request.participants)
@@ -253,21 +266,27 @@ class Transactions(ShardFeature):
 
     @rpc("AbortTransaction", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def _abort(self, request: pb.AbortTransactionRequest, _context: Context) -> pb.AbortTransactionResponse:
-
-        async def here(ids: IdShard) -> pb.AbortTransactionResponse:
-            info = await requests.abort(ids, _parsed_id(request.id), release=request.release)
-            return pb.AbortTransactionResponse(transaction=info)
-
         if request.passed_on:
-            return await here(await self.coordinator.loaded(request.shard_id))
+            return await _aborted(await self.coordinator.loaded(request.shard_id), request)
         found = await self._find("", request.id) if request.id else []
         if not found:
             raise operation_refused(
                 f"there is no such transaction: see `magnetar transactions list` (transaction=`{request.id[:255]}`)"
             )
-        request.id, request.passed_on = found[0].record.id.hex(), True
-        request.shard_id = await self.coordinator.shard_id(slot_of_id(found[0].record.id))
+        return await self._abort_id(found[0].record.id, request)
+
+    async def _abort_id(
+        self, transaction_id: bytes, request: pb.AbortTransactionRequest
+    ) -> pb.AbortTransactionResponse:
+        request.id, request.passed_on = transaction_id.hex(), True
+        request.shard_id = await self.coordinator.shard_id(slot_of_id(transaction_id))
+        here = partial(_aborted, request=request)
         return await self._ask(request.shard_id, "AbortTransaction", request, here, pb.AbortTransactionResponse)
+
+
+async def _aborted(ids: IdShard, request: pb.AbortTransactionRequest) -> pb.AbortTransactionResponse:
+    info = await requests.abort(ids, _parsed_id(request.id), release=request.release)
+    return pb.AbortTransactionResponse(transaction=info)
 
 
 async def _listed(ids: IdShard, request: pb.ListTransactionsRequest) -> pb.ListTransactionsResponse:

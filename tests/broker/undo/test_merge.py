@@ -6,9 +6,10 @@ import asyncio
 from itertools import count
 
 import pytest
+from broker.undo.test_restore_at import begun
 
 from magnetar.broker.undo.new_shard import NewShard
-from magnetar.client import LATEST, AlreadyExists, InvalidArgument, OrderRefused
+from magnetar.client import LATEST, AlreadyExists, InvalidArgument, OrderRefused, TransactionAborted
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from testing.broker_world import PATIENCE_S, eventually
@@ -158,6 +159,28 @@ async def test_an_interrupted_merge_keeps_the_later_messages(cluster, monkeypatc
     await cluster.new_broker()
     await merge(cluster, at)
     assert await cluster.numbers("t") == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("outcome", ["commit", "abort", "open"])
+async def test_a_transaction_across_a_merge_has_all_its_messages_or_none(cluster, monkeypatch, outcome):
+    await cluster.send("t", [0])
+    at, opened, ends = await delete(cluster), NewShard.open, []
+
+    async def after_the_outcome(*arguments):
+        while ends and outcome != "open":
+            await ends.pop()(outcome)
+        return await opened(*arguments)
+
+    monkeypatch.setattr(NewShard, "open", after_the_outcome)
+    monkeypatch.setattr("magnetar.transactions.id_shard.IdShard.wait_settled.__defaults__", (0.05,))
+    async with cluster.client.producer("t") as producer:
+        ends.append(await begun(cluster.client, producer, b"1"))
+        await producer.send(b"2", key="k0")
+        assert (await merge(cluster, at)).unsettled_messages == 0
+        if outcome == "open":
+            with pytest.raises(TransactionAborted):
+                await ends.pop()("commit")
+    assert await cluster.numbers("t") == ([0, 1, 2] if outcome == "commit" else [0, 2])
 
 
 async def test_a_merge_that_cannot_finish_leaves_the_new_topic_alone(cluster):

@@ -37,6 +37,8 @@ from magnetar.placement.served_shards import ServedShards
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.shard.shard import ServedShard
+from magnetar.transactions.records import Participant, State
+from magnetar.transactions.service import Transactions
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, compaction_pb2, geo_admin_pb2, geo_groups_pb2, group_offsets_pb2, tier_pb2, undo_pb2
 from magnetar.wire.names import is_hidden
@@ -80,6 +82,7 @@ class OwningBroker(Protocol):
     ownership: Ownership
     served: ServedShards
     tasks: Supervisor
+    transactions: Transactions
     view: ClusterView
 
     @property
@@ -282,6 +285,10 @@ class ShardOwners:
                 if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER or attempt == DESCRIBE_ATTEMPTS - 1:
                     raise refused from None
         raise AssertionError
+
+    async def decide_transaction(self, tag: bytes, topic: str, shard_id: int) -> State:
+        """Asks the coordinator on behalf of a deleted shard, and aborts an open transaction. Raises RpcError."""
+        return await self._broker.transactions.decide(tag, Participant(topic, shard_id))
 
     async def update_cursor(self, topic: str, shard_id: int, subscription: str) -> None:
         """Has the shard durably create or delete the subscription's cursor to match the record. Raises RpcError."""

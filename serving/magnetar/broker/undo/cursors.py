@@ -117,6 +117,10 @@ class LaterChanges(CursorReplay):
                 table.cursors[record.name] = last
         return table
 
+    def note_outcome(self, offset: int, *, is_committed: bool) -> None:
+        """Adds an outcome that the shard has not stored, for the batch at this offset."""
+        (self._committed if is_committed else self._aborted).add(offset)
+
     def outcome(self, offset: int) -> Outcome:
         if offset in self._aborted:
             return Outcome.ABORTED

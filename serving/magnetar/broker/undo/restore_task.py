@@ -34,7 +34,7 @@ from magnetar.broker.undo.parts import UndoParts
 from magnetar.broker.undo.producers import restored_producers
 from magnetar.broker.undo.restore import has_same_shards, hidden_topic, restored_subscription
 from magnetar.broker.undo.schedules import former_shards
-from magnetar.broker.undo.shard_copy import ShardCopier
+from magnetar.broker.undo.shard_copy import OpenTransactions, ShardCopier
 from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted
 from magnetar.catalog.errors import operation_refused, too_many_changes, topic_name
 from magnetar.catalog.geo_records import namespace_of
@@ -280,7 +280,8 @@ class TopicRestoreAt:
         return shards
 
     async def _write_messages(self, writing: Writing, old: OldTopic, new: TopicRecord) -> list[NewShard]:
-        copier, shards = ShardCopier(self._parts, self._request, self._report, self._note_gap), []
+        transactions = OpenTransactions(self._undo.owners, old.record.topic) if self._request.merge else None
+        copier, shards = ShardCopier(self._parts, self._request, self._report, self._note_gap, transactions), []
         for plan, layout in zip(old.shards, new.shards, strict=True):
             async with await NewShard.open(writing, _empty_shard(new, layout, plan)) as shard:
                 if not shard.is_finished:

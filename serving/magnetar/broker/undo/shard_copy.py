@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker.tier.hidden_topic import RestoreParts
 from magnetar.broker.tier.jobs import add_loss
 from magnetar.broker.tier.object_copies import ObjectCopies
@@ -20,15 +21,41 @@ from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import unavailable
 from magnetar.tier.names import TopicFolder
 from magnetar.tier.survey import ShardObjects
+from magnetar.transactions.records import State
 from magnetar.v1.archive_pb2 import ArchiveReport
 from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
-from magnetar.wire.entry import EntryKind
+from magnetar.wire.entry import EntryKind, split_entry, tags_of
 
 OUTCOME_RETRY_MS = 1_000
 
 
+class OpenTransactions:
+    """Finds the outcomes that the shards of a merged topic could not store, because they were deleted first.
+
+    The clients of a merge keep running. A transaction that committed after the copy would lose the messages that the
+    copy has left out, so an open one is aborted. A coordinator keeps an outcome while the topic is unavailable.
+    """
+
+    def __init__(self, owners: ShardOwners, topic: str) -> None:
+        self._owners, self._topic = owners, topic
+        self._states: dict[bytes, State] = {}
+
+    async def settle(self, source: OldShard, payload: bytes) -> None:
+        """Gives the shard the outcomes of a tagged entry, unless they are forgotten. Raises RpcError."""
+        changes, (info, batches) = await source.later_changes(), split_entry(payload)
+        for batch, tag in zip(batches, tags_of(payload, info.batch_count), strict=True):
+            if tag and changes.outcome(batch.first_offset) is Outcome.UNSETTLED:
+                if tag not in self._states:
+                    self._states[tag] = await self._owners.decide_transaction(tag, self._topic, source.shard_id)
+                if (state := self._states[tag]) in (State.COMMITTED, State.ABORTED):
+                    changes.note_outcome(batch.first_offset, is_committed=state is State.COMMITTED)
+
+
 class ShardCopier:
-    """`before_gap` is awaited before the copy leaves out a message that was not aborted."""
+    """`before_gap` is awaited before the copy leaves out a message that was not aborted.
+
+    Without `transactions`, the messages whose outcome the source has not stored are left out.
+    """
 
     def __init__(
         self,
@@ -36,11 +63,13 @@ class ShardCopier:
         request: RestoreTopicAtRequest,
         report: ArchiveReport,
         before_gap: Callable[[], Awaitable[None]],
+        transactions: OpenTransactions | None,
     ) -> None:
         self._parts = parts
         self._request = request
         self._report = report
         self._before_gap = before_gap
+        self._transactions = transactions
 
     async def copy(self, plan: ShardPlan, shard: NewShard, topic: TopicRecord) -> None:
         """Continues after the last segment that an interrupted attempt has closed, and closes the last one."""
@@ -78,6 +107,8 @@ class ShardCopier:
         async for payload, gone, is_rewritten in source.entries(part):
             missing += gone
             if payload[0] == EntryKind.TAGGED:
+                if self._transactions is not None:
+                    await self._transactions.settle(source, payload)
                 payload, counts = only_committed(payload, (await source.later_changes()).outcome)
                 if counts[Outcome.UNSETTLED] and plan.awaits_outcomes:
                     raise unavailable(
