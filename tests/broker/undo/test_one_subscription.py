@@ -202,6 +202,17 @@ async def test_the_copy_ends_where_the_present_subscription_began(cluster, mista
     assert (await cluster.backlog(COPY, "s", 15), await cluster.backlog("t", "s", 1)) == (list(range(5, 20)), [21])
 
 
+async def test_the_undo_of_a_forward_seek_makes_a_copy_although_the_topic_has_the_messages(cluster):
+    await cluster.admin.topics.create("t")
+    await cluster.admin.topics.policy("t", retention="1d")
+    await cluster.admin.subscriptions.create("t", "s")
+    await cluster.send("t", range(3))
+    at = await cluster.moment()
+    await cluster.admin.subscriptions.seek("t", "s", LATEST)
+    assert (await cluster.admin.topics.restore("t", at, subscription="s")).topic == COPY
+    assert (await cluster.backlog(COPY, "s", 3), await cluster.backlog("t", "s", 0)) == ([0, 1, 2], [])
+
+
 async def test_a_skip_inside_a_batch_and_a_seek_backwards_are_undone(cluster):
     subscriptions = cluster.admin.subscriptions
     await cluster.admin.topics.create("t")

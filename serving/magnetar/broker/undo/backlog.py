@@ -71,12 +71,6 @@ def lost_offsets(
     return lost - delivered
 
 
-def is_only_skipped(then: Cursor, later: LaterChanges, lost: BitMap64, end: int) -> bool:
-    """Returns whether each message of the former backlog is lost or still waits, so that none was consumed since."""
-    now = later.table.cursors.get(then.name)
-    return later.is_complete and now is not None and not waiting(then, end) - lost - waiting(now, end)
-
-
 def cursor_for(then: Cursor, wanted: BitMap64, end: int) -> CursorTable:
     """Returns the cursors of a copy that ends at `end`, in which exactly the wanted offsets wait."""
     floor = wanted.min() if wanted else end

@@ -3,9 +3,9 @@
 1. A deleted subscription is created again. It starts at its former position if the topic still has its whole backlog,
    and otherwise at the end of the topic, so that no message falls between the topic and the copy of step 3.
 2. The owner of each shard adds the former acknowledgements to the cursor. That also undoes a seek backwards.
-3. The history shows which messages the subscription still lacks (see `backlog.py`). If the topic has them, and moving
-   the cursor back repeats nothing, the cursor is moved. Otherwise they are copied to a topic that no pattern matches.
-   A pipeline recognises the rows that it has processed, so for its subscription a move never repeats anything.
+3. The history shows which messages the subscription still lacks (see `backlog.py`). If there are any, they are copied
+   to a topic that no pattern matches. A pipeline cannot read a copy, but it recognises the rows that it has processed,
+   so its cursor is moved back instead if the topic has the messages.
 
 Step 3 follows the creation of the cursors, so it also finds the messages that were trimmed during step 1. Every step
 can be repeated. A subscription that somebody else has created with the same name is never changed.
@@ -104,7 +104,7 @@ class SubscriptionRestore:
                 f"{self._name} keeps its present filter in {self._topic}: change it with `magnetar subscriptions "
                 f"set-filter` (former=`{former}`)"
             )
-        if any(lost) and now is not None and await self._can_move_back(old, now, lost):
+        if any(lost) and now is not None and pipeline_of(self._name) and await self._can_move_back(old, now):
             await self._move_back(old)
         elif any(lost) or old.is_deleted:
             await self._copy_lost(old, lost, is_bounded=_has_former_filter(old, now))
@@ -230,22 +230,12 @@ class SubscriptionRestore:
             )
         return lost
 
-    async def _can_move_back(self, old: OldTopic, now: SubscriptionRecord, lost: list[BitMap64]) -> bool:
+    async def _can_move_back(self, old: OldTopic, now: SubscriptionRecord) -> bool:
         then, record = old.subscriptions[0], (await self._topics.read(self._topic)).record
         has_ttl = policy_of(record, await self._topics.policies.over(self._topic)).keeping.ttl_us
         if has_ttl or now.geo is not None or now.where != then.where or self._request.former_filter:
             return False
-        if not await self._is_retained(old):
-            return False
-        if pipeline_of(self._name):
-            return True
-        if (now.subscription_id, now.seeks) != (then.subscription_id, then.seeks + 1) or self._request.only:
-            return False
-        for plan, offsets in zip(old.shards, lost, strict=True):
-            cursor, later = plan.cursors.cursors.get(self._name), await plan.source.later_changes()
-            if cursor is not None and not backlog.is_only_skipped(cursor, later, offsets, plan.source.end_offset):
-                return False
-        return True
+        return await self._is_retained(old)
 
     async def _move_back(self, old: OldTopic) -> None:
         if not self._request.dry_run:
