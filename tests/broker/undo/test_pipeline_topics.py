@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from magnetar.client import EARLIEST, LATEST
+from magnetar.client import EARLIEST, LATEST, OrderRefused
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._runtime.recovery.replaced_topics import ReplacedTopics
 from magnetar.pipelines._runtime.runner import PipelineRun
@@ -124,6 +124,33 @@ async def test_a_deleted_target_is_reported_and_compacted_again(cluster):
     assert (await cluster.admin.topics.policy("out")).cleanup == "compact"
     assert "was deleted" not in await run(cluster, rebuild=["out"], is_table=True)
     assert await sums(cluster) == {"a": 1, "b": 1}
+
+
+@pytest.mark.parametrize("runs_between", [False, True])
+@pytest.mark.parametrize("shards", [1, 3])
+async def test_two_deletions_are_undone_beginning_with_the_last(cluster, shards, runs_between):
+    topics, times = cluster.admin.topics, []
+    await topics.create("t", shards=shards)
+    for n in (1, 4):
+        await send(cluster, n)
+        await run(cluster)
+        await send(cluster, 2 * n)
+        times.append(await cluster.moment())
+        await topics.delete("t")
+    await send(cluster, 16)
+    await run(cluster)
+    await topics.restore("t", times[1], last_positions=True, merge=True)
+    await send(cluster, 32)
+    if runs_between:
+        await run(cluster)
+    await topics.restore("t", times[0], last_positions=True, merge=True)
+    await send(cluster, 64)
+    await run(cluster)
+    assert await sums(cluster) == dict.fromkeys("abcdefgh", 127)
+    assert (await describe_pipeline(cluster.client, "p")).missing_rows == 0
+    for time in times:
+        with pytest.raises(OrderRefused, match="already been restored"):
+            await topics.restore("t", time, last_positions=True, merge=True)
 
 
 async def test_the_gaps_of_a_merge_are_not_missing_rows(cluster):

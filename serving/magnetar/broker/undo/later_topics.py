@@ -26,6 +26,7 @@ from magnetar.broker.undo.shares import Share, partitioners_of
 from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey
 from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.layout import open_shards
+from magnetar.catalog.shard_history import shard_ids
 from magnetar.managed_log.cursors.cursor import Cursor, CursorTable
 from magnetar.metadata.model.records import Anchor, Cleanup, ShardState, SubscriptionRecord, TopicRecord
 from magnetar.metadata.model.undo import is_replaced
@@ -42,13 +43,23 @@ def can_merge(topic: str) -> bool:
     return not topic.startswith(PIPELINES_PREFIX) and not topic.endswith(SCHEDULE_SUFFIX)
 
 
-def later_lives(versions: Sequence[Timed[TopicRecord]], deleted: TopicRecord) -> list[tuple[Life, bool]]:
-    """Returns the topics that have had the name after the deleted one, each with whether a restore has created it."""
-    lives, has_passed = [], False
+def later_lives(versions: Sequence[Timed[TopicRecord]], deleted: TopicRecord) -> list[Life] | None:
+    """Returns the topics that have had the name after the deleted one, or None if they may repeat its messages.
+
+    If a later deletion was undone first, the restored topic stands for the topics from which it was copied.
+    """
+    lives, has_passed = list[Life](), False
     for own in by_creation(versions):
         records = [one.record for one in own if one.record is not None]
         if has_passed and (life := next_life(own, 0)) is not None:
-            lives.append((life, any(one.restoring and not is_replaced(one) for one in records)))
+            if any(one.restoring and not is_replaced(one) for one in records):
+                copied = {one.former_id for one in life.record.former_shards}
+                kept = [one for one in lives if copied.isdisjoint(shard_ids(one.record))]
+                # The sources must be the most recent topics, or older messages would follow newer ones.
+                if kept == lives or kept != lives[: len(kept)] or copied & shard_ids(deleted):
+                    return None
+                lives = kept
+            lives.append(life)
         has_passed = has_passed or any(one.created_us == deleted.created_us for one in records)
     return lives
 
@@ -59,7 +70,7 @@ async def with_later_topics(parts: UndoParts, survey: Survey, old: OldTopic) -> 
     if not old.is_deleted:
         raise operation_refused(f"the topic has not been deleted: leave out --merge (topic=`{topic}`)")
     lives = later_lives(await history.topic(topic), old.record)
-    if any(is_restored for _, is_restored in lives):
+    if lives is None:
         raise operation_refused(
             "the topic has already been restored since that time, so its messages would be repeated: choose a later "
             f"time, or restore it under another name with --as instead of --merge (topic=`{topic}`)"
@@ -67,7 +78,7 @@ async def with_later_topics(parts: UndoParts, survey: Survey, old: OldTopic) -> 
     partitioners = await _partitioners(old) if lives else NATIVE
     plans, sources, own, repeated = list(old.shards), list[OldShard](), list[SubscriptionRecord](), 0
     restored = {one.name for one in old.subscriptions}
-    for life, _ in lives:
+    for life in lives:
         shards = await survey.shards(history, life, ())
         for shard in shards:
             await shard.select()
@@ -86,8 +97,9 @@ async def with_later_topics(parts: UndoParts, survey: Survey, old: OldTopic) -> 
         subscriptions=[*old.subscriptions, *own],
         shards=plans,
         later=sources,
+        later_former_shards=[one for life in lives for one in life.record.former_shards],
         stays_compacted=all(
-            one.policy.keeping.cleanup is Cleanup.COMPACT for one in (old.record, *(life.record for life, _ in lives))
+            one.policy.keeping.cleanup is Cleanup.COMPACT for one in (old.record, *(life.record for life in lives))
         ),
         repeated_messages=repeated,
         knows_keys=bool(partitioners) or not is_divided,

@@ -367,7 +367,7 @@ def _with_former_shards(new: TopicRecord, old: OldTopic) -> TopicRecord:
         for plan, shard in zip(old.shards, new.shards, strict=True)
         for one in (plan, *plan.later)
     ]
-    return replace(new, former_shards=former_shards(old.record.former_shards, copied))
+    return replace(new, former_shards=former_shards([*old.record.former_shards, *old.later_former_shards], copied))
 
 
 def _empty_shard(topic: TopicRecord, shard: LayoutShard, plan: ShardPlan) -> ShardRecord:

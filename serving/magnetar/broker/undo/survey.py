@@ -30,7 +30,7 @@ from magnetar.catalog.layout import SEALED_SHARDS_MAX
 from magnetar.managed_log.cursors.cursor import CursorTable
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.levels import RESTORED_TOPICS
-from magnetar.metadata.model.records import AtOffsets, SubscriptionRecord, TopicPurpose, TopicRecord
+from magnetar.metadata.model.records import AtOffsets, FormerShard, SubscriptionRecord, TopicPurpose, TopicRecord
 from magnetar.node.rpc import RpcError, invalid_argument
 from magnetar.tier.names import TopicFolder
 from magnetar.v1.archive_pb2 import ArchiveReport
@@ -73,6 +73,7 @@ class OldTopic:
 
     Attributes:
         later: The shards of the later topics with the same name, if their messages are included.
+        later_former_shards: The shards from which restores had copied those topics.
         repeated_messages: How many of their messages the subscriptions have acknowledged, and will receive again.
         knows_keys: Whether it is known in which partitions producers put the keys of those messages.
         stays_compacted: Whether the copy keeps the cleanup policy.
@@ -84,6 +85,7 @@ class OldTopic:
     is_deleted: bool
     has_named_producers: bool = False
     later: Sequence[OldShard] = ()
+    later_former_shards: Sequence[FormerShard] = ()
     repeated_messages: int = 0
     knows_keys: bool = True
     stays_compacted: bool = False

@@ -156,8 +156,9 @@ class SkippedRows:
                 await describe_former_shards(self._client.admin.topics, topic, await self._floors(topic))
             ).restored
             targets = Counter(one.former_id for one in copied)
-            for one in sorted((one for one in copied if targets[one.former_id] > 1), key=lambda one: one.shift):
-                self._steps.merged_to[topic, one.shard_id] = one.end_offset + one.shift
+            ends = [(one.end_offset + one.shift, one.shard_id) for one in copied if targets[one.former_id] > 1]
+            for end, shard in sorted(ends):
+                self._steps.merged_to[topic, shard] = end
         self._looked_up.add(topic)
 
     def _unread(self, topic: str, shard: int) -> int:
