@@ -183,6 +183,21 @@ async def test_a_transaction_across_a_merge_has_all_its_messages_or_none(cluster
     assert await cluster.numbers("t") == ([0, 1, 2] if outcome == "commit" else [0, 2])
 
 
+@pytest.mark.parametrize(("later", "merged"), [("compact", "compact"), ("delete", "delete")])
+async def test_a_topic_stays_compacted_if_its_client_has_made_the_later_one_compacted(cluster, later, merged):
+    topics = cluster.admin.topics
+    await topics.create("t")
+    await topics.policy("t", cleanup="compact")
+    await cluster.send("t", [0], key="k")
+    at = await delete(cluster)
+    await topics.create("t")
+    await cluster.moment()
+    await topics.policy("t", cleanup=later)
+    await cluster.send("t", [1], key="k")
+    await merge(cluster, at)
+    assert (await topics.policy("t")).cleanup == merged
+
+
 async def test_a_merge_that_cannot_finish_leaves_the_new_topic_alone(cluster):
     await cluster.send("t", [0])
     with pytest.raises(OrderRefused, match="has not been deleted"):

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import json
-from unittest.mock import AsyncMock
 
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, OrderRefused
+from magnetar.metadata.model.codec import encode_counter
+from magnetar.metadata.store import Put
 from magnetar.pipelines import Pipeline
-from magnetar.pipelines._runtime.recovery.replaced_topics import ReplacedTopics
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import is_running
-from magnetar.pipelines._tools.admin import describe_pipeline
-from magnetar.v1.undo_pb2 import DescribeUndoResponse
+from magnetar.pipelines._tools.admin import DELIVERED, describe_pipeline, subscriptions_of
 from testing.geo_admin import until
 
 SUMS = "SELECT k, sum(n) AS n FROM t GROUP BY k"
@@ -77,15 +76,18 @@ async def test_processed_rows_of_a_restored_topic_are_not_counted_again(cluster,
         assert await sums(cluster) == dict.fromkeys("abcdefgh", 7)
 
 
-@pytest.mark.parametrize("names_shards", [True, False])
-async def test_open_windows_continue_in_a_restored_topic(cluster, monkeypatch, names_shards):
-    if not names_shards:  # Such is a restore below feature level 12.
-        monkeypatch.setattr(ReplacedTopics, "_fate", AsyncMock(return_value=DescribeUndoResponse()))
+@pytest.mark.parametrize("level", [11, 12])
+async def test_open_windows_continue_in_a_restored_topic(cluster, level):
+    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(level))])
     await send(cluster, 1)
     await run(cluster, every="1 day", key="k")
     before = await cluster.moment()
     await cluster.admin.topics.delete("t")
+    if level == 11:
+        with pytest.raises(OrderRefused, match="cluster level --raise"):
+            await cluster.admin.topics.restore("t", before, merge=True)
     await cluster.admin.topics.restore("t", before)
+    assert bool((await cluster.broker.topics.get("public/default/t")).former_shards) == (level == 12)
     await send(cluster, 2)
     assert "missing" not in await run(cluster, every="1 day", key="k", close_windows=True)
     assert await sums(cluster) == dict.fromkeys("abcdefgh", 3)
@@ -151,6 +153,18 @@ async def test_two_deletions_are_undone_beginning_with_the_last(cluster, shards,
     for time in times:
         with pytest.raises(OrderRefused, match="already been restored"):
             await topics.restore("t", time, last_positions=True, merge=True)
+
+
+async def test_a_pipeline_does_not_wait_for_rows_that_it_has_received(cluster):
+    await send(cluster, 1)
+    await run(cluster)
+    [(topic, subscription)] = await subscriptions_of(cluster.client, "p")
+    await send(cluster, 2, "a")
+    async with cluster.client.stream_consumer(topic, subscription=subscription) as consumer:
+        await consumer.receive(timeout=20)
+        assert DELIVERED in str((await cluster.admin.subscriptions.describe(topic, subscription)).waiting_for)
+        found = await describe_pipeline(cluster.client, "p")
+    assert (found.lag_messages, found.waiting_for) == (1, ())
 
 
 async def test_the_gaps_of_a_merge_are_not_missing_rows(cluster):

@@ -144,7 +144,12 @@ async def test_traffic_and_what_keeps_the_space_are_shown_with_their_past(client
     async with client.producer("orders") as producer, asyncio.timeout(PATIENCE_S):
         while not (await client.admin.cluster.traffic()).topics:
             await producer.send(b"x" * 1000)
+    await client.admin.topics.create("public/pipelines/sums")
+    await client.admin.subscriptions.create("public/pipelines/sums", "state", start=EARLIEST)
+    async with client.producer("public/pipelines/sums") as producer:
+        await producer.send(b"x")
     await broker.lag_task.measure()
+    assert "state" in [one.subscription for one in (await client.admin.cluster.traffic()).behind]
     now = now_s()
     for ago_s in (20, 10, 0):
         history.add(now - ago_s, await client.admin.cluster.traffic())
@@ -155,6 +160,7 @@ async def test_traffic_and_what_keeps_the_space_are_shown_with_their_past(client
             r"Busiest topics .* orders [\d,]+ .* Largest backlogs .* orders / billing [\d,]+ ",
             await text_of(browser, "/"),
         )
+        assert "sums / state" not in await text_of(browser, "/")
         assert re.search(
             r"retained by subscriptions .* orders / billing [\d,]+\.\d [KM]iB", await text_of(browser, "/storage")
         )

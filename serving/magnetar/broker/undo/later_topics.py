@@ -59,7 +59,8 @@ def later_lives(versions: Sequence[Timed[TopicRecord]], deleted: TopicRecord) ->
                 if kept == lives or kept != lives[: len(kept)] or copied & shard_ids(deleted):
                     return None
                 lives = kept
-            lives.append(life)
+            # Clients such as a mirror create a topic first, and then set its policy.
+            lives.append(life._replace(record=replace(life.record, policy=records[-1].policy)))
         has_passed = has_passed or any(one.created_us == deleted.created_us for one in records)
     return lives
 
