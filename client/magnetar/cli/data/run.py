@@ -45,6 +45,7 @@ SAMPLE_S = 30.0
 """Sampling stops reading a topic that delivers nothing for this long."""
 
 STILL_OPEN = "; some windows are still open, and a later run or --close-windows closes them"
+FUTURE_OPEN = "; the windows of rows from the future stay open, until a run after their time closes them"
 
 SIGNALLED = 128
 """The exit code of a process killed by a signal is this value plus the signal number."""
@@ -144,10 +145,12 @@ def run(
                 await asyncio.wait([following])
         return running
 
-    _show_totals(run_with_client(server, timeout, body, waits=wait), output)
+    _show_totals(
+        run_with_client(server, timeout, body, waits=wait), output, FUTURE_OPEN if close_windows else STILL_OPEN
+    )
 
 
-def _show_totals(ended: PipelineRun, output: Output) -> None:
+def _show_totals(ended: PipelineRun, output: Output, if_open: str) -> None:
     pipeline, statistics = ended.pipeline, ended.statistics
     if output is Output.json:
         emit_json({"pipeline": pipeline.name, "rows": ended.rows, "results": ended.results})
@@ -155,7 +158,7 @@ def _show_totals(ended: PipelineRun, output: Output) -> None:
         rebuilt = (
             f"; rebuilt {number_of(statistics.rebuilds, 'step')} with {number_of(statistics.rebuilt_results, 'result')}"
         )
-        later = (rebuilt if statistics.rebuilds else "") + (STILL_OPEN if statistics.has_open_windows else "")
+        later = (rebuilt if statistics.rebuilds else "") + (if_open if statistics.has_open_windows else "")
         note(f"{pipeline.name}: {number_of(ended.rows, 'row')}, {number_of(ended.results, 'result')}{later}")
 
 
