@@ -20,6 +20,7 @@ import itertools
 import os
 import sys
 import tempfile
+import threading
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
@@ -63,13 +64,27 @@ class Setup:
         return (await self.stack.enter_async_context(self.client.producer(topic))).send
 
     async def _kafka(self, topic):
-        from aiokafka import AIOKafkaProducer
+        from confluent_kafka import Producer
 
         if self._foreign is None:
-            self._foreign = AIOKafkaProducer(bootstrap_servers=self.cluster.kafka_servers, acks="all")
-            self.stack.push_async_callback(self._foreign.stop)
-        await self._foreign.start()
-        return lambda body: self._foreign.send_and_wait(topic, body)
+            self._foreign = Producer({"bootstrap.servers": self.cluster.kafka_servers, "linger.ms": 0, "log_level": 0})
+            stopped = threading.Event()
+            self.stack.callback(stopped.set)
+            threading.Thread(target=self._poll, args=(stopped,)).start()
+        loop = asyncio.get_running_loop()
+
+        async def send(body):
+            done = loop.create_future()
+            self._foreign.produce(
+                topic, body, on_delivery=lambda error, _: loop.call_soon_threadsafe(done.set_result, error)
+            )
+            assert await asyncio.shield(done) is None
+
+        return send
+
+    def _poll(self, stopped):
+        while not stopped.is_set():
+            self._foreign.poll(0.1)
 
     async def _pulsar(self, topic):
         import logging

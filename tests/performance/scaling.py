@@ -25,7 +25,7 @@ from magnetar.client import Client, connect
 COPIES = 3
 TOPICS = 96
 BATCH = [os.urandom(1024) for _ in range(16)]
-WARM_UP_S = 3.0
+WARM_UP_S = 10.0
 SLOW_BOOKIE = Path(__file__).with_name("slow_bookie.py")
 
 
