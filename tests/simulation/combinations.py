@@ -14,6 +14,7 @@ from simulation.features.balancing import Balancing
 from simulation.features.compaction import Compaction
 from simulation.features.compaction_drills import CompactionDrills
 from simulation.features.detection import Accusations, Detection
+from simulation.features.ensembles import Ensembles
 from simulation.features.filters import Filters
 from simulation.features.geo import Failover, Geo, Rejoin, Restore, Switch, Transition
 from simulation.features.geo_drills import GeoDrills
@@ -75,6 +76,7 @@ FEATURES: dict[str, type[Feature]] = {
         Rebuild,
         Undo,
         replicas.Replicas,
+        Ensembles,
         defaults.Defaults,
     )
 }
@@ -148,6 +150,14 @@ EXCLUDED = {
     **dict.fromkeys(
         [("replicas", name) for name in ("geo", *WORKLOADS, "tier-drills") if name not in ("shared", "core")],
         "its operator changes the topic of `shared` or `core`, in one cluster",
+    ),
+    **dict.fromkeys(
+        [
+            ("ensembles", name)
+            for name in ("geo", "replicas", *WORKLOADS, "tier-drills")
+            if name not in ("shared", "core")
+        ],
+        "it chooses the bookies and the replicas of one cluster, which runs `shared` or `core`",
     ),
     **dict.fromkeys(combinations(TRANSITIONS, 2), "a run has one transition"),
 }

@@ -34,6 +34,9 @@ class SimulatedDisk:
         self.used_share = 0.5
         self.fails_sync = False
         self.slow = 1.0
+        self.added_sync_s = 0.0
+        self.bytes_per_s = 0
+        """The bandwidth, or 0 for no limit. Like `added_sync_s`, it is not a fault that `mend` ends."""
         self.unreadable = 0.0
         """The share of reads that fail."""
         self.lost = False
@@ -75,7 +78,7 @@ class SimulatedDisk:
         delay_s = SYNC_S + roll * SYNC_JITTER_S
         if roll < STALL_CHANCE:
             delay_s += self._rng.random() * STALL_S
-        await asyncio.sleep(delay_s)
+        await asyncio.sleep(delay_s + self.added_sync_s + self._transfer_s())
         left_s = delay_s * (self.slow - 1.0)
         while left_s > 0.0 and not self._healed:
             await asyncio.sleep(min(left_s, LOOK_S))
@@ -83,6 +86,10 @@ class SimulatedDisk:
         if self.fails_sync:
             self.fails_sync = False
             raise OSError(errno.EIO, "input/output error")
+
+    def _transfer_s(self) -> float:
+        writes = self._store._committing if self._store is not None and self.bytes_per_s else None
+        return 0.0 if writes is None else sum(len(envelope) for _, _, envelope in writes.entries) / self.bytes_per_s
 
     def _is_damaged(self) -> bool:
         return self.unreadable > 0.0 and self._rng.random() < self.unreadable

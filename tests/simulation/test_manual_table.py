@@ -15,6 +15,7 @@ NAMES = {
     "failure detection": "detection",
     "segment merging": "merging",
     "changed replicas": "replicas",
+    "moves of open segments": "ensembles",
     "idempotency keys": "idempotency",
 }
 
@@ -34,8 +35,8 @@ def test_each_pair_is_simulated_or_refused() -> None:
     refused = {frozenset(names_in(row)) for row in re.findall(r"(?m)^\| (.*? \| .*?) \|", refusals)[1:]}
     assert refused == set(map(frozenset, combinations.REFUSED))
     assert "except a rebuild with geo-replication" in " ".join(introduction.split())
-    assert "and changed replicas with geo-replication" in " ".join(introduction.split())
-    refused |= {frozenset({"rebuild", "geo"}), frozenset({"replicas", "geo"})}
+    assert "any two of changed replicas, moves of open segments and geo-replication" in " ".join(introduction.split())
+    refused |= {frozenset({"rebuild", "geo"}), *pairs_of(["replicas", "ensembles", "geo"])}
     # The last group has the events, of which a run has only one. They need geo-replication.
     refused |= {pair - {"geo"} | {event} for pair in refused if "geo" in pair for event in groups[-1]}
     supported = pairs_of([name for group in groups for name in group]) - pairs_of(groups[-1]) - refused

@@ -78,6 +78,8 @@ class Shape:
     """The host that each bookie advertises. Without them, each bookie has its own."""
     has_probes: bool = False
     """Whether brokers confirm to the bookies that they reach them, which slows a run down."""
+    has_ensembles: bool = False
+    """Whether brokers keep current ensembles, as they also do with `has_probes`. Otherwise ledgers draw at random."""
     is_strict: bool = False
     brokers: int = 2
     write_quorum: int = 3
@@ -488,6 +490,7 @@ class World:
         self._observe_its_own_hand_offs(broker)
         if shape.has_probes:
             self.spawn(process, keep_confirming(directory, name), f"probes {name}")
+        if shape.has_probes or shape.has_ensembles:
             self.spawn(process, broker.ensembles.run(), f"placement {name}")
         return broker
 

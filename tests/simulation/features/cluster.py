@@ -62,6 +62,8 @@ class Cluster(Feature):
         if self.run.has("replicas"):  # That feature has its own operator, and its bookies repair.
             self._repairs = self._rebalances = False
             shape = replace(shape, segment_s=min(shape.segment_s, 3.0))
+        if self.run.has("ensembles"):  # That feature has its own operator, and two of its bookies start late.
+            self._repairs = self._rebalances = False
         if self._repairs:
             shape = replace(shape, gc_interval_s=BUSY_GC_S)
         if self._rebalances:

@@ -1,4 +1,4 @@
-"""The cluster has the metadata barrier and merges segments, as every new cluster does."""
+"""The cluster has the metadata barrier, merges segments and keeps current ensembles, as every new cluster does."""
 
 from __future__ import annotations
 
@@ -15,4 +15,4 @@ class Defaults(Feature):
     name = "defaults"
 
     def shape(self, shape: Shape) -> Shape:
-        return replace(shape, has_copies=True, merges=True)
+        return replace(shape, has_copies=True, merges=True, has_ensembles=True)

@@ -32,6 +32,9 @@ class Undo(TopicFeature):
     def shape(self, shape: Shape) -> Shape:
         return replace(shape, has_copies=True, keeps_deleted=True, gc_interval_s=min(shape.gc_interval_s, 2.0))
 
+    def attach(self) -> None:
+        self.run.site.spare("full disk")  # A full bookie gives up the deleted ledgers that it keeps.
+
     async def prepare(self) -> None:
         await self.run.site.call(lambda client: client.admin.cluster.undo_window(period="1d"))
         at, first = await self._moment(), len(self.history.sent)

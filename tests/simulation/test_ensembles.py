@@ -1,0 +1,25 @@
+"""Brokers move their open ledgers under faults, and the checks of messages still hold."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from simulation.test_rebuild import run
+
+pytestmark = pytest.mark.process
+
+
+@pytest.mark.parametrize("features", ["transactions,resharding,defaults", "cuts,moves"])
+def test_ledgers_move_for_each_reason_and_nothing_is_lost(features):
+    result = run("--with", f"ensembles,{features}", "--seed", "1")
+    assert result.returncode == 0, result.stdout[-4000:] + result.stderr
+    moves = re.findall(r" (?:saturated|slow|cordoned|following)=(\d+)/(\d+)", result.stdout)
+    assert [int(total) > 0 for _, total in moves] == [True] * 4
+    assert any(int(under_faults) for under_faults, _ in moves)
+
+
+def test_endless_moves_are_found():
+    result = run("--with", "shared,ensembles", "--seeds", "5", "--plant", "move to a bookie that does not respond")
+    assert result.returncode == 1, result.stdout[-2000:] + result.stderr
+    assert "although no other bookie can be reached" in result.stdout, result.stdout[-2000:]
