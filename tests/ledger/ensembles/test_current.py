@@ -87,6 +87,34 @@ def test_a_single_hot_shard_moves_nowhere():
     assert model.segments < 5
 
 
+@seeds
+@pytest.mark.parametrize("others", [[], [10e3] * 5])
+def test_the_hot_shards_of_different_brokers_move_apart(others, seed):
+    model = Model(bookies(3, bytes_per_s=3e6), [[6e6, *others]] * 3, seed=seed).run(20)
+    assert not model.moves
+    model.add(*bookies(6, first=3, bytes_per_s=3e6))
+
+    rates = [model.run(1).rate for _ in range(120)][30:]
+    assert sum(rates) / len(rates) >= 2.5 * 3e6
+    assert model.moves.total() < 20 + 10 * len(others)
+
+
+@pytest.mark.parametrize("full_racks", ["a", "abc"])
+def test_nearly_full_bookies_share_the_load_if_their_rack_has_no_others(full_racks):
+    found = bookies(9, bytes_per_s=3e6)
+    for bookie in found:
+        bookie.stored_bytes = 0.91 * bookie.size_bytes * (bookie.rack in full_racks)
+
+    assert Model(found, [HEAVY]).run(30).rate >= 2.8 * 3e6
+
+
+def test_a_nearly_full_bookie_takes_no_load_that_its_rack_can_take():
+    found = bookies(9, bytes_per_s=3e6)
+    found[0].stored_bytes = 0.91 * found[0].size_bytes
+
+    assert "bookie0" not in in_use(Model(found, [HEAVY]).run(30))
+
+
 def test_a_shared_disk_is_tried_less_and_less_often():
     model = Model(bookies(27, bytes_per_s=9e6, disk="shared", size_bytes=1 << 46), [[100e3] * 96]).run(30)
     assert len(in_use(model)) <= 9

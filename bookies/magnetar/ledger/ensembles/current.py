@@ -5,7 +5,8 @@ Adds to the same bookie share frames and fsyncs, so a broker writes to as few bo
 - Usually all shards use the first bookies in the broker's order of preference (see `rotation.py`). The next one in that
   order is the spare for all ledgers. The rules for racks and hosts come first (see `placement/ensemble.py`).
 - While bookies are saturated (see `conditions.py`), more bookies share the shards (see `width.py`). A broker spreads
-  only its own load, because brokers that evened out each other's load would all move at once.
+  only its own load, because brokers that evened out each other's load would all move at once. If that moves nothing,
+  it takes its busiest shard away from the bookies that it shares with them, with a chance of WAY_CHANCE.
 - Slow and cordoned bookies are avoided, and open ledgers leave them.
 - A shard's cursor ledger follows its messages.
 
@@ -28,7 +29,7 @@ from magnetar.ledger.ensembles.conditions import Conditions
 from magnetar.ledger.ensembles.rotation import Fills, Rotation
 from magnetar.ledger.ensembles.width import Width
 from magnetar.ledger.errors import NotEnoughBookies
-from magnetar.ledger.placement.ensemble import Preference, Randomness, choose_ensemble, hosts_of
+from magnetar.ledger.placement.ensemble import Preference, Randomness, choose_ensemble, usable_bookies
 from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata.model.records import VACANT, BookieRegistration
 
@@ -40,6 +41,11 @@ OWN_SHARE_MIN = 0.1
 """A broker with a smaller part of a saturated bookie's writes is accordingly less likely to react in one review."""
 LONG_COMMIT_S = 0.1
 """If the commits of a saturated bookie take this long, the width triples. Otherwise it doubles."""
+SHARED_MIN = 1 / 3
+"""A broker makes way only if others cause this part of a saturated bookie's writes."""
+WAY_CHANCE = 0.4
+QUIET_SHARE = 0.8
+"""Together with the shard, each of its new bookies must take less than this part of the saturated one's writes."""
 _NEW_LEDGER = 1 << 63
 
 
@@ -166,7 +172,7 @@ class CurrentEnsembles:
     def _arrange(self) -> None:
         """Derives the bookies that share the shards from the order. They are taken from each rack in turn."""
         self._positions = {name: position for position, name in enumerate(self._rotation.order)}
-        self._usable = set(hosts_of(self._registered.values(), self.conditions.avoided).targets)
+        self._usable = usable_bookies(self._registered.values(), self.conditions.avoided)
         racks: dict[str, list[str]] = {}
         for name in self._rotation.order:
             if name in self._usable:
@@ -272,9 +278,34 @@ class CurrentEnsembles:
         width.note_saturation(min(fills.rates[name] for name in saturated), now)
         if 2 * len(saturated) < len(self._wide) and (moves := self._spread(segments)):
             return moves
-        if width.may_grow(now) and len(self._usable) > max(size, len(self._wide)):
-            return self._grow(segments, fills, saturated)
-        return self._spread(segments)
+        if not width.may_grow(now):
+            return self._spread(segments)
+        can_grow = len(self._usable) > max(size, len(self._wide))
+        moves = self._grow(segments, fills, saturated) if can_grow else self._spread(segments)
+        return moves or self._make_way(segments, fills, saturated, now)
+
+    def _make_way(self, segments: Iterable[OpenLedger], fills: Fills, saturated: set[str], now: float) -> list[Move]:
+        """May move the busiest shard from bookies that other brokers saturate as well to bookies with less traffic."""
+        shared = {name for name in saturated if self.own[name] <= (1 - SHARED_MIN) * fills.rates[name]}
+        if (ledger := next((one for one in segments if not shared.isdisjoint(one.members)), None)) is None:
+            return []
+        rate, busiest = _member_rate(ledger), max(fills.rates[name] for name in shared.intersection(ledger.members))
+        free = sorted(self._usable - self.conditions.saturated)
+        quiet = {name: self._rng.random() for name in free if fills.rates[name] + rate < QUIET_SHARE * busiest}
+        staying = set(ledger.members) - shared
+        target = self._draw(
+            ledger, Preference(self.conditions.avoided, lambda n: (n not in staying, quiet.get(n, 1.0)))
+        )
+        if not (staying | quiet.keys()).issuperset(target):
+            return []
+        self._width.shards_moved(now)  # The others need as long to see whether a broker has made way.
+        if self._rng.random() >= WAY_CHANCE:
+            return []
+        self._unassign(ledger.shard_id)
+        self._assign(ledger.shard_id, target, rate)
+        self._rotation.put_first(target)
+        self._arrange()
+        return [Move(ledger, MoveReason.SATURATED)]
 
     def _grow(self, segments: Sequence[OpenLedger], fills: Fills, saturated: Collection[str]) -> list[Move]:
         """Adds the bookies with the least traffic, and the emptiest of those, unless no shard would move to them."""

@@ -137,9 +137,19 @@ def unreachable(bookies: Collection[BookieRegistration]) -> dict[str, list[str]]
 
 def hosts_of(bookies: Collection[BookieRegistration], avoided: Collection[str] = ()) -> Hosts:
     """Returns the hosts of the bookies. Copies may spread to the writable ones that are no last choice."""
+    return Hosts(bookies, [one.bookie_id for one in _in_service(bookies, avoided) if not _is_nearly_full(one)])
+
+
+def usable_bookies(bookies: Collection[BookieRegistration], avoided: Collection[str]) -> set[str]:
+    """Returns the bookies that may share a broker's writes. Nearly full ones count only if their rack has no others."""
+    found = _in_service(bookies, avoided)
+    racks_with_room = {one.rack for one in found if not _is_nearly_full(one)}
+    return {one.bookie_id for one in found if not _is_nearly_full(one) or one.rack not in racks_with_room}
+
+
+def _in_service(bookies: Collection[BookieRegistration], avoided: Collection[str]) -> list[BookieRegistration]:
     cut_off = {*unreachable(bookies), *avoided, *(one.bookie_id for one in bookies if one.cordoned)}
-    usable = (one for one in bookies if one.state is BookieState.WRITABLE and not _is_nearly_full(one))
-    return Hosts(bookies, [one.bookie_id for one in usable if one.bookie_id not in cut_off])
+    return [one for one in bookies if one.state is BookieState.WRITABLE and one.bookie_id not in cut_off]
 
 
 def _is_nearly_full(bookie: BookieRegistration) -> bool:
