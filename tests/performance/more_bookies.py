@@ -6,7 +6,7 @@ disks      The rate of saturated bookies that are all there from the start.
 slow       The p90 of `send` after two of six bookies begin to need 600 ms per fsync.
 failures   How long it takes until 2,000 active topics have each confirmed a message after a server is killed.
 reads      A replay and a repair beside live writes, on nine disks that limit reads too.
-filling    How evenly nine bookies fill with segments of 256 KiB.
+filling    How evenly nine bookies fill with segments of 256 KiB. Two minutes stand for a day.
 
 All runs but `cost` and `failures` simulate a disk for each bookie (see `slow_bookie.py`). With --against, the servers
 of another checkout run first, with the same clients.
@@ -253,8 +253,8 @@ async def filling(options):
     async with setup(options, "abc" * 3, ["1e9"], segment_bytes="256KiB", merge_segments="false") as run:
         senders = await run.senders(24)
         async with run.load(senders, LARGE, pause_s=0.2):
-            for _ in range(6):
-                await run.rate(30)
+            for _ in range(7):
+                await run.rate(120)
                 held = [bookie.bytes for bookie in await run.admin.bookies.list()]
                 print("share:", *(f"{size * len(held) / sum(held):.2f}" for size in held), flush=True)
         topics = [await run.admin.topics.describe(f"t-{number}") for number in range(24)]

@@ -73,6 +73,7 @@ FILES = {
         "kafka/test_security.py",
         "kafka/transactions/test_clients.py",
         "kafka/transactions/test_random_delays.py",
+        "large_messages/test_operators_limits.py",
         "large_messages/test_other_clients.py",
         "layout/test_extras.py",
         "managed_log/merging/test_merged_clients.py",

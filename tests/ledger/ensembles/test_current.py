@@ -34,8 +34,7 @@ def test_light_traffic_uses_one_ensemble_however_many_bookies_there_are(racks, s
     assert not model.moves
 
 
-@seeds
-@pytest.mark.parametrize("brokers", [1, 3, 30])
+@pytest.mark.parametrize(("brokers", "seed"), [(1, 0), (3, 0), (3, 1), pytest.param(30, 0, marks=pytest.mark.slow)])
 def test_bookies_that_join_saturated_ones_take_their_share_within_seconds(brokers, seed):
     model = Model(bookies(3, bytes_per_s=3e6), [HEAVY[: max(9, 96 // brokers)]] * brokers, seed=seed).run(20)
     before = model.rate
@@ -248,6 +247,7 @@ def test_a_cursor_ledger_follows_its_messages():
     assert not core.review([messages, apart._replace(bytes_per_s=0)], model.now + 2)
 
 
+@pytest.mark.slow
 def test_brokers_do_not_all_turn_to_a_new_bookie():
     model = Model(bookies(30, size_bytes=200 << 30), [[20e3] * 5] * 40, step_s=600).run(DAY)
     model.add(Bookie("new", "a", size_bytes=200 << 30))

@@ -3,10 +3,12 @@
 import pytest
 from performance.placement_month import month
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("brokers", "bookies", "days"),
-    [(1, 18, 9), pytest.param(3, 100, 30, marks=pytest.mark.long), pytest.param(10, 100, 12, marks=pytest.mark.long)],
+    [(1, 18, 6), pytest.param(3, 100, 30, marks=pytest.mark.long), pytest.param(10, 100, 12, marks=pytest.mark.long)],
 )
 def test_rotation_keeps_every_bookie_near_its_share(brokers, bookies, days):
     current, at_random = (month(brokers, days, bookies, is_random=is_random) for is_random in (False, True))

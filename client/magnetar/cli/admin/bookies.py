@@ -173,7 +173,8 @@ async def _wait_until_empty(client: Client, bookies: Sequence[str]) -> None:
                 note("")
             return
         most, now = max(most, left), time.monotonic()
-        shown = _show(shown, _progress(most, left, now - start) + _paces(repair), _problem(bookies, repair))
+        problem = next(filter(None, (_problem(bookie, repair) for bookie in bookies)), "")
+        shown = _show(shown, _progress(most, left, now - start) + _paces(repair), problem)
         pause_s = POLL_S / 2 if repair.eta_s is None else min(POLL_S, repair.eta_s / 2)
         await asyncio.sleep(max(POLL_S_MIN, pause_s, POLL_PAUSE_FACTOR * (now - asked_at)))
 
@@ -231,11 +232,11 @@ def _paces(repair: RepairStatus) -> str:
     return f"; {human_pace('copying', sum(pace.rate for pace in paces), limit)}"
 
 
-def _problem(bookies: Sequence[str], repair: RepairStatus) -> str:
-    """Returns why the bookies' ledgers are not moving, if that is known."""
+def _problem(bookie: str, repair: RepairStatus) -> str:
+    """Returns why the bookie's ledgers are not moving, if that is known."""
     if not repair.enabled:
         return "repair is switched off, so nothing is copied: run `magnetar cluster repair --on`"
-    return next(filter(None, map(repair.stalled_bookies.get, bookies)), "")
+    return repair.stalled_bookies.get(bookie, "")
 
 
 def _progress(most: int, left: int, elapsed_s: float) -> str:
