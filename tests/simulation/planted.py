@@ -105,7 +105,7 @@ def io_error_as_provably_not() -> None:
 
 
 def ack_before_fsync() -> None:
-    async def planted(self: GroupCommit, writes: GroupWrites) -> None:
+    async def planted(self: GroupCommit, writes: GroupWrites, size_bytes: int) -> None:
         asyncio.get_running_loop().create_task(self._store.commit(writes))
 
     GroupCommit._make_durable = planted  # type: ignore[method-assign]

@@ -50,6 +50,21 @@ def test_what_planted_bugs_use_exists(file: Path) -> None:
     assert missing == []
 
 
+@pytest.mark.parametrize("file", FILES, ids=[file.stem for file in FILES])
+def test_planted_functions_take_the_positional_arguments_of_those_that_they_replace(file: Path) -> None:
+    module = importlib.import_module(f"simulation.{file.stem}")
+    stale = []
+    for plant in ast.parse(file.read_text()).body:
+        defined = {one.name: one for one in ast.walk(plant) if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)}
+        for node in (one for one in ast.walk(plant) if isinstance(one, ast.Assign)):
+            new = node.value if isinstance(node.value, ast.Lambda) else defined.get(getattr(node.value, "id", ""))
+            for owner, name in attributes_in(node.targets[0]) if new and not new.args.vararg else ():
+                old = getattr(getattr(module, owner, None), name, None)
+                if inspect.isfunction(old) and len(new.args.args) < old.__code__.co_argcount:
+                    stale.append(f"{owner}.{name}")
+    assert stale == []
+
+
 def attributes_in(tree: ast.AST) -> set[tuple[str, str]]:
     found = (node for node in ast.walk(tree) if isinstance(node, ast.Attribute))
     return {(node.value.id, node.attr) for node in found if isinstance(node.value, ast.Name)}
