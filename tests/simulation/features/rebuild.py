@@ -18,6 +18,7 @@ from dataclasses import replace
 from simulation.boundaries import Boundaries
 from simulation.engine import Site
 from simulation.feature import Feature
+from simulation.features.tiers import Tiers
 from simulation.world import Shape
 
 from magnetar.bookie.metadata_copy.rebuilding import Options, Sources, rebuild
@@ -53,6 +54,8 @@ class Rebuild(Feature):
 
     async def stop(self) -> None:
         await self.run.finish(self._task, "the rebuilds")
+        for tiers in self.run.all(Tiers):
+            await tiers.stop()  # While the object store still hangs, tiering cannot be resumed.
         await self.run.site.call(self._resume_tiering)
 
     @property
