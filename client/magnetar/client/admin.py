@@ -939,24 +939,29 @@ class BookieServers(AdminCalls):
         Raises:
             OrderRefused: There is no such bookie, or the cluster's feature level is below 12.
         """
-        return (await self._change_cordons("CordonBookies", [bookie], dry_run))[0]
+        return (await self._cordon([bookie], dry_run))[0]
 
     async def cordon_rack(self, rack: str, *, dry_run: bool = False) -> tuple[BookieOrder, ...]:
         """Cordons all bookies that a rack has now (at most 32), or none. All results have the same `warning`."""
-        return await self._change_cordons("CordonBookies", [one.id for one in await self.in_rack(rack)], dry_run)
+        return await self._cordon([one.id for one in await self.in_rack(rack)], dry_run)
 
     async def uncordon(self, bookie: str, *, dry_run: bool = False) -> BookieOrder:
         """Ends a cordon, so that the bookie receives new data again."""
-        return (await self._change_cordons("UncordonBookies", [bookie], dry_run))[0]
+        return (await self._uncordon([bookie], dry_run))[0]
 
     async def uncordon_rack(self, rack: str, *, dry_run: bool = False) -> tuple[BookieOrder, ...]:
         """Ends the cordons of all bookies of a rack, which may have at most 32."""
-        return await self._change_cordons("UncordonBookies", [one.id for one in await self.in_rack(rack)], dry_run)
+        return await self._uncordon([one.id for one in await self.in_rack(rack)], dry_run)
 
-    async def _change_cordons(self, method: str, bookies: Sequence[str], dry_run: bool) -> tuple[BookieOrder, ...]:
+    async def _cordon(self, bookies: Sequence[str], dry_run: bool) -> tuple[BookieOrder, ...]:
         request = repair_pb2.CordonBookiesRequest(bookie_ids=bookies, dry_run=dry_run)
-        found = await self._call(method, request, repair_pb2.CordonBookiesResponse)
+        found = await self._call("CordonBookies", request, repair_pb2.CordonBookiesResponse)
         return tuple(BookieOrder(name, name in found.changed, found.ledgers[name], found.warning) for name in bookies)
+
+    async def _uncordon(self, bookies: Sequence[str], dry_run: bool) -> tuple[BookieOrder, ...]:
+        request = repair_pb2.UncordonBookiesRequest(bookie_ids=bookies, dry_run=dry_run)
+        found = await self._call("UncordonBookies", request, repair_pb2.UncordonBookiesResponse)
+        return tuple(BookieOrder(name, name in found.changed, found.ledgers[name], "") for name in bookies)
 
     async def decommission(self, bookie: str, *, dry_run: bool = False) -> None:
         """Removes a bookie that has stopped and has no ledgers. Raises OrderRefused if it still has ledgers."""

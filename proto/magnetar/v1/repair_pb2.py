@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from magnetar.v1 import metadata_pb2 as magnetar_dot_v1_dot_metadata__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18magnetar/v1/repair.proto\x12\x0bmagnetar.v1\x1a\x1amagnetar/v1/metadata.proto\"M\n\x12\x44rainBookieRequest\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x13\n\nbookie_ids\x18\x80\x04 \x03(\t\"H\n\x13\x44rainBookieResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\x12\x0f\n\x07ledgers\x18\x02 \x01(\x04\x12\x0f\n\x07warning\x18\x03 \x01(\t\":\n\x14UndrainBookieRequest\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"9\n\x15UndrainBookieResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\x12\x0f\n\x07ledgers\x18\x02 \x01(\x04\";\n\x14\x43ordonBookiesRequest\x12\x12\n\nbookie_ids\x18\x01 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\xab\x01\n\x15\x43ordonBookiesResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x03(\t\x12@\n\x07ledgers\x18\x02 \x03(\x0b\x32/.magnetar.v1.CordonBookiesResponse.LedgersEntry\x12\x0f\n\x07warning\x18\x03 \x01(\t\x1a.\n\x0cLedgersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"?\n\x19\x44\x65\x63ommissionBookieRequest\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\x1c\n\x1a\x44\x65\x63ommissionBookieResponse\"7\n\x11\x46orgetDiskRequest\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\";\n\x12\x46orgetDiskResponse\x12\x0f\n\x07ledgers\x18\x01 \x01(\x04\x12\x14\n\x0blast_copies\x18\x86\x03 \x01(\x04\"O\n\x15SetMaintenanceRequest\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x12\n\nduration_s\x18\x02 \x01(\x01\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\";\n\x16SetMaintenanceResponse\x12\x10\n\x08until_us\x18\x01 \x01(\x03\x12\x0f\n\x07warning\x18\x02 \x01(\t\"\xf3\x01\n\x16\x43onfigureRepairRequest\x12\x14\n\x07\x65nabled\x18\x01 \x01(\x08H\x00\x88\x01\x01\x12\x14\n\x07\x64\x65lay_s\x18\x02 \x01(\x01H\x01\x88\x01\x01\x12\x18\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04H\x02\x88\x01\x01\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\x12\x16\n\x0e\x66orget_unknown\x18\x05 \x01(\x08\x12\x1c\n\x0ekeep_deleted_s\x18\xa2\x02 \x01(\rH\x03\x88\x01\x01\x12\x11\n\x08\x61\x64\x61ptive\x18\xe9\x02 \x01(\x08\x42\n\n\x08_enabledB\n\n\x08_delay_sB\x0e\n\x0c_bytes_per_sB\x11\n\x0f_keep_deleted_s\"\xcf\x05\n\x17\x43onfigureRepairResponse\x12-\n\x08settings\x18\x01 \x01(\x0b\x32\x1b.magnetar.v1.RepairSettings\x12*\n\x06\x63opies\x18\x02 \x03(\x0b\x32\x1a.magnetar.v1.WaitingCopies\x12\x10\n\x08problems\x18\x03 \x03(\t\x12\x1f\n\x04lost\x18\x04 \x03(\x0b\x32\x11.magnetar.v1.Loss\x12Q\n\x0fstalled_bookies\x18\x05 \x03(\x0b\x32\x38.magnetar.v1.ConfigureRepairResponse.StalledBookiesEntry\x12\x16\n\x0eunknown_copies\x18\x06 \x01(\x04\x12\x15\n\runknown_bytes\x18\x07 \x01(\x04\x12\x1a\n\x11unknown_uncounted\x18\x98\x02 \x01(\x08\x12\x17\n\x0f\x66orgets_unknown\x18\x08 \x01(\x08\x12\x19\n\x10unknown_archives\x18\x96\x01 \x03(\t\x12?\n\x05paces\x18\xe9\x02 \x03(\x0b\x32/.magnetar.v1.ConfigureRepairResponse.PacesEntry\x12\x45\n\x08\x64raining\x18\xea\x02 \x03(\x0b\x32\x32.magnetar.v1.ConfigureRepairResponse.DrainingEntry\x12\x13\n\x05\x65ta_s\x18\xeb\x02 \x01(\x01H\x00\x88\x01\x01\x1a\x35\n\x13StalledBookiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x45\n\nPacesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12&\n\x05value\x18\x02 \x01(\x0b\x32\x17.magnetar.v1.BookiePace:\x02\x38\x01\x1a/\n\rDrainingEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x42\x08\n\x06_eta_s\"Y\n\rWaitingCopies\x12\'\n\x06reason\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.CopyReason\x12\x0e\n\x06\x63opies\x18\x02 \x01(\x04\x12\x0f\n\x07stalled\x18\x03 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18magnetar/v1/repair.proto\x12\x0bmagnetar.v1\x1a\x1amagnetar/v1/metadata.proto\"M\n\x12\x44rainBookieRequest\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x13\n\nbookie_ids\x18\x80\x04 \x03(\t\"H\n\x13\x44rainBookieResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\x12\x0f\n\x07ledgers\x18\x02 \x01(\x04\x12\x0f\n\x07warning\x18\x03 \x01(\t\":\n\x14UndrainBookieRequest\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"9\n\x15UndrainBookieResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\x12\x0f\n\x07ledgers\x18\x02 \x01(\x04\";\n\x14\x43ordonBookiesRequest\x12\x12\n\nbookie_ids\x18\x01 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\xab\x01\n\x15\x43ordonBookiesResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x03(\t\x12@\n\x07ledgers\x18\x02 \x03(\x0b\x32/.magnetar.v1.CordonBookiesResponse.LedgersEntry\x12\x0f\n\x07warning\x18\x03 \x01(\t\x1a.\n\x0cLedgersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"=\n\x16UncordonBookiesRequest\x12\x12\n\nbookie_ids\x18\x01 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\x9e\x01\n\x17UncordonBookiesResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x03(\t\x12\x42\n\x07ledgers\x18\x02 \x03(\x0b\x32\x31.magnetar.v1.UncordonBookiesResponse.LedgersEntry\x1a.\n\x0cLedgersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"?\n\x19\x44\x65\x63ommissionBookieRequest\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\x1c\n\x1a\x44\x65\x63ommissionBookieResponse\"7\n\x11\x46orgetDiskRequest\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\";\n\x12\x46orgetDiskResponse\x12\x0f\n\x07ledgers\x18\x01 \x01(\x04\x12\x14\n\x0blast_copies\x18\x86\x03 \x01(\x04\"O\n\x15SetMaintenanceRequest\x12\x11\n\tbookie_id\x18\x01 \x01(\t\x12\x12\n\nduration_s\x18\x02 \x01(\x01\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\";\n\x16SetMaintenanceResponse\x12\x10\n\x08until_us\x18\x01 \x01(\x03\x12\x0f\n\x07warning\x18\x02 \x01(\t\"\xf3\x01\n\x16\x43onfigureRepairRequest\x12\x14\n\x07\x65nabled\x18\x01 \x01(\x08H\x00\x88\x01\x01\x12\x14\n\x07\x64\x65lay_s\x18\x02 \x01(\x01H\x01\x88\x01\x01\x12\x18\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04H\x02\x88\x01\x01\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\x12\x16\n\x0e\x66orget_unknown\x18\x05 \x01(\x08\x12\x1c\n\x0ekeep_deleted_s\x18\xa2\x02 \x01(\rH\x03\x88\x01\x01\x12\x11\n\x08\x61\x64\x61ptive\x18\xe9\x02 \x01(\x08\x42\n\n\x08_enabledB\n\n\x08_delay_sB\x0e\n\x0c_bytes_per_sB\x11\n\x0f_keep_deleted_s\"\xcf\x05\n\x17\x43onfigureRepairResponse\x12-\n\x08settings\x18\x01 \x01(\x0b\x32\x1b.magnetar.v1.RepairSettings\x12*\n\x06\x63opies\x18\x02 \x03(\x0b\x32\x1a.magnetar.v1.WaitingCopies\x12\x10\n\x08problems\x18\x03 \x03(\t\x12\x1f\n\x04lost\x18\x04 \x03(\x0b\x32\x11.magnetar.v1.Loss\x12Q\n\x0fstalled_bookies\x18\x05 \x03(\x0b\x32\x38.magnetar.v1.ConfigureRepairResponse.StalledBookiesEntry\x12\x16\n\x0eunknown_copies\x18\x06 \x01(\x04\x12\x15\n\runknown_bytes\x18\x07 \x01(\x04\x12\x1a\n\x11unknown_uncounted\x18\x98\x02 \x01(\x08\x12\x17\n\x0f\x66orgets_unknown\x18\x08 \x01(\x08\x12\x19\n\x10unknown_archives\x18\x96\x01 \x03(\t\x12?\n\x05paces\x18\xe9\x02 \x03(\x0b\x32/.magnetar.v1.ConfigureRepairResponse.PacesEntry\x12\x45\n\x08\x64raining\x18\xea\x02 \x03(\x0b\x32\x32.magnetar.v1.ConfigureRepairResponse.DrainingEntry\x12\x13\n\x05\x65ta_s\x18\xeb\x02 \x01(\x01H\x00\x88\x01\x01\x1a\x35\n\x13StalledBookiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x45\n\nPacesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12&\n\x05value\x18\x02 \x01(\x0b\x32\x17.magnetar.v1.BookiePace:\x02\x38\x01\x1a/\n\rDrainingEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x42\x08\n\x06_eta_s\"Y\n\rWaitingCopies\x12\'\n\x06reason\x18\x01 \x01(\x0e\x32\x17.magnetar.v1.CopyReason\x12\x0e\n\x06\x63opies\x18\x02 \x01(\x04\x12\x0f\n\x07stalled\x18\x03 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,6 +34,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_CORDONBOOKIESRESPONSE_LEDGERSENTRY']._loaded_options = None
   _globals['_CORDONBOOKIESRESPONSE_LEDGERSENTRY']._serialized_options = b'8\001'
+  _globals['_UNCORDONBOOKIESRESPONSE_LEDGERSENTRY']._loaded_options = None
+  _globals['_UNCORDONBOOKIESRESPONSE_LEDGERSENTRY']._serialized_options = b'8\001'
   _globals['_CONFIGUREREPAIRRESPONSE_STALLEDBOOKIESENTRY']._loaded_options = None
   _globals['_CONFIGUREREPAIRRESPONSE_STALLEDBOOKIESENTRY']._serialized_options = b'8\001'
   _globals['_CONFIGUREREPAIRRESPONSE_PACESENTRY']._loaded_options = None
@@ -54,28 +56,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CORDONBOOKIESRESPONSE']._serialized_end=574
   _globals['_CORDONBOOKIESRESPONSE_LEDGERSENTRY']._serialized_start=528
   _globals['_CORDONBOOKIESRESPONSE_LEDGERSENTRY']._serialized_end=574
-  _globals['_DECOMMISSIONBOOKIEREQUEST']._serialized_start=576
-  _globals['_DECOMMISSIONBOOKIEREQUEST']._serialized_end=639
-  _globals['_DECOMMISSIONBOOKIERESPONSE']._serialized_start=641
-  _globals['_DECOMMISSIONBOOKIERESPONSE']._serialized_end=669
-  _globals['_FORGETDISKREQUEST']._serialized_start=671
-  _globals['_FORGETDISKREQUEST']._serialized_end=726
-  _globals['_FORGETDISKRESPONSE']._serialized_start=728
-  _globals['_FORGETDISKRESPONSE']._serialized_end=787
-  _globals['_SETMAINTENANCEREQUEST']._serialized_start=789
-  _globals['_SETMAINTENANCEREQUEST']._serialized_end=868
-  _globals['_SETMAINTENANCERESPONSE']._serialized_start=870
-  _globals['_SETMAINTENANCERESPONSE']._serialized_end=929
-  _globals['_CONFIGUREREPAIRREQUEST']._serialized_start=932
-  _globals['_CONFIGUREREPAIRREQUEST']._serialized_end=1175
-  _globals['_CONFIGUREREPAIRRESPONSE']._serialized_start=1178
-  _globals['_CONFIGUREREPAIRRESPONSE']._serialized_end=1897
-  _globals['_CONFIGUREREPAIRRESPONSE_STALLEDBOOKIESENTRY']._serialized_start=1714
-  _globals['_CONFIGUREREPAIRRESPONSE_STALLEDBOOKIESENTRY']._serialized_end=1767
-  _globals['_CONFIGUREREPAIRRESPONSE_PACESENTRY']._serialized_start=1769
-  _globals['_CONFIGUREREPAIRRESPONSE_PACESENTRY']._serialized_end=1838
-  _globals['_CONFIGUREREPAIRRESPONSE_DRAININGENTRY']._serialized_start=1840
-  _globals['_CONFIGUREREPAIRRESPONSE_DRAININGENTRY']._serialized_end=1887
-  _globals['_WAITINGCOPIES']._serialized_start=1899
-  _globals['_WAITINGCOPIES']._serialized_end=1988
+  _globals['_UNCORDONBOOKIESREQUEST']._serialized_start=576
+  _globals['_UNCORDONBOOKIESREQUEST']._serialized_end=637
+  _globals['_UNCORDONBOOKIESRESPONSE']._serialized_start=640
+  _globals['_UNCORDONBOOKIESRESPONSE']._serialized_end=798
+  _globals['_UNCORDONBOOKIESRESPONSE_LEDGERSENTRY']._serialized_start=528
+  _globals['_UNCORDONBOOKIESRESPONSE_LEDGERSENTRY']._serialized_end=574
+  _globals['_DECOMMISSIONBOOKIEREQUEST']._serialized_start=800
+  _globals['_DECOMMISSIONBOOKIEREQUEST']._serialized_end=863
+  _globals['_DECOMMISSIONBOOKIERESPONSE']._serialized_start=865
+  _globals['_DECOMMISSIONBOOKIERESPONSE']._serialized_end=893
+  _globals['_FORGETDISKREQUEST']._serialized_start=895
+  _globals['_FORGETDISKREQUEST']._serialized_end=950
+  _globals['_FORGETDISKRESPONSE']._serialized_start=952
+  _globals['_FORGETDISKRESPONSE']._serialized_end=1011
+  _globals['_SETMAINTENANCEREQUEST']._serialized_start=1013
+  _globals['_SETMAINTENANCEREQUEST']._serialized_end=1092
+  _globals['_SETMAINTENANCERESPONSE']._serialized_start=1094
+  _globals['_SETMAINTENANCERESPONSE']._serialized_end=1153
+  _globals['_CONFIGUREREPAIRREQUEST']._serialized_start=1156
+  _globals['_CONFIGUREREPAIRREQUEST']._serialized_end=1399
+  _globals['_CONFIGUREREPAIRRESPONSE']._serialized_start=1402
+  _globals['_CONFIGUREREPAIRRESPONSE']._serialized_end=2121
+  _globals['_CONFIGUREREPAIRRESPONSE_STALLEDBOOKIESENTRY']._serialized_start=1938
+  _globals['_CONFIGUREREPAIRRESPONSE_STALLEDBOOKIESENTRY']._serialized_end=1991
+  _globals['_CONFIGUREREPAIRRESPONSE_PACESENTRY']._serialized_start=1993
+  _globals['_CONFIGUREREPAIRRESPONSE_PACESENTRY']._serialized_end=2062
+  _globals['_CONFIGUREREPAIRRESPONSE_DRAININGENTRY']._serialized_start=2064
+  _globals['_CONFIGUREREPAIRRESPONSE_DRAININGENTRY']._serialized_end=2111
+  _globals['_WAITINGCOPIES']._serialized_start=2123
+  _globals['_WAITINGCOPIES']._serialized_end=2212
 # @@protoc_insertion_point(module_scope)

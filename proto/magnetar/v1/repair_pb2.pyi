@@ -68,6 +68,29 @@ class CordonBookiesResponse(_message.Message):
     warning: str
     def __init__(self, changed: _Optional[_Iterable[str]] = ..., ledgers: _Optional[_Mapping[str, int]] = ..., warning: _Optional[str] = ...) -> None: ...
 
+class UncordonBookiesRequest(_message.Message):
+    __slots__ = ("bookie_ids", "dry_run")
+    BOOKIE_IDS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    bookie_ids: _containers.RepeatedScalarFieldContainer[str]
+    dry_run: bool
+    def __init__(self, bookie_ids: _Optional[_Iterable[str]] = ..., dry_run: bool = ...) -> None: ...
+
+class UncordonBookiesResponse(_message.Message):
+    __slots__ = ("changed", "ledgers")
+    class LedgersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    CHANGED_FIELD_NUMBER: _ClassVar[int]
+    LEDGERS_FIELD_NUMBER: _ClassVar[int]
+    changed: _containers.RepeatedScalarFieldContainer[str]
+    ledgers: _containers.ScalarMap[str, int]
+    def __init__(self, changed: _Optional[_Iterable[str]] = ..., ledgers: _Optional[_Mapping[str, int]] = ...) -> None: ...
+
 class DecommissionBookieRequest(_message.Message):
     __slots__ = ("bookie_id", "dry_run")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]

@@ -3,7 +3,7 @@
 import pytest
 from performance.placement_month import month
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize(

@@ -270,16 +270,18 @@ class BookieAdmin:
 
     @rpc("UncordonBookies", needs=Rule.OPERATE, changes=Changes.AUDITED)
     async def uncordon(
-        self, request: repair_pb2.CordonBookiesRequest, _context: Context
-    ) -> repair_pb2.CordonBookiesResponse:
+        self, request: repair_pb2.UncordonBookiesRequest, _context: Context
+    ) -> repair_pb2.UncordonBookiesResponse:
         found = await self._cordons(request)
         ending = {name: stored for name, stored in found.items() if stored is not None}
         ledgers = {name: await self._count_ledgers(name) for name in found}
         if ending and not request.dry_run:
             await self._change([], [Delete(stored.key) for stored in ending.values()])
-        return repair_pb2.CordonBookiesResponse(changed=ending, ledgers=ledgers)
+        return repair_pb2.UncordonBookiesResponse(changed=ending, ledgers=ledgers)
 
-    async def _cordons(self, request: repair_pb2.CordonBookiesRequest) -> dict[str, KeyValue | None]:
+    async def _cordons(
+        self, request: repair_pb2.CordonBookiesRequest | repair_pb2.UncordonBookiesRequest
+    ) -> dict[str, KeyValue | None]:
         """Returns the stored cordon of each bookie of the request. Raises RpcError if one of them is unknown."""
         bookies = sorted(set(request.bookie_ids))
         if not 0 < len(bookies) <= DRAINS_AT_ONCE_MAX:
