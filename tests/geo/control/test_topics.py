@@ -85,6 +85,8 @@ async def test_the_standby_gets_the_effective_retention_and_cannot_change_it(reg
     await here.topics.policy(TOPIC, cleanup="compact")
     copy = await topic_when(west, lambda one: one.policy.keeping.cleanup is Cleanup.COMPACT)
     assert copy.policy.keeping.ttl_us is None
+    await here.topics.policy(TOPIC, ttl="1h")
+    await topic_when(west, lambda one: one.policy.keeping.ttl_us == HOUR_US)
     assert (await there.topics.policy(TOPIC)).geo_subscriptions == "billing"
     for change in ({"ttl": "1m"}, {"geo": "off"}, {"ttl": "1m", "dry_run": True}):
         with pytest.raises(OrderRefused, match="change them at east"):

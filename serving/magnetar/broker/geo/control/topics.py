@@ -220,6 +220,11 @@ def _following(record: TopicRecord, primary: Definition, policies: Mapping[str, 
             )
             values[name] = value if value != usual or (own is not None and other is not None) else None
         policy = replace(policy, **{part: kind(**values)})  # type: ignore[arg-type]  # the kind belongs to the part
+    if None in (record.policy.keeping.ttl_us, theirs.policy.keeping.ttl_us):
+        # Which TTL a topic inherits depends on its cleanup.
+        policy = replace(policy, keeping=replace(policy.keeping, ttl_us=None))
+        if policy_of(replace(record, policy=policy), policies).keeping.ttl_us != wanted.keeping.ttl_us:
+            policy = replace(policy, keeping=replace(policy.keeping, ttl_us=wanted.keeping.ttl_us))
     return replace(record, policy=policy)
 
 
