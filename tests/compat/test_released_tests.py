@@ -35,7 +35,7 @@ def history(tmp_path):
 def test_a_planted_break_fails_the_run(tmp_path):
     client = shutil.copytree(REPOSITORY / "client/magnetar/client", tmp_path / "magnetar/client")
     with (client / "_consumer/worker.py").open("a") as file:
-        file.write("\n_init = Workload.__init__\nWorkload.__init__ = lambda self, count: _init(self, count + 1)\n")
+        file.write("\n_init = Workload.__init__\nWorkload.__init__ = lambda self, n, *a: _init(self, n + 1, *a)\n")
     ran = run(f"--only={KEEPS}", f"--only={BREAKS}", first_on_path=tmp_path)
     assert ran.returncode == 1
     assert f"FAILED tests/{BREAKS}" in ran.stdout

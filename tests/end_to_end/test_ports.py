@@ -47,6 +47,7 @@ def test_a_role_has_the_ports_of_its_settings_and_no_plain_one_by_default(
     processes: dict[str, subprocess.Popen[bytes]], tmp_path: Path
 ) -> None:
     authority = new_authority("magnetar", days=1)
+    (tmp_path / "clients.crt").write_bytes(new_authority("clients", days=1).certificate)
     store = ""
     for role, model in SETTINGS.items():
         names = [name for name in model.model_fields if re.fullmatch(r"(\w+_)?listen", name) and name != "listen"]
@@ -55,6 +56,7 @@ def test_a_role_has_the_ports_of_its_settings_and_no_plain_one_by_default(
         settings = {name: f"{HOST}:{port}" for name, port in ports.items()} | {"tls_dir": str(folder)}
         settings |= {"data_dir": str(tmp_path / role)} if role != "broker" else {}
         settings |= {"id": role, "metadata": f"etcds://{store}"} if role != "metadata" else {}
+        settings |= {"client_ca_file": str(tmp_path / "clients.crt")} if role == "broker" else {}
         arguments = [f"--set={name}={value}" for name, value in settings.items()]
         process = processes[role] = ForkedServer([role, *arguments, "--output", "json"], stdout=subprocess.PIPE)
         assert process.stdout is not None

@@ -2,11 +2,8 @@
 
 import asyncio
 
-from repair.rebalance.test_operations_task import Rebalanced
-
 from magnetar.metadata.store import OPERATIONS_MAX, MetadataUnavailable, Put, absent
 from magnetar.metadata.txns.copies import CopyTxn
-from magnetar.repair import replicator
 from magnetar.repair.groups import SharedTxns
 from testing.faulty_store import FaultyStore, lose_reply
 from testing.memory_store import MemoryStore
@@ -50,18 +47,3 @@ async def test_nobody_waits_forever_for_a_cancelled_sender():
     await asyncio.sleep(0)
     first.cancel()
     assert isinstance((await asyncio.gather(first, second, return_exceptions=True))[1], MetadataUnavailable)
-
-
-async def test_a_rebalance_of_a_large_cluster_claims_and_finishes_through_them(world, monkeypatch):
-    send, joined = SharedTxns.send, []
-    monkeypatch.setattr(SharedTxns, "send", lambda self, txn: joined.append(txn) or send(self, txn))
-    monkeypatch.setattr(replicator, "SHARING_BOOKIES_MIN", 4)
-    cluster = Rebalanced(world)
-    await cluster.start()
-    try:
-        await cluster.begin()
-        assert (await cluster.until_ended()).moves_done == 6
-    finally:
-        await cluster.kill_runner()
-    assert await cluster.check_all_complete() == dict.fromkeys("abcd", 6)
-    assert len(joined) >= 2 * 6

@@ -24,6 +24,8 @@ from magnetar.metadata.model.records import (
     RepairSettings,
 )
 from magnetar.metadata.store import Compare, Delete, MetadataStore, exists
+from magnetar.repair import replicator
+from magnetar.repair.groups import SharedTxns
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.rebalance import computing
 from magnetar.repair.rebalance.operations_task import OperationsTask
@@ -504,3 +506,18 @@ async def test_repair_of_a_last_copy_may_use_the_room_that_moves_must_leave(clus
 
     await cluster.world.until(is_copied, "the last copy is copied")
     assert "d" in (await cluster.world.check_complete(1)).bookies()
+
+
+async def test_a_rebalance_of_a_large_cluster_claims_and_finishes_in_shared_transactions(world, monkeypatch):
+    send, joined = SharedTxns.send, []
+    monkeypatch.setattr(SharedTxns, "send", lambda self, txn: joined.append(txn) or send(self, txn))
+    monkeypatch.setattr(replicator, "SHARING_BOOKIES_MIN", 4)
+    cluster = Rebalanced(world)
+    await cluster.start()
+    try:
+        await cluster.begin()
+        assert (await cluster.until_ended()).moves_done == 6
+    finally:
+        await cluster.kill_runner()
+    assert await cluster.check_all_complete() == dict.fromkeys("abcd", 6)
+    assert len(joined) >= 2 * 6
