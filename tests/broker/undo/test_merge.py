@@ -229,6 +229,7 @@ async def test_a_kafka_group_returns_to_its_commit_in_the_old_topic(tmp_path, be
             assert await member.committed() == after
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("partitioner", ["consistent_random", "murmur2_random"])
 async def test_a_running_kafka_producer_finds_each_key_in_one_partition(tmp_path, partitioner):
     kafka = pytest.importorskip("confluent_kafka")
