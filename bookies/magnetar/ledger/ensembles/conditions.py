@@ -53,7 +53,7 @@ class Conditions:
     Attributes:
         silent: The bookies that did not respond to their last probe.
         older: The bookies whose version reports no load.
-        slow: The slow bookies, as of the last call of `judge`.
+        slow: The slow bookies, as of the last call of `update`.
         saturated: The saturated bookies, as of that call.
         needs_tests: Whether a verdict depends on the small commits of bookies that may have none of their own.
     """
@@ -94,7 +94,7 @@ class Conditions:
         for some in (self.silent, self.older, self.slow, self.saturated):
             some.intersection_update(names)
 
-    def judge(self, now: float) -> None:
+    def update(self, now: float) -> None:
         bookies = {name: bookie for name, bookie in self._bookies.items() if name not in self.silent}
         syncs = {name: bookie.load.sync_s for name, bookie in bookies.items() if bookie.load.sync_s is not None}
         usual_sync_s = median_low(syncs.values()) if 2 * len(syncs) > len(bookies) else inf

@@ -210,7 +210,7 @@ class CurrentEnsembles:
         self._added_bytes = {
             n: self._added_bytes.get(n, -rate * elapsed_s) + rate * elapsed_s for n, rate in rates.items()
         }
-        self.conditions.judge(now)
+        self.conditions.update(now)
         self._arrange()
         self._measure(ledgers)
         self._rotation.written({shard: one.member_bytes_per_s * elapsed_s for shard, one in self._assigned.items()})

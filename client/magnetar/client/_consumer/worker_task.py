@@ -2,7 +2,7 @@
 
 `worker.py` decides which messages are handled concurrently. This module takes messages, calls the handler, and then
 acknowledges, nacks or releases them. Each call of an async handler has its own task. A plain handler runs in a thread.
-That thread goes on with the messages of its run (see `jobs.py`), and returns to the event loop only with the last of
+That thread continues with the messages of its run (see `jobs.py`), and returns to the event loop only with the last of
 them, or with one that has failed or has returned work. Such a job gets a task only if it has something to await,
 because a task costs several times as much as the rest of a job.
 """

@@ -2,7 +2,7 @@
 
 Leaving `with Pool()` terminates the workers, usually as soon as their last result has arrived. A handler for that
 signal would keep a worker alive that hangs in C code, and Windows has no such signal. So a result has to wait for its
-messages. It waits in another thread, while the worker goes on with its next jobs.
+messages. It waits in another thread, while the worker continues with its next jobs.
 """
 
 from __future__ import annotations
