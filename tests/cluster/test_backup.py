@@ -62,9 +62,11 @@ def test_what_the_backup_knows_is_read_in_order_after_a_restore(
     load.run_until_answered(BEFORE)
     known = numbers(client, load.topic)
     command(cluster, "backup", str(tmp_path / "backup"))
-    client.admin.bookies.drain("bookie0")
+    # A broker with little traffic leaves one of four bookies unused. Draining that one would create no new ledger.
+    drained = max(client.admin.bookies.list(), key=lambda one: one.ledgers).id
+    client.admin.bookies.drain(drained)
     load.run_until_answered(AFTER)
-    until("bookie0 is empty", lambda: {one.id: one.ledgers for one in client.admin.bookies.list()}["bookie0"] == 0)
+    until("the bookie is empty", lambda: {one.id: one.ledgers for one in client.admin.bookies.list()}[drained] == 0)
     load.close()
 
     names = [*cluster.brokers, *cluster.bookies, METADATA]
