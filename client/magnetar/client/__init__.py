@@ -73,6 +73,7 @@ if TYPE_CHECKING:
     from magnetar.client._admin.archives import ArchiveReport
     from magnetar.client._admin.causes import Cause
     from magnetar.client._admin.compaction import CompactionProgress
+    from magnetar.client._admin.controls import SubscriptionControls, SubscriptionPause
     from magnetar.client._admin.definitions.document import ClusterDefinitions
     from magnetar.client._admin.definitions.steps import DefinitionChange, DefinitionPlan
     from magnetar.client._admin.geo_results import (
@@ -292,11 +293,13 @@ __all__ = [
     "StreamConsumer",
     "SubjectDescription",
     "SubscriptionBehind",
+    "SubscriptionControls",
     "SubscriptionDeletion",
     "SubscriptionDescription",
     "SubscriptionMatch",
     "SubscriptionMatches",
     "SubscriptionNotFound",
+    "SubscriptionPause",
     "SubscriptionSummary",
     "TableView",
     "TierStatus",
@@ -325,6 +328,7 @@ _LAZY_MODULES = (
     "_admin.definitions.document",
     "_admin.definitions.steps",
     "_admin.geo_results",
+    "_admin.controls",
     "_admin.group_offsets",
     "_admin.incidents",
     "_admin.ledger_verification",

@@ -14,6 +14,7 @@ from typing import Unpack
 from magnetar.client._admin.access import AccessControl
 from magnetar.client._admin.causes import Cause, causes
 from magnetar.client._admin.compaction import CompactionCalls
+from magnetar.client._admin.controls import ControlCalls, controls_of
 from magnetar.client._admin.definitions.api import Definitions
 from magnetar.client._admin.geo import Geo
 from magnetar.client._admin.group_offsets import GroupOffsetCalls
@@ -442,7 +443,7 @@ class Namespaces(PolicyCalls):
         return await self._configure(values, unset, dry_run, namespace=checked_namespace(namespace))
 
 
-class Subscriptions(GroupOffsetCalls):
+class Subscriptions(GroupOffsetCalls, ControlCalls):
     """Manages the subscriptions of a topic.
 
     Every method raises TopicNotFound if the topic does not exist. Methods that take a subscription name, except
@@ -517,6 +518,7 @@ class Subscriptions(GroupOffsetCalls):
                 s.consumers,
                 s.uncounted_shards,
                 where_of(s.where),
+                *controls_of(s.controls),
             )
             for s in response.subscriptions
         ]

@@ -1,5 +1,6 @@
 from magnetar.v1 import archive_pb2 as _archive_pb2
 from magnetar.v1 import compaction_pb2 as _compaction_pb2
+from magnetar.v1 import controls_pb2 as _controls_pb2
 from magnetar.v1 import cursor_pb2 as _cursor_pb2
 from magnetar.v1 import group_offsets_pb2 as _group_offsets_pb2
 from magnetar.v1 import limits_pb2 as _limits_pb2
@@ -353,20 +354,22 @@ class ListSubscriptionsResponse(_message.Message):
     def __init__(self, subscriptions: _Optional[_Iterable[_Union[SubscriptionSummary, _Mapping]]] = ...) -> None: ...
 
 class SubscriptionSummary(_message.Message):
-    __slots__ = ("subscription", "type", "backlog_messages", "consumers", "uncounted_shards", "where")
+    __slots__ = ("subscription", "type", "backlog_messages", "consumers", "uncounted_shards", "where", "controls")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     CONSUMERS_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_SHARDS_FIELD_NUMBER: _ClassVar[int]
     WHERE_FIELD_NUMBER: _ClassVar[int]
+    CONTROLS_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     type: _metadata_pb2.SubscriptionType
     backlog_messages: int
     consumers: int
     uncounted_shards: int
     where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
-    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., consumers: _Optional[int] = ..., uncounted_shards: _Optional[int] = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ...) -> None: ...
+    controls: _metadata_pb2.DeliveryControls
+    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., consumers: _Optional[int] = ..., uncounted_shards: _Optional[int] = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., controls: _Optional[_Union[_metadata_pb2.DeliveryControls, _Mapping]] = ...) -> None: ...
 
 class DescribeSubscriptionRequest(_message.Message):
     __slots__ = ("topic", "subscription", "open_only")
@@ -385,7 +388,7 @@ class DescribeSubscriptionResponse(_message.Message):
     def __init__(self, subscription: _Optional[_Union[SubscriptionDescription, _Mapping]] = ...) -> None: ...
 
 class SubscriptionDescription(_message.Message):
-    __slots__ = ("subscription", "type", "backlog_messages", "backlog_bytes", "oldest_age_s", "shards", "consumers", "waiting_for", "causes", "uncounted_shards", "key_ordered", "where")
+    __slots__ = ("subscription", "type", "backlog_messages", "backlog_bytes", "oldest_age_s", "shards", "consumers", "waiting_for", "causes", "uncounted_shards", "key_ordered", "where", "controls")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_MESSAGES_FIELD_NUMBER: _ClassVar[int]
@@ -398,6 +401,7 @@ class SubscriptionDescription(_message.Message):
     UNCOUNTED_SHARDS_FIELD_NUMBER: _ClassVar[int]
     KEY_ORDERED_FIELD_NUMBER: _ClassVar[int]
     WHERE_FIELD_NUMBER: _ClassVar[int]
+    CONTROLS_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     type: _metadata_pb2.SubscriptionType
     backlog_messages: int
@@ -410,7 +414,8 @@ class SubscriptionDescription(_message.Message):
     uncounted_shards: int
     key_ordered: bool
     where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
-    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., oldest_age_s: _Optional[float] = ..., shards: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., consumers: _Optional[_Iterable[_Union[ConsumerDescription, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., uncounted_shards: _Optional[int] = ..., key_ordered: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ...) -> None: ...
+    controls: _metadata_pb2.DeliveryControls
+    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., oldest_age_s: _Optional[float] = ..., shards: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., consumers: _Optional[_Iterable[_Union[ConsumerDescription, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., uncounted_shards: _Optional[int] = ..., key_ordered: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., controls: _Optional[_Union[_metadata_pb2.DeliveryControls, _Mapping]] = ...) -> None: ...
 
 class CursorDescription(_message.Message):
     __slots__ = ("shard_id", "floor", "acked_above_floor", "end_offset", "backlog_messages", "backlog_bytes", "unacked_messages", "none_due_before_us")

@@ -495,18 +495,20 @@ class OpenReader(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., needs_tombstones: bool = ..., compacted_to: _Optional[int] = ...) -> None: ...
 
 class Credit(_message.Message):
-    __slots__ = ("handle", "messages", "bytes", "stop", "slot_messages_max")
+    __slots__ = ("handle", "messages", "bytes", "stop", "slot_messages_max", "unused")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     SLOT_MESSAGES_MAX_FIELD_NUMBER: _ClassVar[int]
+    UNUSED_FIELD_NUMBER: _ClassVar[int]
     handle: int
     messages: int
     bytes: int
     stop: bool
     slot_messages_max: int
-    def __init__(self, handle: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., stop: bool = ..., slot_messages_max: _Optional[int] = ...) -> None: ...
+    unused: int
+    def __init__(self, handle: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., stop: bool = ..., slot_messages_max: _Optional[int] = ..., unused: _Optional[int] = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("handle", "request_id", "floor", "ranges", "seeks", "positions", "tag", "deferrable")
@@ -609,7 +611,7 @@ class ConsumeResponse(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., opened: _Optional[_Iterable[_Union[SubscriptionOpened, _Mapping]]] = ..., deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[AckResult, _Mapping]]] = ..., errors: _Optional[_Iterable[_Union[ConsumerError, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[ConsumerNotice, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class SubscriptionOpened(_message.Message):
-    __slots__ = ("handle", "next_offset", "end_offset", "active", "cursor_epoch", "layout_epoch", "seeks", "subscription_id", "positions", "is_new", "start_offset", "compacted_to", "merged_at", "superseded", "uncertain_below", "uncompared_us", "key_ordered", "other_filter")
+    __slots__ = ("handle", "next_offset", "end_offset", "active", "cursor_epoch", "layout_epoch", "seeks", "subscription_id", "positions", "is_new", "start_offset", "compacted_to", "merged_at", "superseded", "uncertain_below", "uncompared_us", "key_ordered", "other_filter", "mode")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -628,6 +630,7 @@ class SubscriptionOpened(_message.Message):
     UNCOMPARED_US_FIELD_NUMBER: _ClassVar[int]
     KEY_ORDERED_FIELD_NUMBER: _ClassVar[int]
     OTHER_FILTER_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
     handle: int
     next_offset: int
     end_offset: int
@@ -646,7 +649,16 @@ class SubscriptionOpened(_message.Message):
     uncompared_us: int
     key_ordered: bool
     other_filter: OtherFilter
-    def __init__(self, handle: _Optional[int] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., active: bool = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., is_new: bool = ..., start_offset: _Optional[int] = ..., compacted_to: _Optional[int] = ..., merged_at: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ..., uncertain_below: _Optional[int] = ..., uncompared_us: _Optional[int] = ..., key_ordered: bool = ..., other_filter: _Optional[_Union[OtherFilter, _Mapping]] = ...) -> None: ...
+    mode: DeliveryMode
+    def __init__(self, handle: _Optional[int] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., active: bool = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., is_new: bool = ..., start_offset: _Optional[int] = ..., compacted_to: _Optional[int] = ..., merged_at: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ..., uncertain_below: _Optional[int] = ..., uncompared_us: _Optional[int] = ..., key_ordered: bool = ..., other_filter: _Optional[_Union[OtherFilter, _Mapping]] = ..., mode: _Optional[_Union[DeliveryMode, _Mapping]] = ...) -> None: ...
+
+class DeliveryMode(_message.Message):
+    __slots__ = ("is_paused", "is_limited")
+    IS_PAUSED_FIELD_NUMBER: _ClassVar[int]
+    IS_LIMITED_FIELD_NUMBER: _ClassVar[int]
+    is_paused: bool
+    is_limited: bool
+    def __init__(self, is_paused: bool = ..., is_limited: bool = ...) -> None: ...
 
 class OtherFilter(_message.Message):
     __slots__ = ("where",)
@@ -707,7 +719,7 @@ class ConsumerError(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class ConsumerNotice(_message.Message):
-    __slots__ = ("handle", "active", "caught_up_to", "end_of_shard", "sought", "release_within_ms", "consumer_count", "seeks", "positions", "acknowledged")
+    __slots__ = ("handle", "active", "caught_up_to", "end_of_shard", "sought", "release_within_ms", "consumer_count", "mode", "seeks", "positions", "acknowledged")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_TO_FIELD_NUMBER: _ClassVar[int]
@@ -715,6 +727,7 @@ class ConsumerNotice(_message.Message):
     SOUGHT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_WITHIN_MS_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_COUNT_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
@@ -725,7 +738,8 @@ class ConsumerNotice(_message.Message):
     sought: int
     release_within_ms: int
     consumer_count: int
+    mode: DeliveryMode
     seeks: int
     positions: int
     acknowledged: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
-    def __init__(self, handle: _Optional[int] = ..., active: bool = ..., caught_up_to: _Optional[int] = ..., end_of_shard: _Optional[int] = ..., sought: _Optional[int] = ..., release_within_ms: _Optional[int] = ..., consumer_count: _Optional[int] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., acknowledged: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
+    def __init__(self, handle: _Optional[int] = ..., active: bool = ..., caught_up_to: _Optional[int] = ..., end_of_shard: _Optional[int] = ..., sought: _Optional[int] = ..., release_within_ms: _Optional[int] = ..., consumer_count: _Optional[int] = ..., mode: _Optional[_Union[DeliveryMode, _Mapping]] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., acknowledged: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...

@@ -871,7 +871,7 @@ class FormerShard(_message.Message):
     def __init__(self, former_id: _Optional[int] = ..., end_offset: _Optional[int] = ..., shard_id: _Optional[int] = ..., shift: _Optional[int] = ...) -> None: ...
 
 class SubscriptionRecord(_message.Message):
-    __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us", "geo", "is_local", "exchange_term", "exchange_revision", "key_order_changes", "is_key_order_protected", "where", "excluded_shards", "may_change_type", "filter_changes", "former_filters")
+    __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us", "geo", "is_local", "exchange_term", "exchange_revision", "key_order_changes", "is_key_order_protected", "where", "excluded_shards", "may_change_type", "filter_changes", "former_filters", "controls")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_ID_FIELD_NUMBER: _ClassVar[int]
@@ -894,6 +894,7 @@ class SubscriptionRecord(_message.Message):
     MAY_CHANGE_TYPE_FIELD_NUMBER: _ClassVar[int]
     FILTER_CHANGES_FIELD_NUMBER: _ClassVar[int]
     FORMER_FILTERS_FIELD_NUMBER: _ClassVar[int]
+    CONTROLS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     name: str
     subscription_id: int
@@ -916,7 +917,24 @@ class SubscriptionRecord(_message.Message):
     may_change_type: bool
     filter_changes: int
     former_filters: _containers.RepeatedCompositeFieldContainer[FormerFilter]
-    def __init__(self, topic: _Optional[str] = ..., name: _Optional[str] = ..., subscription_id: _Optional[int] = ..., type: _Optional[_Union[SubscriptionType, str]] = ..., start: _Optional[_Union[StartPosition, _Mapping]] = ..., created_us: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., begun_us: _Optional[int] = ..., seeks: _Optional[int] = ..., seek_marks: _Optional[_Iterable[bytes]] = ..., used_us: _Optional[int] = ..., geo: _Optional[_Union[GeoSubscription, _Mapping]] = ..., is_local: bool = ..., exchange_term: _Optional[int] = ..., exchange_revision: _Optional[int] = ..., key_order_changes: _Optional[int] = ..., is_key_order_protected: bool = ..., where: _Optional[_Iterable[_Union[FilterCondition, _Mapping]]] = ..., excluded_shards: _Optional[_Iterable[int]] = ..., may_change_type: bool = ..., filter_changes: _Optional[int] = ..., former_filters: _Optional[_Iterable[_Union[FormerFilter, _Mapping]]] = ...) -> None: ...
+    controls: DeliveryControls
+    def __init__(self, topic: _Optional[str] = ..., name: _Optional[str] = ..., subscription_id: _Optional[int] = ..., type: _Optional[_Union[SubscriptionType, str]] = ..., start: _Optional[_Union[StartPosition, _Mapping]] = ..., created_us: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., begun_us: _Optional[int] = ..., seeks: _Optional[int] = ..., seek_marks: _Optional[_Iterable[bytes]] = ..., used_us: _Optional[int] = ..., geo: _Optional[_Union[GeoSubscription, _Mapping]] = ..., is_local: bool = ..., exchange_term: _Optional[int] = ..., exchange_revision: _Optional[int] = ..., key_order_changes: _Optional[int] = ..., is_key_order_protected: bool = ..., where: _Optional[_Iterable[_Union[FilterCondition, _Mapping]]] = ..., excluded_shards: _Optional[_Iterable[int]] = ..., may_change_type: bool = ..., filter_changes: _Optional[int] = ..., former_filters: _Optional[_Iterable[_Union[FormerFilter, _Mapping]]] = ..., controls: _Optional[_Union[DeliveryControls, _Mapping]] = ...) -> None: ...
+
+class DeliveryControls(_message.Message):
+    __slots__ = ("changes", "paused_us", "paused_until_us", "paused_by", "rate_per_s", "concurrency")
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_US_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_UNTIL_US_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_BY_FIELD_NUMBER: _ClassVar[int]
+    RATE_PER_S_FIELD_NUMBER: _ClassVar[int]
+    CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    changes: int
+    paused_us: int
+    paused_until_us: int
+    paused_by: str
+    rate_per_s: float
+    concurrency: int
+    def __init__(self, changes: _Optional[int] = ..., paused_us: _Optional[int] = ..., paused_until_us: _Optional[int] = ..., paused_by: _Optional[str] = ..., rate_per_s: _Optional[float] = ..., concurrency: _Optional[int] = ...) -> None: ...
 
 class FormerFilter(_message.Message):
     __slots__ = ("where",)

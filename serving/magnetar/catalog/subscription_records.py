@@ -322,6 +322,12 @@ class SubscriptionRecords:
                 return record.where
         raise too_many_changes("subscription", name)
 
+    async def change_controls(
+        self, record: SubscriptionRecord, change: Callable[[SubscriptionRecord], SubscriptionRecord]
+    ) -> SubscriptionRecord:
+        """Stores a new pause or new limits. Raises the errors of `change`, and those of `set_type`."""
+        return await self._update(record.topic, record.name, record.subscription_id, change)
+
     async def set_type(self, record: SubscriptionRecord, kind: SubscriptionType) -> SubscriptionRecord:
         """Sets the type if it is undecided or may change. Raises RpcError(SUBSCRIPTION_NOT_FOUND) or MetadataError."""
 

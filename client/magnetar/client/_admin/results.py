@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal
 
+from magnetar.client._admin.controls import SubscriptionPause, controls_of
 from magnetar.client._admin.incidents import DownServer, HealthIncident
 from magnetar.client._admin.traffic import ClusterOverview
 from magnetar.client._compat import keep_compatible
@@ -185,6 +186,8 @@ class SubscriptionSummary:
         type: "stream", "queue", "kafka" for a Kafka consumer group, or None before the first consumer attaches.
         uncounted_shards: The number of shards whose messages are missing from `backlog_messages`.
         where: The accepted values of each property in the subscription's filter, or None if it has no filter.
+        paused: The subscription's pause, or None if it is not paused.
+        rate: The limit on deliveries per second, or None. `concurrency` is the limit on outstanding deliveries.
     """
 
     subscription: str
@@ -193,6 +196,9 @@ class SubscriptionSummary:
     consumers: int
     uncounted_shards: int = 0
     where: Mapping[str, tuple[str, ...]] | None = field(default=None, hash=False)
+    paused: SubscriptionPause | None = None
+    rate: float | None = None
+    concurrency: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,6 +254,8 @@ class SubscriptionDescription:
         key_ordered: Whether the subscription is a key-ordered queue.
         uncounted_shards: The number of shards whose messages are not included in the backlog figures.
         where: The accepted values of each property in the subscription's filter, or None if it has no filter.
+        paused: The subscription's pause, or None if it is not paused.
+        rate: The limit on deliveries per second, or None. `concurrency` is the limit on outstanding deliveries.
     """
 
     subscription: str
@@ -261,6 +269,9 @@ class SubscriptionDescription:
     uncounted_shards: int = 0
     key_ordered: bool = False
     where: Mapping[str, tuple[str, ...]] | None = field(default=None, hash=False)
+    paused: SubscriptionPause | None = None
+    rate: float | None = None
+    concurrency: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -711,6 +722,7 @@ def subscription_description(subscription: admin_pb2.SubscriptionDescription) ->
         subscription.uncounted_shards,
         subscription.key_ordered,
         where_of(subscription.where),
+        *controls_of(subscription.controls),
     )
 
 

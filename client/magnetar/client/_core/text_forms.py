@@ -5,12 +5,14 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.runtime.durations import parse_seconds
+from magnetar.runtime.message_rates import RATE_MAX, RATE_MIN, parse_message_rate
 
 Duration: TypeAlias = float | timedelta | str
 """A number of seconds, a timedelta, or a text such as "90s", "36h" or "8 days"."""
@@ -23,6 +25,26 @@ def seconds_of(duration: object) -> float | None:
     if isinstance(duration, str):
         return parse_seconds(duration)
     return duration if isinstance(duration, int | float) else None
+
+
+def pause_ms_of(duration: object) -> int:
+    """Returns the length of a pause in milliseconds. Raises InvalidArgument."""
+    seconds = seconds_of(duration)
+    if seconds is None or not 0 < seconds < 1e15:
+        raise InvalidArgument(f"a pause must have a positive duration, such as 30 or '10m' (duration=`{duration}`)")
+    return math.ceil(1000 * seconds)
+
+
+def message_rate_of(rate: object) -> float:
+    """Returns the messages per second of a number, or of a text such as "20/s". Raises InvalidArgument."""
+    per_s = parse_message_rate(rate) if isinstance(rate, str) else rate
+    if isinstance(per_s, bool) or not isinstance(per_s, int | float):
+        raise InvalidArgument(f"a rate is a number of messages per time, such as 20/s, 5/min or 100/h (rate=`{rate}`)")
+    if per_s == 0:
+        raise InvalidArgument("the rate cannot be 0: to stop deliveries, pause the subscription")
+    if not RATE_MIN <= per_s <= RATE_MAX:
+        raise InvalidArgument(f"the rate must be from 1/min to {RATE_MAX:.0f}/s (rate=`{rate}`)")
+    return per_s
 
 
 def quantity_of(name: str, value: object, parse: Callable[[str], int]) -> object:

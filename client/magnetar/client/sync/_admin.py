@@ -108,6 +108,9 @@ class Subscriptions(Facade[aio_admin.Subscriptions]):
     seek = blocking(aio_admin.Subscriptions.seek)
     reset_offsets = blocking(aio_admin.Subscriptions.reset_offsets)
     set_filter = blocking(aio_admin.Subscriptions.set_filter)
+    pause = blocking(aio_admin.Subscriptions.pause)
+    resume = blocking(aio_admin.Subscriptions.resume)
+    limit = blocking(aio_admin.Subscriptions.limit)
     delete = blocking(aio_admin.Subscriptions.delete)
 
 

@@ -15,6 +15,7 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import DecodeError, Message
 
+from magnetar.metadata.model.controls import controls_from_message, controls_to_message
 from magnetar.metadata.model.records import (
     COPY_BYTES_PER_S,
     NEVER_LINKED,
@@ -927,6 +928,7 @@ def encode_subscription(record: SubscriptionRecord) -> bytes:
         may_change_type=record.may_change_type,
         filter_changes=record.filter_changes,
         former_filters=[{"where": filter_to_messages(one)} for one in record.former_filters],
+        controls=controls_to_message(record.controls),
     ).SerializeToString(deterministic=True)
 
 
@@ -955,6 +957,7 @@ def decode_subscription(data: bytes) -> SubscriptionRecord:
         may_change_type=message.may_change_type,
         filter_changes=message.filter_changes,
         former_filters=tuple(_stored_filter(one.where) for one in message.former_filters),
+        controls=controls_from_message(message.controls),
     )
 
 

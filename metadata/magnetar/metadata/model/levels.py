@@ -183,6 +183,9 @@ MERGED_RESTORES = "merged-restores"
 CORDONS = "cordons"
 """An operator can cordon bookies, which then receive no new data while other bookies can take it."""
 
+SUBSCRIPTION_CONTROLS = "subscription-controls"
+"""A subscription can be paused, and limited in rate and concurrency."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -239,6 +242,7 @@ FEATURE_LEVELS = {
     MORE_PRINCIPALS: 12,
     MERGED_RESTORES: 12,
     CORDONS: 12,
+    SUBSCRIPTION_CONTROLS: 12,
 }
 """The minimum feature level of each feature."""
 

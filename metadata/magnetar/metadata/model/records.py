@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TypeVar
 
+from magnetar.metadata.model.controls import NO_CONTROLS, DeliveryControls
 from magnetar.wire.filters import Filter
 
 T = TypeVar("T")
@@ -943,6 +944,7 @@ class SubscriptionRecord:
         may_change_type: Whether a Pulsar consumer has chosen the type. Only then may another one change it.
         excluded_shards: The shards in which the subscription has no cursor, and so retains no messages. Pulsar's
             clients subscribe to and unsubscribe from one partition at a time.
+        controls: The pause, and the limits of rate and concurrency.
     """
 
     topic: str
@@ -966,6 +968,7 @@ class SubscriptionRecord:
     may_change_type: bool = False
     filter_changes: int = 0
     former_filters: tuple[Filter, ...] = ()
+    controls: DeliveryControls = NO_CONTROLS
 
     def with_filter(self, where: Filter) -> SubscriptionRecord:
         if where == self.where:

@@ -17,7 +17,6 @@ from magnetar.auth.group_acl_admin import GroupAclAdmin
 from magnetar.broker.admin.bookies import BookieAdmin
 from magnetar.broker.admin.brokers import BrokerAdmin
 from magnetar.broker.admin.compaction import CompactionAdmin
-from magnetar.broker.admin.explain import ExplainAdmin
 from magnetar.broker.admin.feature_level import LevelAdmin
 from magnetar.broker.admin.group_offsets import GroupOffsetAdmin
 from magnetar.broker.admin.health import HealthAdmin
@@ -30,7 +29,9 @@ from magnetar.broker.admin.policies import PolicyAdmin
 from magnetar.broker.admin.rebalance import RebalanceAdmin
 from magnetar.broker.admin.repair import RepairAdmin
 from magnetar.broker.admin.reshard import ReshardAdmin
-from magnetar.broker.admin.subscriptions import SubscriptionAdmin
+from magnetar.broker.admin.subscriptions.controls import ControlAdmin
+from magnetar.broker.admin.subscriptions.explain import ExplainAdmin
+from magnetar.broker.admin.subscriptions.lifecycle import SubscriptionAdmin
 from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.admin.topics import TopicAdmin
 from magnetar.broker.admin.traffic import TrafficAdmin
@@ -152,7 +153,8 @@ def admin_parts(
         PolicyAdmin(topics, store, keyspace, bookies, replicas, broker.tier, broker.sizes, broker.record_cache),
         CompactionAdmin(topics, owners, store, keyspace),
         LimitAdmin(topics.limits, store, keyspace),
-        SubscriptionAdmin(topics, owners, groups, broker.features),
+        SubscriptionAdmin(topics, owners, groups, broker.features, now_us),
+        ControlAdmin(topics, owners, groups, broker.features, now_us),
         GroupOffsetAdmin(topics, owners, groups.own),
         ExplainAdmin(topics, owners, groups),
         MessageAdmin(topics, owners, groups, lambda: broker.geo),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from copy import copy
 from functools import partial
 
@@ -15,6 +15,7 @@ from magnetar.catalog.layout import shard_of
 from magnetar.catalog.subscription_records import requested_filter
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
+from magnetar.metadata.model.controls import controls_to_message
 from magnetar.metadata.model.levels import ELASTIC, FILTER_CHANGES, GEO
 from magnetar.metadata.model.records import AtOffset, ShardState, StartPosition, SubscriptionRecord, SubscriptionType
 from magnetar.node.authorization import Rule
@@ -44,12 +45,18 @@ class SubscriptionAdmin:
     """
 
     def __init__(
-        self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports, features: Container[str]
+        self,
+        topics: TopicCatalog,
+        owners: ShardOwners,
+        groups: GroupReports,
+        features: Container[str],
+        now_us: Callable[[], int],
     ) -> None:
         self._topics = topics
         self._owners = owners
         self._groups = groups
         self._features = features
+        self._now_us = now_us
 
     @rpc("CreateSubscription", needs=Rule.CONSUME, changes=Changes.AUDITED)
     async def create(self, request: pb.CreateSubscriptionRequest, _context: Context) -> pb.CreateSubscriptionResponse:
@@ -118,6 +125,7 @@ class SubscriptionAdmin:
                 consumers=len({consumer.consumer for consumer in described.consumers}),
                 uncounted_shards=described.uncounted_shards,
                 where=described.where,
+                controls=described.controls if described.HasField("controls") else None,
             )
         return response
 
@@ -281,6 +289,7 @@ class SubscriptionAdmin:
                 type=record.type.value,  # type: ignore[arg-type]
                 key_ordered=record.is_key_ordered,
                 where=filter_to_messages(record.where),
+                controls=controls_to_message(record.controls.at(self._now_us())),
             )
             for record in records
         ]
