@@ -395,7 +395,7 @@ def test_subscriptions_are_listed_described_moved_and_deleted(cluster: Any) -> N
     [summary] = asked(cluster, "subscriptions", "list", "subs")
     assert summary == {
         "subscription": "s", "type": "stream", "backlog_messages": 4, "consumers": 0, "uncounted_shards": 0,
-        "where": None,
+        "where": None, "paused": None, "rate": None, "concurrency": None,
     }  # fmt: skip
 
     description = asked(cluster, "subscriptions", "describe", "subs", "s")

@@ -25,7 +25,7 @@ MUTATING = {
     "grant", "revoke", "mode", "run", "reset", "backup", "restore", "forget", "forget-disk", "maintenance",
     "register", "compatibility", "import", "set", "offload", "partitions", "compact", "abort", "share",
     "add", "remove", "enable", "disable", "switch", "failover", "reseed", "auto", "undo-window", "reset-offsets",
-    "cancel-restore", "group-acls", "cordon", "uncordon",
+    "cancel-restore", "group-acls", "cordon", "uncordon", "limit",
 }  # fmt: skip
 WITHOUT_A_CLUSTER = {"standalone", "metadata", "bookie", "broker", "certs"}
 """The first word of verbs that talk to no cluster, most of them because they are one."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from magnetar.cli.admin import backlog
+from magnetar.cli.admin import backlog, controls
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -23,12 +23,12 @@ from magnetar.cli.framework.command import (
     TopicArgument,
     WhereOption,
     run_with_client,
-    show_list,
 )
 from magnetar.cli.framework.drop_warnings import warn_of_first_subscription
 from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
 from magnetar.cli.framework.position import parse_position, parse_where
 from magnetar.cli.framework.undo_hint import UndoHint
+from magnetar.text.controls import control_facts, control_summary
 from magnetar.text.format import at_least
 from magnetar.text.offset_changes import effect
 from magnetar.text.undo import DELETION_SCOPE, FILTER_SCOPE, seek_scope
@@ -51,6 +51,9 @@ app = typer.Typer(no_args_is_help=True)
 app.command()(backlog.peek)
 app.command()(backlog.locate)
 app.command()(backlog.skip)
+app.command()(controls.pause)
+app.command()(controls.resume)
+app.command()(controls.limit)
 
 
 @app.command()
@@ -97,15 +100,22 @@ def list_(
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Lists the subscriptions and Kafka consumer groups of a topic with their backlogs."""
-    show_list(
-        lambda client: client.admin.subscriptions.list(topic),
-        ["subscription", "type", "backlog", "consumers"],
-        lambda one: (
-            one.subscription, one.type,
-            Counted(one.backlog_messages, is_complete=not one.uncounted_shards, unknown="not counted"),
-            Counted(one.consumers, is_complete=not one.uncounted_shards),
-        ),
-        output, server, timeout,
+    listed = run_with_client(server, timeout, lambda client: client.admin.subscriptions.list(topic))
+    if output is Output.json:
+        emit_json(plain(listed))
+        return
+    has_controls = any(map(control_summary, listed))
+    emit_table(
+        ["subscription", "type", "backlog", "consumers", *(["pause and limits"] if has_controls else [])],
+        [
+            (
+                one.subscription, one.type,
+                Counted(one.backlog_messages, is_complete=not one.uncounted_shards, unknown="not counted"),
+                Counted(one.consumers, is_complete=not one.uncounted_shards),
+                *([control_summary(one)] if has_controls else []),
+            )
+            for one in listed
+        ],
     )  # fmt: skip
 
 
@@ -136,6 +146,7 @@ def _show(description: SubscriptionDescription) -> None:
             ("subscription", description.subscription),
             ("type", "queue, key-ordered" if description.key_ordered else description.type),
             *([("filter", json.dumps(description.where, ensure_ascii=False))] if description.where else []),
+            *control_facts(description),
             ("backlog", at_least(backlog, is_complete=not description.uncounted_shards, unknown="not counted")),
             ("oldest", human_seconds(description.oldest_age_s) if description.backlog_messages else None),
         ]

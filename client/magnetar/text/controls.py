@@ -1,0 +1,48 @@
+"""Describes the pause and the limits of a subscription, in the same way in the console and on the command line.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from magnetar.runtime.message_rates import message_rate_text
+
+if TYPE_CHECKING:
+    from magnetar.client import SubscriptionControls, SubscriptionDescription, SubscriptionPause, SubscriptionSummary
+
+    Controlled = SubscriptionControls | SubscriptionDescription | SubscriptionSummary
+
+
+def pause_end(pause: SubscriptionPause) -> str:
+    """Returns "until it is resumed", or the time at which the pause ends, such as "until 2027-01-04 12:00:00 UTC"."""
+    return "until it is resumed" if pause.until is None else f"until {_time(pause.until)}"
+
+
+def control_facts(subscription: Controlled) -> list[tuple[str, str]]:
+    """Returns the name and a description of each control that is set."""
+    facts = []
+    if pause := subscription.paused:
+        facts.append(("paused", f"by {pause.by} since {_time(pause.since)}, {pause_end(pause)}"))
+    if subscription.rate:
+        facts.append(("rate", f"at most {message_rate_text(subscription.rate)}"))
+    if subscription.concurrency:
+        facts.append(("concurrency", f"at most {subscription.concurrency:,}"))
+    return facts
+
+
+def control_summary(subscription: Controlled) -> str:
+    """Describes the controls for a cell of a table. The text is empty if none is set."""
+    pause, rate, concurrency = subscription.paused, subscription.rate, subscription.concurrency
+    parts = [
+        pause and f"paused by {pause.by} {pause_end(pause)}",
+        rate and f"rate {message_rate_text(rate)}",
+        concurrency and f"concurrency {concurrency:,}",
+    ]
+    return "; ".join(part for part in parts if part)
+
+
+def _time(time: datetime) -> str:
+    return f"{time.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
