@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, get_args
 from magnetar.client._admin.access import AccessAction, KafkaAcl, check_acl
 from magnetar.client._admin.definitions import syntax
 from magnetar.client._admin.definitions.keys import POLICY_KEYS, read_value, written_value
+from magnetar.client._admin.definitions.limits import LIMIT_KEYS, UNLIMITED
 from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import checked_name, checked_namespace, full_topic
 from magnetar.client._core.text_forms import time_of
@@ -50,7 +51,7 @@ class GrantTarget(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TopicDefinition:
-    """A topic's entry. `subscriptions` has the keyword arguments of `subscriptions.create` for each name."""
+    """A topic's entry. `subscriptions` has the values of SUBSCRIPTION_KEYS for each name."""
 
     shards: int | None = None
     partitions: int | None = None
@@ -224,8 +225,9 @@ SUBSCRIPTION_KEYS: Mapping[str, Callable[[Any], object]] = {
     "type": _subscription_type,
     "start": _start,
     "where": _where,
+    **LIMIT_KEYS,
 }
-"""The keys of a subscription, which are arguments of `subscriptions.create`. Their readers raise ValueError."""
+"""The keys of a subscription: arguments of `subscriptions.create`, and its limits. Their readers raise ValueError."""
 
 
 def _subscriptions(place: str, tables: Any) -> dict[str, dict[str, Any]]:
@@ -242,6 +244,8 @@ def _subscriptions(place: str, tables: Any) -> dict[str, dict[str, Any]]:
         for key, value in table.items():
             with _at(f"{entry}.{key}"):
                 found[name][key] = SUBSCRIPTION_KEYS[key](value)
+        if table.get("type") == "stream" and table.get("concurrency", UNLIMITED) != UNLIMITED:
+            raise InvalidArgument(f"{entry}.concurrency: only a queue can have this limit: set rate instead")
     return found
 
 

@@ -23,6 +23,7 @@ from magnetar.client._admin.definitions.document import (
     TopicDefinition,
     entry_name,
 )
+from magnetar.client._admin.definitions.limits import written_limits
 from magnetar.client._admin.definitions.planner import DEAD_LETTER_POLICY, held_grants
 from magnetar.client._admin.definitions.steps import effective, own_values
 from magnetar.client._admin.results import KAFKA_GROUP, SubscriptionSummary
@@ -120,4 +121,4 @@ def _is_exported(found: SubscriptionSummary) -> bool:
 
 def _subscription(found: SubscriptionSummary) -> dict[str, object]:
     where = {name: list(values) for name, values in (found.where or {}).items()}
-    return {key: value for key, value in (("type", found.type), ("where", where)) if value}
+    return {key: value for key, value in (("type", found.type), ("where", where)) if value} | written_limits(found)

@@ -39,6 +39,13 @@ from magnetar.client._admin.definitions.drops import (
     is_at_risk,
 )
 from magnetar.client._admin.definitions.keys import POLICY_KEYS, written_value
+from magnetar.client._admin.definitions.limits import (
+    LIMIT_KEYS,
+    UNLIMITED,
+    changed_limits,
+    limit_keywords,
+    written_limits,
+)
 from magnetar.client._admin.definitions.steps import (
     DefinitionChange,
     DefinitionPlan,
@@ -50,8 +57,15 @@ from magnetar.client._admin.definitions.steps import (
     own_values,
     policy_calls,
 )
-from magnetar.client._admin.results import TopicDescription
-from magnetar.client.errors import AlreadyExists, InvalidArgument, NotAuthorized, OrderRefused, TopicNotFound
+from magnetar.client._admin.results import KAFKA_GROUP, SubscriptionSummary, TopicDescription
+from magnetar.client.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    NotAuthorized,
+    OrderRefused,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
 from magnetar.runtime.policies import Values
 from magnetar.wire.filters import Filter, covers, filter_of
 from magnetar.wire.names import REDRIVE
@@ -75,6 +89,7 @@ class Planner:
         _changing: The effective settings that will change, by namespace. "" is the cluster.
         _drops: The topics that can lose messages, by the name and key of the responsible change.
         _checked: The policies of new topics that a dry run has accepted, with their namespaces.
+        _planned_shards: The number of shards of each topic that the plan creates or extends.
     """
 
     def __init__(self, admin: AdminApi, wanted: ClusterDefinitions, progress: Progress) -> None:
@@ -88,6 +103,7 @@ class Planner:
         self._drops = defaultdict[tuple[str, str], set[str]](set)
         self._existing: set[str] = set()
         self._checked: set[str] = set()
+        self._planned_shards: dict[str, int] = {}
 
     async def plan(self, prune_under: str | None) -> DefinitionPlan:
         wanted, progress = self._wanted, self._progress
@@ -205,7 +221,7 @@ class Planner:
             await self._check_subscriptions(found, wanted)
             if not found.subscriptions and has_messages(found) and drops_once_subscribed(policy):
                 self._check_first_subscriptions(topic, wanted)
-        self._new_subscriptions(topic, wanted, found)
+        await self._new_subscriptions(topic, wanted, found)
 
     def _check_first_subscriptions(self, topic: str, wanted: TopicDefinition) -> None:
         """Reports that the topic can lose messages, unless one of its first subscriptions retains them all."""
@@ -214,15 +230,31 @@ class Planner:
             for name in subscriptions:
                 self._drops[f"{topic}/{name}", ""].add(topic)
 
-    def _new_subscriptions(self, topic: str, wanted: TopicDefinition, found: TopicDescription | None) -> None:
+    async def _new_subscriptions(self, topic: str, wanted: TopicDefinition, found: TopicDescription | None) -> None:
         # In a new topic, a subscription must get what producers publish while the plan is carried out.
         start, existing = ("earliest", ()) if found is None else ("latest", found.subscriptions)
         new = {name: {"start": start, **keys} for name, keys in wanted.subscriptions.items() if name not in existing}
         for number, name in enumerate(sorted(new, key=lambda name: _skipped_by(new[name]))):
             stage = Stage.SUBSCRIPTIONS if number else Stage.OLDEST_SUBSCRIPTIONS
             place = f"{entry_name('topics', topic)}.subscriptions.{name}"
-            self._steps.append(Step(stage, place, "subscriptions.create", (topic, name), new[name]))
+            keywords = {key: value for key, value in new[name].items() if key not in LIMIT_KEYS}
+            self._steps.append(Step(stage, place, "subscriptions.create", (topic, name), keywords))
             self._changes.append(DefinitionChange("create", "subscription", f"{topic}/{name}", after=new[name]))
+            if limits := changed_limits(new[name], {}):
+                await self._limit(topic, name, limits, found)
+
+    async def _limit(self, topic: str, name: str, limits: Mapping[str, Any], found: TopicDescription | None) -> None:
+        """Plans the call that changes a subscription's limits. The plan may create the subscription first."""
+        place = f"{entry_name('topics', topic)}.subscriptions.{name}"
+        step = Step(Stage.SUBSCRIPTION_LIMITS, place, "subscriptions.limit", (topic, name), limit_keywords(limits))
+        with suppress(TopicNotFound, SubscriptionNotFound):  # The values and the feature level are checked before that.
+            await call(self._admin, step, dry_run=True)
+        shards = self._planned_shards.get(topic) or (open_shards(found) if found else 1)
+        if step.keywords.get("concurrency", shards) < shards:
+            raise OrderRefused(
+                f"{place}.concurrency: each of the topic's {shards} shards needs one place: allow at least {shards}"
+            )
+        self._steps.append(step)
 
     async def _kept(self, topic: str, wanted: TopicDefinition) -> Values:
         """Returns the wanted policy of a dead letter topic, which keeps the values that protect its messages."""
@@ -235,6 +267,7 @@ class Planner:
         keys |= {key: written_value(key, value) for key, value in wanted.policy.items()}
         self._changes.append(DefinitionChange("create", "topic", topic, after=keys))
         self._steps.append(create)
+        self._planned_shards[topic] = wanted.partitions or wanted.shards or 1
         if wanted.policy:
             self._steps.append(Step(Stage.NEW_TOPIC_POLICIES, create.entry, "topics.policy", (topic,), wanted.policy))
             if (checked := json.dumps([_namespace_of(topic), keys])) not in self._checked:
@@ -261,6 +294,7 @@ class Planner:
             step = Step(Stage.TOPICS, place, "topics.add_partitions", (topic,), total)
             await call(self._admin, step, dry_run=True)
             self._steps.append(step)
+            self._planned_shards[topic] = wanted.partitions
             self._changes.append(DefinitionChange("update", "topic", topic, "partitions", partitions, total["total"]))
         elif wanted.shards and wanted.shards > shards:
             try:
@@ -273,12 +307,14 @@ class Planner:
                 )
                 return
             self._steps.append(create)
+            self._planned_shards[topic] = wanted.shards
             self._changes.append(DefinitionChange("update", "topic", topic, "shards", shards, wanted.shards))
 
     async def _check_subscriptions(self, found: TopicDescription, wanted: TopicDefinition) -> None:
         types = {name: keys["type"] for name, keys in wanted.subscriptions.items() if "type" in keys}
         filters = {name: filter_of(keys["where"]) for name, keys in wanted.subscriptions.items() if "where" in keys}
-        if {*types, *filters}.isdisjoint(found.subscriptions):
+        limited = [name for name, keys in wanted.subscriptions.items() if keys.keys() & LIMIT_KEYS.keys()]
+        if {*types, *filters, *limited}.isdisjoint(found.subscriptions):
             return
         entry = entry_name("topics", found.topic)
         with about(entry):
@@ -291,6 +327,16 @@ class Planner:
                 )
             if filters.get(one.subscription, stored := filter_of(one.where)) != stored:
                 await self._replace_filter(found.topic, one.subscription, stored, filters[one.subscription])
+            if one.subscription in limited and one.type != KAFKA_GROUP:
+                await self._change_limits(found, one, wanted.subscriptions[one.subscription])
+
+    async def _change_limits(self, topic: TopicDescription, found: SubscriptionSummary, wanted: Values) -> None:
+        present, name = written_limits(found), f"{topic.topic}/{found.subscription}"
+        if limits := changed_limits(wanted, present):
+            await self._limit(topic.topic, found.subscription, limits, topic)
+        for key, after in limits.items():
+            before = present.get(key, UNLIMITED)
+            self._changes.append(DefinitionChange("update", "subscription", name, key, before, after))
 
     async def _replace_filter(self, topic: str, name: str, before: Filter, after: Filter) -> None:
         place, drops = f"{entry_name('topics', topic)}.subscriptions.{name}.where", not covers(after, before)

@@ -69,6 +69,7 @@ class Stage(enum.IntEnum):
     OLDEST_SUBSCRIPTIONS = enum.auto()
     """A topic can delete what its first subscription skips, so the one with the oldest start is created first."""
     SUBSCRIPTIONS = enum.auto()
+    SUBSCRIPTION_LIMITS = enum.auto()
     KAFKA_ACLS = enum.auto()
     """A grant allows every group until its principal has an ACL for one, so the ACLs come first."""
     GRANTS = enum.auto()
