@@ -9,6 +9,7 @@ from functools import partial
 from magnetar.client import Client, CursorDescription
 from magnetar.client._tooling.admin import skip_messages
 from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
+from magnetar.console.actions.controls import control_changes
 from magnetar.console.actions.undo import undoable
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, number, short, subscription_path, topic_path
@@ -27,7 +28,8 @@ _FILTER = [FormField("where", "new filter", kind="lines", hint="one NAME=VALUE o
 
 def subscription_changes(client: Client, topic: str, name: str) -> Changes:
     changes = _changes(client, topic, name)
-    return {path: replace(change, run=undoable(client, topic, change.run, name)) for path, change in changes.items()}
+    changes = {path: replace(one, run=undoable(client, topic, one.run, name)) for path, one in changes.items()}
+    return {**changes, **control_changes(client, topic, name)}
 
 
 def _changes(client: Client, topic: str, name: str) -> Changes:

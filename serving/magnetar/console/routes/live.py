@@ -186,7 +186,7 @@ class LivePages:
             actions = group_actions(topic, name) if self._permissions.changes else []
             return group_page(topic, described, layout.partitions if layout else (), charts, actions)
         causes = await get(("causes", topic, name), lambda: subscriptions.explain(topic, name, open_only=True))
-        actions = subscription_actions(topic, name) if self._permissions.changes else []
+        actions = subscription_actions(topic, described.value) if self._permissions.changes else []
         return subscription_page(topic, name, described, causes, actions, charts)
 
     async def groups(self, request: Request) -> Page:

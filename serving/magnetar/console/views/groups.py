@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from magnetar.console.views.staleness import empty, missing
+from magnetar.console.views.topic import type_and_consumers
 from magnetar.console.views.topic_list import waiting
 from magnetar.console.widgets.page import (
     Cell,
@@ -16,7 +17,6 @@ from magnetar.console.widgets.page import (
     Section,
     command,
     measured,
-    number,
     remark,
     short,
     subscription_path,
@@ -58,6 +58,5 @@ def _row(match: SubscriptionMatch, summaries: Sequence[SubscriptionSummary]) -> 
     )
     for one in summaries:
         if (one.subscription, one.type == "kafka") == (match.subscription, match.kafka):
-            consumers = number(one.consumers, tone="warn" if one.backlog_messages and not one.consumers else "")
-            return (*names, Cell(one.type or "-"), consumers, waiting(one))
+            return (*names, *type_and_consumers(one), waiting(one))
     return (*names, Cell("kafka" if match.kafka else "..."), measured("..."), measured("..."))

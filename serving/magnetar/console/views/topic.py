@@ -39,6 +39,7 @@ from magnetar.console.widgets.page import (
 )
 from magnetar.console.widgets.paging import Paging
 from magnetar.console.widgets.shard_map import shard_map
+from magnetar.text.controls import control_facts, control_summary
 from magnetar.text.format import at_least, human_bytes, human_seconds, number_of
 from magnetar.text.shards import stalled_shards
 from magnetar.wire.filters import filter_of, filter_text
@@ -161,14 +162,20 @@ def _subscriptions(topic: str, subscriptions: Seen[list[SubscriptionSummary]]) -
         [
             (
                 Cell(one.subscription, href=subscription_path(topic, one.subscription)),
-                Cell(one.type or "-"),
-                number(one.consumers, tone="warn" if one.backlog_messages and not one.consumers else ""),
+                *type_and_consumers(one),
                 waiting(one),
             )
             for one in subscriptions.value or ()
         ],
         empty(subscriptions, "The topic has no subscriptions. A consumer creates one when it first connects."),
     )
+
+
+def type_and_consumers(found: SubscriptionSummary) -> tuple[Cell, Cell]:
+    """Returns the cells of a subscription in a list. A paused subscription does not need consumers."""
+    is_unattended = found.backlog_messages and not found.consumers and not found.paused
+    kind = Cell(found.type or "-", control_summary(found), tone="warn" if found.paused else "")
+    return kind, number(found.consumers, tone="warn" if is_unattended else "")
 
 
 def _shards(name: str, topic: Seen[TopicDescription], *, links: bool) -> Section:
@@ -269,9 +276,11 @@ def _cut(cut: PastCut) -> Sequence[Cell]:
     return (Cell(f"{cut.time:%Y-%m-%d %H:%M:%S}"), Cell(f"{parents} {verb} into {children}"), Cell(cut.reason))
 
 
-def subscription_actions(topic: str, name: str) -> list[tuple[str, str]]:
-    path = f"{topic_path(topic)}/subscriptions/{quote(name, safe='')}"
+def subscription_actions(topic: str, found: SubscriptionDescription) -> list[tuple[str, str]]:
+    path = f"{topic_path(topic)}/subscriptions/{quote(found.subscription, safe='')}"
     return [
+        ("Resume", change_path(path, "resume")) if found.paused else ("Pause", change_path(path, "pause")),
+        ("Limits", change_path(path, "limit")),
         ("Move position", change_path(path, "move")),
         ("Skip messages", change_path(path, "skip")),
         ("Replace filter", change_path(path, "filter")),
@@ -289,7 +298,11 @@ def subscription_page(
 ) -> Page:
     found = subscription.value
     words = (short(topic), name)
-    notes = []
+    # A principal's name is user text, so the facts are not scanned for commands.
+    notes = [
+        Remark("warn" if fact == "paused" else "", [Piece(f"{fact.capitalize()} {text}.")])
+        for fact, text in (() if found is None else control_facts(found))
+    ]
     if found is not None and found.uncounted_shards:
         notes.append(
             remark(
