@@ -22,9 +22,11 @@ from magnetar.broker.health.copies import CopyFindings
 from magnetar.broker.health.racks import RackFindings
 from magnetar.broker.health.summaries import ShardSummary
 from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
+from magnetar.broker.stats.control_texts import health_notice
 from magnetar.catalog.placement import ReplicationsInUse
 from magnetar.ledger.placement.ensemble import lacks_racks
 from magnetar.ledger.quorum import is_recoverable
+from magnetar.metadata.model.controls import DeliveryControls
 from magnetar.metadata.model.levels import FEATURE_LEVELS, METADATA_COPY, NEWEST_LEVEL, Versions
 from magnetar.metadata.model.records import (
     VACANT,
@@ -149,6 +151,8 @@ class Findings:
     """Closed ledgers that are stored in fewer racks than possible."""
     held_bytes: Counter[tuple[str, str]] = field(default_factory=Counter)
     """Backlog bytes of the subscriptions without a consumer, by topic and subscription."""
+    controls: Mapping[tuple[str, str], DeliveryControls] = field(default_factory=dict)
+    """The controls of the subscriptions that are paused or limited, by topic and subscription."""
     held_shards: list[HeldShard] = field(default_factory=list)
     refused_messages: list[str] = field(default_factory=list)
     """Descriptions of scheduled messages that their topics reject."""
@@ -331,11 +335,7 @@ class Findings:
                 )
             )
         notices += _limited(_about("cluster", self._rack_findings.notices()), "topic")
-        held = [(topic, name, size) for (topic, name), size in self.held_bytes.most_common() if size]
-        large = [(topic, name, size) for topic, name, size in held if name != REDRIVE and size >= HELD_BYTES_MIN]
-        notices += _limited([_unattended(*one) for one in large], "subscription")
-        notices += _limited([_dead_letters(topic) for topic, name, _ in held if name == REDRIVE], "topic")
-        notices += _limited([_held(shard) for shard in self.held_shards], "shard")
+        notices += self._subscription_notices()
         notices += _limited(_about("schedule", self.refused_messages), "schedule")
         notices += _limited(_about("shard", self.overloads), "shard")
         notices += _limited([_uncompacted(topic) for topic in self.uncompacted], "topic")
@@ -350,6 +350,22 @@ class Findings:
             "broker",
         )
         return notices
+
+    def _subscription_notices(self) -> list[Finding]:
+        """A paused subscription is reported as paused, and not for lacking consumers or for leaving messages unread."""
+        paused = {key for key, one in self.controls.items() if one.paused_us}
+        notices = []
+        for keys in (paused, self.controls.keys() - paused):
+            found = [
+                Finding(health_notice(*key, self.controls[key]), "subscription", key[1], key[0]) for key in sorted(keys)
+            ]
+            notices += _limited(found, "subscription")
+        held = [(topic, name, size) for (topic, name), size in self.held_bytes.most_common() if size]
+        large = [(topic, name, size) for topic, name, size in held if name != REDRIVE and size >= HELD_BYTES_MIN]
+        notices += _limited([_unattended(*one) for one in large if one[:2] not in paused], "subscription")
+        notices += _limited([_dead_letters(topic) for topic, name, _ in held if name == REDRIVE], "topic")
+        unconsumed = [_held(one) for one in self.held_shards if (one.topic, one.subscription) not in paused]
+        return notices + _limited(unconsumed, "shard")
 
     @property
     def repairs_lost_bookies(self) -> bool:
