@@ -45,6 +45,7 @@ WHO_MAY: dict[frozenset[str], str] = {
     frozenset({CONSUME, ADMIN, OPERATOR}): """
         Consume CreateSubscription DescribeSubscription ExplainSubscription SeekSubscription DeleteSubscription
         PeekSubscription SkipMessages LocateMessage SetFilter ResetGroupOffsets
+        PauseSubscription ResumeSubscription LimitSubscription
         """,
     frozenset({ADMIN, OPERATOR}): """
         CreateTopic DeleteTopic SplitShard MergeShards ConfigurePolicy AdminService.ListLedgers DeleteSubject
@@ -81,7 +82,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         ReportOpenLedgers ReportStorage ReportGroups ReportSettings ReportDemand AddEntries ReadLac
         TrimAncestor ListKeys InheritKeys SupersedeValues RestoreCursor RestoreGroupOffsets
         OffloadShard ReportTier CompactShard DropKeys JoinTransaction SettleTransaction ReportAborted ActOnShard
-        DrainShard Heartbeat ProbeBroker ProbeBookies
+        DrainShard Heartbeat ProbeBroker ProbeBookies TakeTokens
         """,
     frozenset({BROKER, BOOKIE}): "ReadEntries",
     frozenset({BROKER, BOOKIE, OPERATOR}): """
