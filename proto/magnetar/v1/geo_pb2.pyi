@@ -467,7 +467,7 @@ class SyncSubscriptionsRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., sender: _Optional[_Union[GeoSender, _Mapping]] = ..., origin: _Optional[bytes] = ..., target_origin: _Optional[bytes] = ..., listed_after: _Optional[int] = ..., listed_before: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ..., removed: _Optional[_Iterable[str]] = ..., filtered: _Optional[_Iterable[_Union[ReplicatedSubscription, _Mapping]]] = ...) -> None: ...
 
 class ReplicatedSubscription(_message.Message):
-    __slots__ = ("name", "replication_id", "type", "is_new", "is_protected", "key_ordered", "where", "former_filters")
+    __slots__ = ("name", "replication_id", "type", "is_new", "is_protected", "key_ordered", "where", "former_filters", "controls")
     NAME_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_ID_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
@@ -476,6 +476,7 @@ class ReplicatedSubscription(_message.Message):
     KEY_ORDERED_FIELD_NUMBER: _ClassVar[int]
     WHERE_FIELD_NUMBER: _ClassVar[int]
     FORMER_FILTERS_FIELD_NUMBER: _ClassVar[int]
+    CONTROLS_FIELD_NUMBER: _ClassVar[int]
     name: str
     replication_id: int
     type: _metadata_pb2.SubscriptionType
@@ -484,7 +485,8 @@ class ReplicatedSubscription(_message.Message):
     key_ordered: bool
     where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
     former_filters: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FormerFilter]
-    def __init__(self, name: _Optional[str] = ..., replication_id: _Optional[int] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., is_new: bool = ..., is_protected: bool = ..., key_ordered: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., former_filters: _Optional[_Iterable[_Union[_metadata_pb2.FormerFilter, _Mapping]]] = ...) -> None: ...
+    controls: _metadata_pb2.DeliveryControls
+    def __init__(self, name: _Optional[str] = ..., replication_id: _Optional[int] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., is_new: bool = ..., is_protected: bool = ..., key_ordered: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., former_filters: _Optional[_Iterable[_Union[_metadata_pb2.FormerFilter, _Mapping]]] = ..., controls: _Optional[_Union[_metadata_pb2.DeliveryControls, _Mapping]] = ...) -> None: ...
 
 class SyncSubscriptionsResponse(_message.Message):
     __slots__ = ("is_complete", "subscriptions", "conflicts", "stamp", "filtered")

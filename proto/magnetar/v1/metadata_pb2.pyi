@@ -951,7 +951,7 @@ class FilterCondition(_message.Message):
     def __init__(self, property: _Optional[str] = ..., values: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GeoSubscription(_message.Message):
-    __slots__ = ("replication_id", "state", "term", "is_copy", "is_protected", "marks", "outputs", "exchanged_key_order")
+    __slots__ = ("replication_id", "state", "term", "is_copy", "is_protected", "marks", "outputs", "exchanged_key_order", "exchanged_controls", "lacks_controls")
     REPLICATION_ID_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -960,6 +960,8 @@ class GeoSubscription(_message.Message):
     MARKS_FIELD_NUMBER: _ClassVar[int]
     OUTPUTS_FIELD_NUMBER: _ClassVar[int]
     EXCHANGED_KEY_ORDER_FIELD_NUMBER: _ClassVar[int]
+    EXCHANGED_CONTROLS_FIELD_NUMBER: _ClassVar[int]
+    LACKS_CONTROLS_FIELD_NUMBER: _ClassVar[int]
     replication_id: int
     state: ReplicationState
     term: int
@@ -968,7 +970,9 @@ class GeoSubscription(_message.Message):
     marks: ShardMarks
     outputs: _containers.RepeatedScalarFieldContainer[str]
     exchanged_key_order: bool
-    def __init__(self, replication_id: _Optional[int] = ..., state: _Optional[_Union[ReplicationState, str]] = ..., term: _Optional[int] = ..., is_copy: bool = ..., is_protected: bool = ..., marks: _Optional[_Union[ShardMarks, _Mapping]] = ..., outputs: _Optional[_Iterable[str]] = ..., exchanged_key_order: bool = ...) -> None: ...
+    exchanged_controls: int
+    lacks_controls: bool
+    def __init__(self, replication_id: _Optional[int] = ..., state: _Optional[_Union[ReplicationState, str]] = ..., term: _Optional[int] = ..., is_copy: bool = ..., is_protected: bool = ..., marks: _Optional[_Union[ShardMarks, _Mapping]] = ..., outputs: _Optional[_Iterable[str]] = ..., exchanged_key_order: bool = ..., exchanged_controls: _Optional[int] = ..., lacks_controls: bool = ...) -> None: ...
 
 class ShardMarks(_message.Message):
     __slots__ = ("offsets",)
