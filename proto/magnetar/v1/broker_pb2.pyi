@@ -73,20 +73,24 @@ class ShardLocation(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., state: _Optional[_Union[_metadata_pb2.ShardState, str]] = ..., parents: _Optional[_Iterable[int]] = ..., owner: _Optional[str] = ...) -> None: ...
 
 class ResolveRequest(_message.Message):
-    __slots__ = ("topic", "create", "purpose", "source", "accepts_stale", "position_shards")
+    __slots__ = ("topic", "create", "purpose", "source", "accepts_stale", "position_shards", "for_reading", "previews_missing")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     CREATE_FIELD_NUMBER: _ClassVar[int]
     PURPOSE_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_STALE_FIELD_NUMBER: _ClassVar[int]
     POSITION_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    FOR_READING_FIELD_NUMBER: _ClassVar[int]
+    PREVIEWS_MISSING_FIELD_NUMBER: _ClassVar[int]
     topic: str
     create: bool
     purpose: _metadata_pb2.TopicPurpose
     source: str
     accepts_stale: bool
     position_shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, topic: _Optional[str] = ..., create: bool = ..., purpose: _Optional[_Union[_metadata_pb2.TopicPurpose, str]] = ..., source: _Optional[str] = ..., accepts_stale: bool = ..., position_shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    for_reading: bool
+    previews_missing: bool
+    def __init__(self, topic: _Optional[str] = ..., create: bool = ..., purpose: _Optional[_Union[_metadata_pb2.TopicPurpose, str]] = ..., source: _Optional[str] = ..., accepts_stale: bool = ..., position_shards: _Optional[_Iterable[int]] = ..., for_reading: bool = ..., previews_missing: bool = ...) -> None: ...
 
 class ResolveResponse(_message.Message):
     __slots__ = ("layout", "brokers", "stale")
