@@ -125,16 +125,18 @@ class TransactionInfo(_message.Message):
     def __init__(self, record: _Optional[_Union[TransactionRecord, _Mapping]] = ..., unsettled: _Optional[_Iterable[_Union[TransactionParticipant, _Mapping]]] = ..., age_ms: _Optional[int] = ...) -> None: ...
 
 class AbortTransactionRequest(_message.Message):
-    __slots__ = ("id", "release", "passed_on", "shard_id")
+    __slots__ = ("id", "release", "passed_on", "shard_id", "for_restore")
     ID_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     PASSED_ON_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    FOR_RESTORE_FIELD_NUMBER: _ClassVar[int]
     id: str
     release: bool
     passed_on: bool
     shard_id: int
-    def __init__(self, id: _Optional[str] = ..., release: bool = ..., passed_on: bool = ..., shard_id: _Optional[int] = ...) -> None: ...
+    for_restore: bool
+    def __init__(self, id: _Optional[str] = ..., release: bool = ..., passed_on: bool = ..., shard_id: _Optional[int] = ..., for_restore: bool = ...) -> None: ...
 
 class AbortTransactionResponse(_message.Message):
     __slots__ = ("transaction",)
