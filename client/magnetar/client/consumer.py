@@ -30,7 +30,7 @@ from magnetar.client._core.completion import Completion
 from magnetar.client._core.dead_letters import DeadLetter, reason_of
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync
 from magnetar.client._core.names import checked_filter, checked_name, full_topic
-from magnetar.client._core.text_forms import Duration
+from magnetar.client._core.text_forms import Duration, pause_ms_of
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.assignment_task import OnShards
 from magnetar.client._fetcher.dead_letter_producer import NACKED, DeadLetters
@@ -395,6 +395,23 @@ class Consumer(Receiver[ValueT_co]):
             if not cursor_version_of(id):
                 fetcher.warn_if_ambiguous(id.offset)
         return fetcher.ack_up_to(id.offset)
+
+    async def pause_subscription(self, duration: Duration) -> None:
+        """Pauses the subscription for all its consumers, for example while a service that they call is down.
+
+        The call never shortens a pause, so an operator's pause without an end stays. A consumer of several topics
+        pauses the subscription in each. See `admin.subscriptions.pause`.
+
+        Args:
+            duration: How long the pause lasts, such as 30 or "5m".
+
+        Raises:
+            InvalidArgument: The duration is not positive.
+            OrderRefused: The cluster's feature level is too low.
+        """
+        duration_ms = pause_ms_of(duration)
+        self._core.check_usable(outages=False)
+        await asyncio.gather(*(topic.pause_subscription(duration_ms) for topic in self._core.by_topic))
 
     def stop(self) -> None:
         """Stops delivery: iteration ends, and `receive` raises ConsumerStopped.

@@ -499,20 +499,22 @@ class OpenReader(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., needs_tombstones: bool = ..., compacted_to: _Optional[int] = ...) -> None: ...
 
 class Credit(_message.Message):
-    __slots__ = ("handle", "messages", "bytes", "stop", "slot_messages_max", "unused")
+    __slots__ = ("handle", "messages", "bytes", "stop", "slot_messages_max", "unused", "withdraw")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     SLOT_MESSAGES_MAX_FIELD_NUMBER: _ClassVar[int]
     UNUSED_FIELD_NUMBER: _ClassVar[int]
+    WITHDRAW_FIELD_NUMBER: _ClassVar[int]
     handle: int
     messages: int
     bytes: int
     stop: bool
     slot_messages_max: int
     unused: int
-    def __init__(self, handle: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., stop: bool = ..., slot_messages_max: _Optional[int] = ..., unused: _Optional[int] = ...) -> None: ...
+    withdraw: bool
+    def __init__(self, handle: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., stop: bool = ..., slot_messages_max: _Optional[int] = ..., unused: _Optional[int] = ..., withdraw: bool = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("handle", "request_id", "floor", "ranges", "seeks", "positions", "tag", "deferrable")

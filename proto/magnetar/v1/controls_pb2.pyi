@@ -77,10 +77,9 @@ class LimitSubscriptionResponse(_message.Message):
     def __init__(self, controls: _Optional[_Union[_metadata_pb2.DeliveryControls, _Mapping]] = ..., notices: _Optional[_Iterable[str]] = ..., places: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class TakeTokensRequest(_message.Message):
-    __slots__ = ("topic", "shard_id", "passed_on", "subscription_id", "controls", "for_shard", "wanted", "unused")
+    __slots__ = ("topic", "shard_id", "subscription_id", "controls", "for_shard", "wanted", "unused")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
-    PASSED_ON_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_ID_FIELD_NUMBER: _ClassVar[int]
     CONTROLS_FIELD_NUMBER: _ClassVar[int]
     FOR_SHARD_FIELD_NUMBER: _ClassVar[int]
@@ -88,13 +87,12 @@ class TakeTokensRequest(_message.Message):
     UNUSED_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_id: int
-    passed_on: bool
     subscription_id: int
     controls: _metadata_pb2.DeliveryControls
     for_shard: int
     wanted: int
     unused: int
-    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., subscription_id: _Optional[int] = ..., controls: _Optional[_Union[_metadata_pb2.DeliveryControls, _Mapping]] = ..., for_shard: _Optional[int] = ..., wanted: _Optional[int] = ..., unused: _Optional[int] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription_id: _Optional[int] = ..., controls: _Optional[_Union[_metadata_pb2.DeliveryControls, _Mapping]] = ..., for_shard: _Optional[int] = ..., wanted: _Optional[int] = ..., unused: _Optional[int] = ...) -> None: ...
 
 class TakeTokensResponse(_message.Message):
     __slots__ = ("granted",)

@@ -51,6 +51,7 @@ from magnetar.broker.stats.rate_shares import RateShares
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker.stats.stored_lags import StoredLags
+from magnetar.broker.stats.subscription_rates import SubscriptionRates
 from magnetar.broker.tier.hidden_topic import RestoreParts
 from magnetar.broker.tier.restore_metrics import RestoreMetrics
 from magnetar.broker.tier.service import TierService
@@ -560,6 +561,7 @@ class Broker:
         self.reshard: Reshard = reshards.execute
         reports = BrokerReports(self.settings.id, self.view, self.peers)
         self._rate_shares = RateShares(self.accounts, reports)
+        self._subscription_rates = SubscriptionRates(self.topics, self._owners)
         self.group_reports = GroupReports(self.topics, self._owners, reports, self._groups)
         self._admin = admin_parts(
             self,
@@ -691,6 +693,7 @@ class Broker:
             self.geo.subscriptions,
             self.lag_task,
             self.policy_notices,
+            self._subscription_rates,
             self.api.publishing.idempotency,
         )
         self.changes.subscribe()
@@ -841,6 +844,7 @@ class Broker:
             *(*self._admin, self._archive_admin, self._undo_admin, self.access_admin, *self.geo.rpc_components()),
             *(placement.balance_task, placement.hand_off_task, placement.expected_shards, self._inherited_keys),
             *(*self._compaction.handlers, self.lag_task, self._rate_shares, self.detector, self.fitness),
+            self._subscription_rates,
         )
         files = geo_pb2, geo_admin_pb2, transactions_pb2, schemas_pb2, broker_pb2, admin_pb2, access_pb2, detection_pb2
         descriptors = [service for file in files for service in file.DESCRIPTOR.services_by_name.values()]

@@ -47,7 +47,7 @@ from magnetar.shard.dispatch.leases import LeaseAction
 from magnetar.shard.shard import ServedShard, check_tag
 from magnetar.shard.subscriptions.lease_requests import lease_request
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
-from magnetar.shard.subscriptions.subscription import Subscription
+from magnetar.shard.subscriptions.subscription import UNCONTROLLED, DeliveryMode, Subscription
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import kafka_records_of
 from magnetar.wire.cursor_version import cursor_version
@@ -194,6 +194,9 @@ class OpenConsumer:
         acknowledged = [common_pb2.Range(start=start, end=end) for start, end in ranges]
         self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, acknowledged=acknowledged))
 
+    def mode_changed(self, mode: DeliveryMode) -> None:
+        self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, mode=mode._asdict()))
+
     def counted(self, consumers: int) -> None:
         self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, consumer_count=consumers))
 
@@ -242,6 +245,7 @@ class OpenConsumer:
         if source is None:
             return  # The handle was closed while it was being opened.
         self.state, self.source, attached = OpenConsumerState.OPEN, source, source.attached
+        mode = UNCONTROLLED if source.subscription is None else source.subscription.mode
         self._session.outbox.opened(
             broker_pb2.SubscriptionOpened(
                 handle=self.handle,
@@ -261,6 +265,7 @@ class OpenConsumer:
                 uncertain_below=attached.table_state.uncertain_below,
                 uncompared_us=attached.table_state.uncompared_us,
                 key_ordered=attached.key_ordered,
+                mode=None if mode == UNCONTROLLED else mode._asdict(),
                 other_filter=None
                 if source.other_filter is None
                 else {"where": filter_to_messages(source.other_filter)},
@@ -461,6 +466,12 @@ class ConsumeSession:
         assert source is not None
         if credit.stop:
             source.stop()
+            return
+        if credit.withdraw:
+            consumer.of_subscription().withdraw_credit(consumer)
+            return
+        if credit.unused:
+            consumer.of_subscription().refund_rate(credit.unused)
             return
         if source.subscription is not None and credit.HasField("slot_messages_max"):
             source.subscription.limit_slots(consumer, credit.slot_messages_max)

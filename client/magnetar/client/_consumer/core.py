@@ -14,6 +14,7 @@ from operator import length_hint
 from typing import Any, TypeVar
 
 from magnetar.client._consumer.buffer_watch import BufferWatch
+from magnetar.client._consumer.demand import Demand
 from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
 from magnetar.client._consumer.runs import Runs
 from magnetar.client._consumer.status import ConsumerStatus
@@ -94,6 +95,10 @@ class ConsumerCore(ConsumerStatus, ABC):
 
         Each removes and returns the messages of the given slot that its worker has taken but not started to handle.
         """
+        self.all_behind: list[Callable[[str], Iterable[Message]]] = []
+        """Like `behind`, for all slots of the given topic."""
+        self.demand: Demand | None = None
+        """Present while the subscription of any topic is a queue with limits."""
         self.keyed_worker = asyncio.Lock()
         """A lock that allows only one worker (`QueueConsumer.run`) in key-ordered mode.
 
@@ -116,6 +121,8 @@ class ConsumerCore(ConsumerStatus, ABC):
     async def stop(self) -> None:
         if self.buffer_watch is not None:
             self.buffer_watch.stop()
+        if self.demand is not None:
+            self.demand.stop()
         for check in self._shard_checks.values():
             check.cancel()
         await self._stop_topics()
@@ -280,7 +287,11 @@ class ConsumerCore(ConsumerStatus, ABC):
         if self.buffer_watch is not None and self.buffer_watch.is_on_demand:
             self.buffer_watch.is_on_demand = False
             self._wake_fetchers()
-        await self.change()
+        if self.demand is None:
+            await self.change()
+        else:
+            with self.demand.waiting():
+                await self.change()
 
     def created_messages(self) -> list[Message]:
         """Returns `Message` objects that have been created but not yet received by the application.
@@ -367,6 +378,28 @@ class ConsumerCore(ConsumerStatus, ABC):
             or self._is_paused
             or (self.buffer_watch is not None and self.buffer_watch.is_on_demand)
         )
+
+    def limits_changed(self) -> None:
+        is_limited = any(fetcher.is_limited for fetcher in self._queue_fetchers())
+        if is_limited == (self.demand is not None):
+            return
+        if self.demand is not None:
+            self.demand.stop()
+        self.demand = Demand(self._queue_fetchers) if is_limited else None
+        self._wake_fetchers()
+        self.changed.set()  # An application that is waiting asks again, and so shows that it is ready.
+
+    def _queue_fetchers(self) -> list[QueueFetcher]:
+        return [fetcher for fetcher in self.all_fetchers if isinstance(fetcher, QueueFetcher)]
+
+    def take_buffered(self, fetcher: ShardFetcher) -> list[MessageBatch]:
+        taken = self.receive_queue.drop_source(fetcher)
+        self.changed.set()  # Messages that another thread had fetched are in the queue again.
+        return taken
+
+    def release_unstarted(self, topic: str) -> None:
+        for waiting_behind in self.all_behind:
+            self.release(waiting_behind(topic))
 
     def keep_key_order(self) -> None:
         self.key_ordered = True

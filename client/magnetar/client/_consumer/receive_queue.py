@@ -267,6 +267,11 @@ class ReceiveQueue:
         self.requeue()
         return self._drop_parts(source, lambda batch: batch.with_offsets(offsets))
 
+    def drop_source(self, source: BatchSource) -> list[MessageBatch]:
+        """Removes and returns all of this source's messages that the application has not received."""
+        self.requeue()
+        return self._drop_parts(source, lambda batch: (batch, None))
+
     def _drop_parts(
         self, source: BatchSource, divide: Callable[[MessageBatch], tuple[MessageBatch | None, MessageBatch | None]]
     ) -> list[MessageBatch]:

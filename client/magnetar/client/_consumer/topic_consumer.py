@@ -32,14 +32,16 @@ from magnetar.client._fetcher.stream_fetcher import StreamFetcher
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ConsumeStream
+from magnetar.client._transport.features import SUBSCRIPTION_CONTROLS, check_feature
 from magnetar.client._transport.lookup import Layout, ShardLocation
 from magnetar.client._transport.reconnect import LinkContext
+from magnetar.client._transport.rpc import ADMIN_SERVICE
 from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError, OrderRefused, TopicNotFound
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.positions import EARLIEST, LATEST, ReceivedShard, ShardPosition, position_before, start_position
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.tasks import TaskSet
-from magnetar.v1 import metadata_pb2
+from magnetar.v1 import controls_pb2, metadata_pb2
 
 RETIRED_MAX = 1_000
 
@@ -255,6 +257,14 @@ class TopicConsumer:
             if not shards <= self.fetchers.keys():
                 await asyncio.sleep(pause_s)
                 self._adopt(await self._cluster.layouts.get(self.topic, create=False))
+
+    async def pause_subscription(self, duration_ms: int) -> None:
+        """Pauses the subscription, unless it is already paused for longer. Raises MagnetarError."""
+        request = controls_pb2.PauseSubscriptionRequest(
+            topic=self.topic, subscription=self.core.subscription, duration_ms=duration_ms, only_extends=True
+        )
+        await check_feature(self._cluster.brokers, SUBSCRIPTION_CONTROLS, "subscriptions cannot be paused")
+        await self._cluster.brokers.call(ADMIN_SERVICE + "PauseSubscription", request.SerializeToString())
 
     async def stop(self) -> None:
         if self._unlisten is not None:

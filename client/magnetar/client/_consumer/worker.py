@@ -149,6 +149,10 @@ class Workload(Generic[MessageT]):
             self._slots[slot].clear()
         return behind
 
+    def release_all(self, is_wanted: Callable[[Hashable], bool]) -> list[MessageT]:
+        """Removes and returns the waiting messages of the wanted slots."""
+        return [message for slot in self._slots if is_wanted(slot) for message in self.release(slot)]
+
     def leave_running(self, slot: Hashable) -> list[MessageT]:
         """Records that a message was released and its handler may never finish, and unblocks the message's slot.
 

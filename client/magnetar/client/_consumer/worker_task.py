@@ -205,12 +205,14 @@ class WorkerTask:
         self._loop_thread = get_ident()
         self._call_soon = partial(self._inbox.loop.call_soon, context=self._context)
         self._core.behind.append(self._waiting_behind)
+        self._core.all_behind.append(self._waiting_in_topic)
         self._core.on_overdue.append(self._cancel_overdue)
         try:
             try:
                 await self._take_until_stopped()
             finally:
                 self._core.behind.remove(self._waiting_behind)
+                self._core.all_behind.remove(self._waiting_in_topic)
                 with self._lock:
                     self._core.release(self._workload.stop())
                 if self._core.receive_queue.fetched:
@@ -267,6 +269,11 @@ class WorkerTask:
         self._capacity.set()
         with self._lock:
             return self._workload.release(slot)
+
+    def _waiting_in_topic(self, topic: str) -> list[Message]:
+        self._capacity.set()
+        with self._lock:
+            return self._workload.release_all(lambda slot: isinstance(slot, tuple) and slot[0] == topic)
 
     # --- handling a message ---
 

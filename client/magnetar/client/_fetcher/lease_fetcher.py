@@ -73,15 +73,11 @@ class LeaseFetcher(QueueFetcher):
 
     Args:
         must_exist: Whether opening fails if the subscription does not exist.
-
-    Attributes:
-        is_passed_over: Whether offers were released unused, and none has arrived since.
     """
 
     def __init__(self, *arguments: Any, must_exist: bool, **settings: Any) -> None:
         super().__init__(*arguments, adapts=True, **settings)
         self._must_exist = must_exist
-        self.is_passed_over = False
         self._unsent: dict[LeaseCall, None] = {}
         self._sent: dict[LeaseCall, None] = {}
 
@@ -96,9 +92,10 @@ class LeaseFetcher(QueueFetcher):
             call.keyless = ranges_of([at for at, one in zip(offsets, messages, strict=True) if one.key is None])
         return self.send(call)
 
-    def release(self, batch: MessageBatch) -> None:
-        self.is_passed_over = True
-        super().release(batch)
+    @property
+    def is_limited(self) -> bool:
+        """False, because a gateway asks for offers only while workers are pulling, with or without limits."""
+        return False
 
     def send(self, call: LeaseCall) -> LeaseCall:
         if self._dead:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
 
-from magnetar.client._core.acks import RANGES_PER_GROUP_MAX, AdaptiveBudget, OffsetRange, ranges_of
+from magnetar.client._core.acks import RANGES_PER_GROUP_MAX, AdaptiveBudget, CreditBudget, OffsetRange, ranges_of
 from magnetar.client._core.completion import Both, Completion
 from magnetar.client._core.dead_letters import Attempt
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
@@ -31,12 +31,17 @@ from magnetar.v1 import broker_pb2
 KEPT_BACK_MAX = 10_000
 """Maximum number of `nack` calls whose messages the client delays itself because the broker cannot."""
 
+_UNCONTROLLED = broker_pb2.DeliveryMode()
+
 
 class QueueFetcher(SubscriptionFetcher):
     """Fetches one shard of a queue.
 
     Args:
         adapts: Whether the fetcher sizes its buffer by the rate at which the application handles messages.
+
+    Attributes:
+        is_passed_over: Whether messages were released before the application received them, and none has arrived since.
     """
 
     _progress: QueueHoldings
@@ -56,12 +61,29 @@ class QueueFetcher(SubscriptionFetcher):
         if adapts:
             self._credits = AdaptiveBudget(messages, bytes_)
         self._adapts = adapts
+        self._prefetch = messages
+        self._has_other_budget = False
+        """Whether the broker still has credit from a budget that was replaced."""
         self._nacks = ShardNacks()
         self._named_asked = False
         self._kept_back = 0
         self._is_key_ordered = False
         self._consumer_count = 0
         """How many consumers the shard's owner last reported. Its successor waits only for that many."""
+        self.is_passed_over = False
+        self._mode = _UNCONTROLLED
+        self._unused = 0
+        """The number of released messages that the broker should not count towards the subscription's rate."""
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether the subscription has limits, so that messages should not wait in the buffer."""
+        return self._mode.is_limited
+
+    @property
+    def _slot_limit(self) -> int:
+        # Messages that wait in a worker behind others of their key would hold places, and later start in a burst.
+        return min(self._core.slot_messages_max, 1) if self._mode.is_limited else self._core.slot_messages_max
 
     # --- calls from the application ---
 
@@ -117,7 +139,15 @@ class QueueFetcher(SubscriptionFetcher):
         return nothing_to_do()
 
     def release(self, batch: MessageBatch) -> None:
+        self.is_passed_over = True
+        if self._mode.is_limited:
+            self._unused += len(batch)
         self._return(batch, 0.0, counted=False)
+
+    def release_buffered(self) -> None:
+        """Releases the messages that the application has not received."""
+        for batch in self._core.take_buffered(self):
+            self.release(batch)
 
     def interrupted(self, batch: MessageBatch, index: int) -> None:
         self.postpone(batch.part(index, index + 1), 0.0)
@@ -246,9 +276,18 @@ class QueueFetcher(SubscriptionFetcher):
             capacity = add_ranges(given.ranges, group.ranges, capacity)
         return len(opening.held) + sum(len(given.ranges) + len(given.keyless) for given in opening.nacked)
 
+    def _fill_credit(self, request: broker_pb2.ConsumeRequest) -> None:
+        if self._has_other_budget and self._is_open:
+            request.credits.add(handle=self._number, withdraw=True)
+            self._has_other_budget, self._has_withdrawn = False, True
+        super()._fill_credit(request)
+
     def _fill_more(self, request: broker_pb2.ConsumeRequest) -> int:
         if self._adapts:
             self._core.expect(self._credits.messages)
+        if self._unused and not self._finish_id:
+            request.credits.add(handle=self._number, unused=self._unused)
+            self._unused = 0
         # On close, the broker takes back all unacknowledged messages, including those still in flight.
         may_nack = not self._finish_id and not self._nacks_would_overtake
         ranges = self._fill_nacks(request) if self._nacks and may_nack else 0
@@ -300,6 +339,7 @@ class QueueFetcher(SubscriptionFetcher):
         if self._is_key_ordered:
             self._core.keep_key_order()
         super().opened(opened)
+        self._follow_mode(opened.mode if opened.HasField("mode") else _UNCONTROLLED)
         if self.generation != generation:
             self._open_again("a seek invalidated the list of held messages in the open request")
 
@@ -308,7 +348,24 @@ class QueueFetcher(SubscriptionFetcher):
             self._drop_buffered((one.start, one.end) for one in notice.acknowledged)
         elif notice.HasField("consumer_count"):
             self._consumer_count = notice.consumer_count
+        elif notice.HasField("mode"):
+            self._follow_mode(notice.mode)
         super().noticed(notice)
+
+    def _follow_mode(self, mode: broker_pb2.DeliveryMode) -> None:
+        """Empties the buffer at a pause, and when limits begin or end. The broker sends this after its deliveries."""
+        limits_change = mode.is_limited != self._mode.is_limited
+        if mode.is_paused or limits_change:
+            self.release_buffered()
+            self._core.release_unstarted(self.topic)
+        self._mode = mode
+        if not limits_change:
+            return
+        if not self._adapts:  # With limits, a large fixed prefetch would be delivered and released again for each job.
+            budget = AdaptiveBudget if mode.is_limited else CreditBudget
+            self._credits, self._has_other_budget = budget(self._prefetch, self._credits.bytes), True
+        self._core.limits_changed()
+        self.wake()
 
     def _drop_buffered(self, ranges: Iterable[OffsetRange]) -> None:
         """Forgets these messages unless the application has received them. The broker is not told."""
@@ -322,6 +379,11 @@ class QueueFetcher(SubscriptionFetcher):
         self._buffer(batch, delivery)
 
     def _buffer(self, batch: MessageBatch, delivery: broker_pb2.Delivery) -> None:
+        if (demand := self._core.demand) is not None and demand.is_busy:
+            self.dropped(batch, 0)
+            self.release(batch)
+            return
+        self.is_passed_over = False
         self._consumer.arrived(batch)
         if self._nacks and self._core.key_ordered:
             self.withhold(self._nacks.overtaking(batch.offsets, batch.slots))

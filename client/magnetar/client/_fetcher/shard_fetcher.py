@@ -40,6 +40,15 @@ BROKEN_DELIVERIES_MAX = 2
 log = logging.getLogger("magnetar.client")
 
 
+class DemandView(Protocol):
+    """The part of `_consumer/demand.py` that a fetcher uses."""
+
+    is_busy: bool
+
+    def wants(self, fetcher: object) -> bool: ...
+    def took(self, shard_id: int) -> None: ...
+
+
 class FetcherCore(Protocol):
     """The settings and state that all topics of a consumer share, as a fetcher sees them."""
 
@@ -69,6 +78,19 @@ class FetcherCore(Protocol):
     @property
     def wants_nothing(self) -> bool:
         """Whether the consumer is stopped, or requests nothing until the application waits for a message."""
+
+    @property
+    def demand(self) -> DemandView | None:
+        """Present while the consumer has a queue with limits."""
+
+    def limits_changed(self) -> None:
+        """Reports that a fetcher's subscription has gained or lost its limits."""
+
+    def take_buffered(self, fetcher: ShardFetcher) -> list[MessageBatch]:
+        """Removes and returns the fetcher's messages that the application has not received."""
+
+    def release_unstarted(self, topic: str) -> None:
+        """Releases the topic's messages that workers have taken, but keep waiting behind others of their keys."""
 
     def check_loop(self) -> None:
         """Raises ClientClosed if called from a different event loop."""
@@ -204,6 +226,8 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         """The per-slot limit that the broker was last told."""
         self._is_stopped = False
         """Whether the broker has been told to stop delivering."""
+        self._has_withdrawn = False
+        """Whether the credit was withdrawn, because the application of a limited queue is busy."""
         self._delivered_all = False
         """Whether the broker reported that everything stored is delivered, and nothing has arrived since."""
         self._broken_deliveries = 0
@@ -385,6 +409,8 @@ class ShardFetcher(ShardLink[ConsumeStream]):
 
     def took(self, batch: MessageBatch, start: int, stop: int) -> None:
         self._progress.took(batch, stop)
+        if (demand := self._core.demand) is not None:
+            demand.took(self.shard_id)
         self._free(stop - start, batch.size_bytes if stop == len(batch) else 0)
 
     def untook(self, batch: MessageBatch) -> None:
@@ -421,9 +447,13 @@ class ShardFetcher(ShardLink[ConsumeStream]):
             if not self._is_stopped and self._understands_stop:
                 self._is_stopped = True
                 request.credits.add(handle=self._number, stop=True)
+        elif (demand := self._core.demand) is not None and not demand.wants(self):
+            if not (self._has_withdrawn or self._is_without_credit):
+                request.credits.add(handle=self._number, withdraw=True)
+            self._has_withdrawn = True
         elif self._may_read():
             at_once = self._core.taken_at_once
-            if self._is_stopped:
+            if self._is_stopped or self._has_withdrawn:
                 granted: tuple[int, int] | None = self._credits.start_over(at_once)
             elif self._is_without_credit:
                 granted = self._credits.opened()
@@ -432,9 +462,9 @@ class ShardFetcher(ShardLink[ConsumeStream]):
             if self._is_without_credit:
                 # After the shard is reopened, the broker has no per-slot limit until it is told again.
                 self._slot_messages_max = 0
-            self._is_stopped = self._is_without_credit = False
+            self._is_stopped = self._has_withdrawn = self._is_without_credit = False
             messages, size_bytes = granted or (0, 0)
-            slot_max = self._core.slot_messages_max
+            slot_max = self._slot_limit
             if slot_max != self._slot_messages_max:
                 # Older brokers ignore the limit, and reject a credit that adds nothing.
                 self._slot_messages_max, size_bytes = slot_max, size_bytes or 1
@@ -443,6 +473,10 @@ class ShardFetcher(ShardLink[ConsumeStream]):
                 )
             elif messages or size_bytes:
                 request.credits.add(handle=self._number, messages=messages, bytes=size_bytes)
+
+    @property
+    def _slot_limit(self) -> int:
+        return self._core.slot_messages_max
 
     @property
     def _opens_with_credit(self) -> bool:

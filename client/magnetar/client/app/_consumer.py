@@ -47,6 +47,10 @@ class SharedQueueConsumer(Generic[ValueT_co]):
         """Moves a message to the dead letter topic. See `magnetar.client.QueueConsumer.dead_letter`."""
         return self._running().dead_letter(message, reason)
 
+    def pause_subscription(self, duration: Duration) -> None:
+        """Pauses the subscription for all its consumers. See `magnetar.client.QueueConsumer.pause_subscription`."""
+        self._running().pause_subscription(duration)
+
     def stop(self) -> None:
         """Stops the `run` call that has this consumer, with all its workers. Does nothing if there is no such call."""
         if (stop := self._stop) is not None:

@@ -222,6 +222,10 @@ class _Consumer(_Receiver[ConsumerT, ValueT_co]):
             self._runs.stop()
         self._inbox.post(self._inner.stop)
 
+    def pause_subscription(self, duration: Duration) -> None:
+        """Pauses the subscription for all its consumers. See `magnetar.client.QueueConsumer.pause_subscription`."""
+        self._portal().run(self._inner.pause_subscription(duration))
+
     def seek(self, position: Position) -> None:
         """Moves the subscription to a position. See `magnetar.client.StreamConsumer.seek`."""
         self._raise_unseen()

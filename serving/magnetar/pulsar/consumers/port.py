@@ -32,7 +32,7 @@ from magnetar.shard.dispatch.flow import CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.stream_subscription import StreamSubscription
-from magnetar.shard.subscriptions.subscription import Range, Subscription
+from magnetar.shard.subscriptions.subscription import DeliveryMode, Range, Subscription
 from magnetar.v1 import common_pb2
 from magnetar.wire import selection
 from magnetar.wire.pulsar import commands_pb2 as pb
@@ -192,6 +192,9 @@ class PulsarPort:
 
     def acked_elsewhere(self, ranges: Sequence[Range]) -> None:
         """The protocol has no such notice."""
+
+    def mode_changed(self, mode: DeliveryMode) -> None:
+        """The protocol has no such notice, so the client finishes its buffer."""
 
     def caught_up(self, offset: int) -> None:
         """Clients ask for the last id instead."""

@@ -49,6 +49,7 @@ from enum import Enum
 from typing import NamedTuple, Protocol
 
 from magnetar.shard.dispatch.flow import Credits, Pacer, Unpaced
+from magnetar.shard.dispatch.gate import Gate
 from magnetar.shard.dispatch.offset_set import OffsetSet, lowest, ones
 
 LOADED_BYTES_MAX = 4 << 20
@@ -223,6 +224,9 @@ class WaitReason(Enum):
     LOST = "connection-lost"
     SUSPECT = "suspect"
     FORMER_FILTER = "former-filter"
+    PAUSED = "paused"
+    SUBSCRIPTION_RATE = "subscription-rate"
+    CONCURRENCY = "concurrency-limit"
 
     # Dispatchers never report the following reasons:
     NO_OWNER = "no-owner"
@@ -412,6 +416,7 @@ class Dispatch:
         is_consumed: Whether the shard is sealed and all its messages are durably acknowledged.
         held: The messages that transactions hold, as ascending ranges.
         caught_up_from: No consumer is told that it has caught up until the dispatcher has reached this offset.
+        gate: Set while the subscription is paused or limited.
     """
 
     def __init__(self, cursor: CursorView) -> None:
@@ -426,6 +431,7 @@ class Dispatch:
         self._next_read: Read | None = None
         self.held: Sequence[tuple[int, int]] = ()
         self.caught_up_from = 0
+        self.gate: Gate | None = None
         self._tail_at = -1
         self._runs_from = 0
         """No run is tried below this offset, or each batch of a rejected run would examine the following ones again."""
@@ -440,8 +446,15 @@ class Dispatch:
         """Stops delivering to the consumer. It can still acknowledge or nack the messages that it holds."""
         self.consumers[consumer].credits.is_stopped = True
 
+    def withdraw(self, consumer: int) -> None:
+        """Cancels the consumer's remaining credit."""
+        credits = self.consumers[consumer].credits
+        credits.messages = credits.size_bytes = 0
+
     def refund(self, consumer: int, messages: int, size_bytes: int) -> None:
         """Restores the consumer's credit for a delivery that was dropped before it was sent."""
+        if self.gate is not None:
+            self.gate.refund(messages)
         if consumer in self.consumers:
             self.consumers[consumer].credits.refund(messages, size_bytes)
 
@@ -624,6 +637,8 @@ class Dispatch:
         """Removes and returns the run at the position, if the consumer can receive all of it and none is special."""
         if self.position < self._runs_from or consumer.restriction is not None or consumer.pacer.is_limiting:
             return None
+        if self.gate is not None:
+            return None
         run = self.batches.run_at(self.position, end_offset, min(bytes_max, consumer.credits.size_bytes, RUN_BYTES_MAX))
         if run is None:
             return None
@@ -654,8 +669,29 @@ class Dispatch:
         return self._unacked(batch) >> seen << seen
 
     def _paced(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> int:
-        """Returns the longest prefix of these messages that the consumer's rate limits allow now."""
-        return lowest(bits, consumer.pacer.allow(bits.bit_count(), batch.message_bytes))
+        """Returns the longest prefix of these messages that the limits allow now."""
+        return lowest(bits, self._within_limits(consumer, batch, bits.bit_count()))
+
+    def _within_limits(self, consumer: DispatchConsumer, batch: LoadedBatch, messages: int) -> int:
+        """Returns how many of these messages the limits of the subscription, and those of the consumer, allow now."""
+        if self.gate is not None:
+            messages = self.gate.allow(self._room(messages), divides=self._divides_for(consumer))
+        return consumer.pacer.allow(messages, batch.message_bytes)
+
+    def _room(self, messages_max: int) -> int:
+        """Returns an upper bound on the messages that the gate lets pass now."""
+        return messages_max if self.gate is None else self.gate.room(0, messages_max)
+
+    def _divides_for(self, consumer: DispatchConsumer) -> bool:
+        """Returns whether the consumer can receive a batch in parts."""
+        return consumer.pacer.splits_batches
+
+    def _why_gated(self) -> list[Waiting]:
+        if (gate := self.gate) is None or self._room(1):
+            return []
+        if gate.is_paused or gate.wanted:
+            return [Waiting(WaitReason.PAUSED if gate.is_paused else WaitReason.SUBSCRIPTION_RATE)]
+        return [Waiting(WaitReason.CONCURRENCY, None, gate.places or 0)]
 
     def _deliver(
         self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int, redeliveries: tuple[int, ...]
@@ -663,6 +699,8 @@ class Dispatch:
         messages = bits.bit_count()
         consumer.credits.spend(messages, batch.size_bytes)
         consumer.pacer.spend(messages, batch.message_bytes)
+        if self.gate is not None:
+            self.gate.spend(messages)
         consumer.caught_up = False
         selection = b"" if messages == batch.count else bits.to_bytes((batch.count + 7) >> 3, "little")
         return Deliver(consumer.id, self.cursor_epoch, batch, selection, messages, redeliveries)

@@ -87,6 +87,10 @@ class Pacer(Protocol):
     def is_limiting(self) -> bool:
         """Whether any rate limit applies to the consumer now."""
 
+    @property
+    def splits_batches(self) -> bool:
+        """Whether the client can receive a batch of a stream in parts."""
+
     def allow(self, messages: int, message_bytes: float) -> int:
         """Returns how many of these messages may be delivered now. If none may, the consumer starts waiting."""
 
@@ -98,6 +102,7 @@ class Unpaced:
     """The pacer of a consumer to which no rate limit can apply."""
 
     is_waiting = is_limiting = False
+    splits_batches = True
 
     def allow(self, messages: int, message_bytes: float) -> int:
         return messages

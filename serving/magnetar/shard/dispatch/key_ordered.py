@@ -432,7 +432,7 @@ class KeyOrderedDispatch(QueueDispatch):
         refused = 0 if consumer.restriction is None else self._withhold_refused(start, bits, consumer.refused(batch))
         bits ^= refused
         most = consumer.portion(batch, bits, max(min(self._allowance(consumer), bits.bit_count()), 0))
-        allowed = consumer.pacer.allow(most, batch.message_bytes)
+        allowed = self._within_limits(consumer, batch, most)
         if limit is None:
             return lowest(bits, allowed), refused
         chosen, excess = limit.admit(start, bits, allowed)

@@ -119,6 +119,10 @@ class QueueDispatch(Dispatch):
         super().stop(consumer)
         self._changed.add(consumer)
 
+    def withdraw(self, consumer: int) -> None:
+        super().withdraw(consumer)
+        self._changed.add(consumer)
+
     def refund(self, consumer: int, messages: int, size_bytes: int) -> None:
         super().refund(consumer, messages, size_bytes)
         if consumer in self.consumers:
@@ -305,6 +309,8 @@ class QueueDispatch(Dispatch):
             causes.append(Waiting(limit, None, delayed))
         if self._at_end(end_offset):
             return causes or [Waiting(WaitReason.NOTHING_TO_READ)]
+        if gated := self._why_gated():
+            return causes + gated
         if self.unacked >= SUBSCRIPTION_UNACKED_MAX:
             causes.append(Waiting(WaitReason.SUBSCRIPTION_UNACKED, None, self.unacked))
         for consumer in self.consumers.values():
@@ -440,11 +446,20 @@ class QueueDispatch(Dispatch):
         """Returns how many messages the consumer may receive now."""
         if consumer.paused or consumer.pacer.is_waiting or not consumer.credits.open:
             return 0
-        return min(
+        allowed = min(
             consumer.credits.messages,
             CONSUMER_UNACKED_MAX - len(consumer.pending),
             SUBSCRIPTION_UNACKED_MAX - self.unacked,
         )
+        return allowed if self.gate is None else self._room(allowed)
+
+    def _room(self, messages_max: int) -> int:
+        if self.gate is None:
+            return messages_max
+        return self.gate.room(self.unacked + self.cursor.returned.leased_count, messages_max)
+
+    def _divides_for(self, consumer: DispatchConsumer) -> bool:
+        return True
 
     def _move_to_back(self, consumer: DispatchConsumer) -> None:
         self._deliveries += 1
@@ -477,7 +492,7 @@ class QueueDispatch(Dispatch):
             return
         time_slice = share(undelivered, len(self._rotation))
         again: deque[DispatchConsumer] = deque()
-        while bytes_max > 0 and self.unacked < SUBSCRIPTION_UNACKED_MAX:
+        while bytes_max > 0 and self.unacked < SUBSCRIPTION_UNACKED_MAX and (self.gate is None or self._room(1)):
             number = self._rotation.take((again[0].priority + 1) * PRIORITY_STEP) if again else self._rotation.take()
             if number is None and not again:
                 return

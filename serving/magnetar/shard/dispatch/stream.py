@@ -151,6 +151,8 @@ class StreamDispatch(Dispatch):
             causes.append(Waiting(WaitReason.RELEASED, active.id))
         elif self._at_end(end_offset):
             causes.append(Waiting(WaitReason.NOTHING_TO_READ))
+        elif gated := self._why_gated():
+            causes += gated
         elif self.is_stalled:
             causes.append(Waiting(WaitReason.FORMER_FILTER))
         elif active.paused:
@@ -205,6 +207,8 @@ class StreamDispatch(Dispatch):
             return
         active = self.consumers[self.active]
         while bytes_max > 0 and active.credits.open and not active.paused and not active.pacer.is_waiting:
+            if self.gate is not None and not self._room(1):
+                return
             if active.takes_runs and len(self.batches) >= RUN_BATCHES_MIN:
                 most = min(active.credits.messages, TIME_SLICE_MESSAGES_MAX)
                 if run := self._take_run(active, min(end_offset, self.position + most), bytes_max):

@@ -78,14 +78,14 @@ class ConsumerPacer:
         resume: Called when a wait has ended.
     """
 
-    __slots__ = ("_loop", "_reservations", "_resume", "_splits_batches", "_timer", "is_waiting", "throttle")
+    __slots__ = ("_loop", "_reservations", "_resume", "_timer", "is_waiting", "splits_batches", "throttle")
 
     def __init__(self, throttle: Throttle, resume: Callable[[], None], *, splits_batches: bool) -> None:
         self.throttle = throttle
         self.is_waiting = False
         self._reservations = Reservations(throttle)
         self._resume = resume
-        self._splits_batches = splits_batches
+        self.splits_batches = splits_batches
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -96,7 +96,7 @@ class ConsumerPacer:
     def allow(self, messages: int, message_bytes: float) -> int:
         if not self.throttle.delivery or not messages:
             return messages
-        if self._splits_batches:
+        if self.splits_batches:
             messages_max, size_bytes_max = self._reservations.portion()
             messages_max = min(messages_max, self._reservations.reserved_messages)
             messages = max(int(min(messages, messages_max, size_bytes_max / message_bytes)), 1)

@@ -33,7 +33,7 @@ class Bucket:
     __slots__ = ("_had_debt", "_measured", "abandoned", "charged", "demand", "earned", "limit", "prepaid", "rate")
 
     def __init__(self) -> None:
-        self.limit = 0
+        self.limit: float = 0
         self.rate = self.charged = self.abandoned = self.earned = self.demand = self._measured = 0.0
         self.prepaid = 0.0
         self._had_debt = False
@@ -42,7 +42,7 @@ class Bucket:
     def burst(self) -> float:
         return max(self.rate * BURST_S, 1.0) if self.limit else math.inf
 
-    def set_limit(self, limit: int) -> None:
+    def set_limit(self, limit: float) -> None:
         if limit == self.limit:
             return
         was_limited, self.limit, self.rate = bool(self.limit), limit, limit

@@ -95,6 +95,7 @@ _WORDS = {
         "the topic has no subscription, so nothing is delivered",
         "`magnetar consume {topic} -g NAME --from earliest` creates one and prints its messages",
     ),
+    WaitReason.PAUSED: ("the subscription is paused", "`magnetar subscriptions resume {topic} {name}` ends the pause"),
     WaitReason.NO_CONSUMER: (
         "no consumer is connected to take {messages}",
         "start a consumer of this subscription, or delete it: `magnetar subscriptions delete {topic} {name}`",
@@ -114,6 +115,14 @@ _WORDS = {
     WaitReason.HELD: (
         "{messages} in {shards} will be acknowledged or delivered again when a transaction ends: {detail}",
         _TRANSACTIONS,
+    ),
+    WaitReason.SUBSCRIPTION_RATE: (
+        "the subscription has reached its rate limit",
+        "wait, or raise the limit with `magnetar subscriptions limit {topic} {name} --rate RATE`",
+    ),
+    WaitReason.CONCURRENCY: (
+        "the subscription's concurrency limit allows {shards} no more outstanding messages",
+        "wait, or raise the limit with `magnetar subscriptions limit {topic} {name} --concurrency N`",
     ),
     WaitReason.SUBSCRIPTION_UNACKED: (
         "consumers hold {messages} without acknowledging them, which is the limit for a subscription",

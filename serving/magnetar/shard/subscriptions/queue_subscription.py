@@ -107,7 +107,7 @@ class QueueSubscription(Subscription):
         if replaced is not None:
             core.cursor_epoch = replaced.cursor_epoch + 1
             core.bar(replaced.barred)
-            core.is_consumed = replaced.is_consumed
+            core.is_consumed, core.gate = replaced.is_consumed, replaced.gate
         return core
 
     # --- consumers ---

@@ -40,6 +40,7 @@ from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.metrics import BrokerMetrics
+from magnetar.shard.subscriptions.controls_task import ShardControls
 from magnetar.shard.subscriptions.filtering_task import FilteringTask
 from magnetar.shard.subscriptions.hidden import HiddenCursor
 from magnetar.shard.subscriptions.lineage import left_in
@@ -129,6 +130,7 @@ class SubscribedShard:
         self.quota = Quota(shard_log, self.expiry, metrics.keeping)
         self._unused = UnusedSubscriptions(record.topic, shard_log.shard_id, topics)
         self.filtering = FilteringTask(shard_log, self.acknowledge, is_served, self._rejected)
+        self.controls = ShardControls(shard_log, topics)
         self.activity = 0
         self.on_activity: Callable[[int], None] | None = None
         shard_log.on_cursors_stored.append(self.note_activity)
@@ -640,6 +642,7 @@ class SubscribedShard:
         subscription = self.subscriptions.get(record.name)
         if subscription is not None:
             subscription.record_changed(record)
+        self.controls.follow(record, subscription)
         moved = None
         if cursor is None:
             floor = self.log.start_offset if was_lost else await self._starts.beginning(record)
@@ -690,6 +693,7 @@ class SubscribedShard:
             known.record_changed(record)
             known.filter_with(self._filter_records.get(record.name, record), partial(self.filtering.apply, record.name))
             self.subscriptions[record.name] = known
+            self.controls.follow(record, known)
             if self.log.record.parents:
                 known.follow_ancestors(self._topics, record)
             if self.is_sealed:
@@ -731,6 +735,7 @@ class SubscribedShard:
         self._unused.forget(name)
         self.filtering.set(name, ())
         self._filter_records.pop(name, None)
+        self.controls.forget(name)
         self._applied_records.pop(name, None)
         self.expiry.lost.pop(name, None)
         self.replication.forget(name)
@@ -753,6 +758,7 @@ class SubscribedShard:
         """Notifies the subscriptions that shards of the topic, possibly this one, were sealed, created or retired."""
         for subscription in self.subscriptions.values():
             subscription.layout_changed(layout)
+        self.controls.layout_changed(layout)
         for hidden in self._open_hidden:
             hidden.layout_changed(layout)
 

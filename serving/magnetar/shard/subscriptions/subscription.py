@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import ClassVar, Protocol
+from typing import ClassVar, NamedTuple, Protocol
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner, subscription_not_found
 from magnetar.catalog.topics import TopicCatalog
@@ -47,6 +47,7 @@ from magnetar.shard.dispatch.dispatcher import (
 )
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, InvalidCredit, Pacer
+from magnetar.shard.dispatch.gate import Gate
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.dispatch.stream import StreamDispatch
@@ -64,6 +65,16 @@ CONSUMERS_PER_SUBSCRIPTION_MAX = 10_000
 """Maximum number of consumers per subscription on one shard, including standby consumers."""
 
 Range = tuple[int, int]
+
+
+class DeliveryMode(NamedTuple):
+    """What consumers are told about the subscription's controls. See `broker.proto`."""
+
+    is_paused: bool = False
+    is_limited: bool = False
+
+
+UNCONTROLLED = DeliveryMode()
 
 
 class ConsumerPort(SharingPort, Protocol):
@@ -91,6 +102,7 @@ class ConsumerPort(SharingPort, Protocol):
 
     def deliver(self, delivery: Deliver) -> None: ...
     def acked_elsewhere(self, ranges: Sequence[Range]) -> None: ...
+    def mode_changed(self, mode: DeliveryMode) -> None: ...
     def caught_up(self, offset: int) -> None: ...
     def activated(self, next_offset: int) -> None: ...
     def deactivated(self) -> None: ...
@@ -162,10 +174,12 @@ class Subscription(ABC):
         self._grace = GracePeriod(grace_ends_at, self._grace_changed)
         self.after_grace: Callable[[], None] = lambda: None
         """Called when the grace period has ended, before delivery continues."""
+        self.mode = UNCONTROLLED
+        self.on_closed: Callable[[], None] | None = None
         self._core = self._first_dispatcher()
         self._follow_holds()
         self._task = DispatchTask(
-            shard_log, self._core, self._send_effect, self._trimmed, self._pass_over, self.close, name
+            shard_log, self._core, self._send_effect, self._trimmed, self._pass_over, self._fail, name
         )
 
     @abstractmethod
@@ -309,6 +323,27 @@ class Subscription(ABC):
             self._core.credit(self._ids[port], messages, size_bytes)
         except InvalidCredit as error:
             raise invalid_argument(str(error)) from None
+        self._task.wake()
+
+    def withdraw_credit(self, port: ConsumerPort) -> None:
+        self._core.withdraw(self._ids[port])
+
+    def refund_rate(self, messages: int) -> None:
+        """Lets the rate limit disregard deliveries that a consumer has released before its application got them."""
+        if self._core.gate is not None:
+            self._core.gate.refund(messages)
+            self._task.wake()
+
+    def set_gate(self, gate: Gate | None) -> None:
+        """Subjects the deliveries to a pause or to limits. Call this again after each change of the gate."""
+        self._core.gate = gate
+        mode = (
+            UNCONTROLLED if gate is None else DeliveryMode(gate.is_paused, gate.places is not None or gate.portion > 0)
+        )
+        if mode != self.mode:
+            self.mode = mode
+            for port in self._ports.values():
+                port.mode_changed(mode)
         self._task.wake()
 
     def refund(self, port: ConsumerPort, size_bytes: int) -> None:
@@ -704,11 +739,20 @@ class Subscription(ABC):
 
     # --- end ---
 
+    def _fail(self, refused: RpcError) -> None:
+        """Closes every consumer after an error. Consumers can attach again, so the subscription keeps its controls."""
+        on_closed, self.on_closed = self.on_closed, None
+        self.close(refused)
+        self.on_closed = on_closed
+
     def close(self, refused: RpcError) -> None:
         """Closes every consumer with this error, because the shard was released or the subscription was deleted."""
         self._task.stop()
         if self._lineage is not None:
             self._lineage.end()
+        on_closed, self.on_closed = self.on_closed, None
+        if on_closed is not None:
+            on_closed()
         self.after_grace = lambda: None
         self._grace.end()
         self._ids, self._named, self._named_filters = {}, {}, {}
