@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from magnetar.cli.admin import subscriptions
 from magnetar.cli.admin.bookies import _problem, _progress, _show
+from magnetar.cli.admin.subscriptions import commands
 from magnetar.cli.framework import command
 from magnetar.cli.framework.command import EXIT_TIMEOUT, CommandFailed, retry_while_unavailable
 from magnetar.client import ClusterUnavailable, RepairStatus, SubscriptionDeletion
@@ -86,6 +86,6 @@ def test_a_subscription_is_reported_as_deleted_although_the_cluster_is_silent_af
         _undo_point = list
 
     client = SimpleNamespace(admin=SimpleNamespace(subscriptions=Calls(), topics=Calls()))
-    monkeypatch.setattr(subscriptions, "run_with_client", lambda _server, _timeout, body: asyncio.run(body(client)))
-    subscriptions.delete("orders", "mailer")
+    monkeypatch.setattr(commands, "run_with_client", lambda _server, _timeout, body: asyncio.run(body(client)))
+    commands.delete("orders", "mailer")
     assert capsys.readouterr().err == "subscription mailer of orders is deleted; its backlog: 3 messages\n"
