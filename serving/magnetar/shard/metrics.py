@@ -1,5 +1,5 @@
-"""Broker metrics. Label cardinality is bounded: only the lag metrics are labelled by topic, and only for a few
-topics."""
+"""Broker metrics. Label cardinality is bounded: only the metrics of lag, pauses and limits are labelled by topic,
+and only for a limited number of subscriptions."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from magnetar.ledger.metrics import PlainCounter
+from magnetar.metadata.model.controls import DeliveryControls
 from magnetar.v1 import common_pb2
 
 PAUSE_BUCKETS_S = (0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
@@ -49,6 +50,34 @@ class LagMetrics:
             for gauge in self._gauges:
                 gauge.remove(*labels)
         self._shown = set(lags)
+
+
+class ControlMetrics:
+    """The pause and the limits of the subscriptions that have any."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        def gauge(name: str, text: str) -> Gauge:
+            text += "; every broker reports it, so aggregate across brokers with max"
+            return Gauge(f"magnetar_subscription_{name}", text, ("topic", "subscription"), registry=registry)
+
+        self._gauges = (
+            gauge("paused", "1 while the subscription is paused"),
+            gauge("rate_limit", "The subscription's limit on deliveries per second"),
+            gauge("concurrency_limit", "The subscription's limit on outstanding deliveries"),
+        )
+        self._shown: set[tuple[Gauge, tuple[str, str]]] = set()
+
+    def show(self, controls: Mapping[tuple[str, str], DeliveryControls]) -> None:
+        """Sets a series for each control that is set, by topic and subscription, and removes all others."""
+        shown = set()
+        for key, one in controls.items():
+            for gauge, value in zip(self._gauges, (bool(one.paused_us), one.rate_per_s, one.concurrency), strict=True):
+                if value:
+                    gauge.labels(*key).set(value)
+                    shown.add((gauge, key))
+        for gauge, key in self._shown - shown:
+            gauge.remove(*key)
+        self._shown = shown
 
 
 class DetectionMetrics:
@@ -367,6 +396,7 @@ class BrokerMetrics:
         self.idempotency = IdempotencyMetrics(registry)
         self.limits = LimitMetrics(registry)
         self.lag = LagMetrics(registry)
+        self.controls = ControlMetrics(registry)
         self.returned = RedeliveryMetrics(registry)
         self.schedules = ScheduleMetrics(registry)
 

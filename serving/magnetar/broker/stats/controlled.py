@@ -14,8 +14,6 @@ from collections.abc import Callable, Container
 from heapq import nsmallest
 from itertools import islice
 
-from prometheus_client import CollectorRegistry, Gauge
-
 from magnetar.broker.stats.lag import SubscriptionKey
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata import listing
@@ -25,6 +23,7 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import SUBSCRIPTION_CONTROLS
 from magnetar.metadata.model.records import SubscriptionRecord
 from magnetar.metadata.store import MetadataStore
+from magnetar.shard.metrics import ControlMetrics
 from magnetar.v1 import metadata_pb2
 
 REFRESH_S = 5.0
@@ -34,34 +33,6 @@ CHECKS_PER_REFRESH = 5
 """How many known records are read again in each refresh, because some versions of etcd drop events of a watch."""
 SHOWN_MAX = 1_000
 """The maximum number of subscriptions that have metrics. Paused ones come first."""
-
-
-class ControlMetrics:
-    """The pause and the limits of the subscriptions that have any."""
-
-    def __init__(self, registry: CollectorRegistry) -> None:
-        def gauge(name: str, text: str) -> Gauge:
-            text += "; every broker reports it, so aggregate across brokers with max"
-            return Gauge(f"magnetar_subscription_{name}", text, ("topic", "subscription"), registry=registry)
-
-        self._gauges = (
-            gauge("paused", "1 while the subscription is paused"),
-            gauge("rate_limit", "The subscription's limit on deliveries per second"),
-            gauge("concurrency_limit", "The subscription's limit on outstanding deliveries"),
-        )
-        self._shown: set[tuple[Gauge, SubscriptionKey]] = set()
-
-    def show(self, controls: dict[SubscriptionKey, DeliveryControls]) -> None:
-        """Sets a series for each control that is set, and removes all others."""
-        shown = set()
-        for key, one in controls.items():
-            for gauge, value in zip(self._gauges, (bool(one.paused_us), one.rate_per_s, one.concurrency), strict=True):
-                if value:
-                    gauge.labels(*key).set(value)
-                    shown.add((gauge, key))
-        for gauge, key in self._shown - shown:
-            gauge.remove(*key)
-        self._shown = shown
 
 
 class ControlledSubscriptions:
