@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from magnetar.broker.admin import subscriptions
+from magnetar.broker.admin.subscriptions import lifecycle
 from magnetar.broker.broker import Broker
 from magnetar.broker.stats import shard_owners
 from magnetar.broker.stats.shard_owners import ShardOwners
@@ -60,7 +60,7 @@ async def test_a_seek_of_one_shard_that_is_sent_again_returns_no_message_that_wa
 ) -> None:
     await client.admin.subscriptions.create(TOPIC, "s", start=LATEST)
     [shard_id] = [shard.shard for shard in (await client.admin.topics.describe(TOPIC)).shards]
-    cursor_at, calls = subscriptions.cursor_at, list[int]()
+    cursor_at, calls = lifecycle.cursor_at, list[int]()
 
     def late(shard: ServedShard, floor: int) -> Any:
         calls.append(floor)
@@ -69,7 +69,7 @@ async def test_a_seek_of_one_shard_that_is_sent_again_returns_no_message_that_wa
             raise unavailable("no answer")
         return cursor_at(shard, floor)
 
-    monkeypatch.setattr(subscriptions, "cursor_at", late)
+    monkeypatch.setattr(lifecycle, "cursor_at", late)
     await client.admin.subscriptions.seek(TOPIC, "s", MessageId(shard_id, 0))
     assert calls == [0, 0]
     assert (await client.admin.subscriptions.describe(TOPIC, "s")).backlog_messages == 1
