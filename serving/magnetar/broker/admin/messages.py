@@ -35,6 +35,7 @@ from magnetar.v1 import common_pb2
 from magnetar.wire.names import LINK, SCHEDULE_SUFFIX, retains_messages
 from magnetar.wire.selection import to_mask
 
+SKIPPED_RANGES_AT_ONCE = 500
 PEEKED_MAX = 1_000
 PEEKED_BYTES_MAX = 4 << 20
 """Total size of batches after which a response ends. The last batch may exceed the limit."""
@@ -373,6 +374,13 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
     ]
     start, end = shard.log.start_offset, shard.log.end_offset
     response = pb.SkipMessagesResponse()
+    if name != SCHEDULE_SUBSCRIPTION and not cursor.outgoing.offsets and not request.dry_run:
+        # Concurrent acknowledgements share their writes.
+        parts = [(max(first, cursor.floor, start), min(last, end)) for first, last in ranges]
+        parts = [(first, last) for first, last in parts if first < last]
+        response.messages = sum(await bounded_map(lambda part: shard.skip(name, *part), parts, SKIPPED_RANGES_AT_ONCE))
+        response.ranges.extend(pb.OffsetRange(shard_id=shard.shard_id, first_offset=a, end_offset=b) for a, b in parts)
+        return response
     for first, last in ranges:
         first, last = max(first, cursor.floor, start), min(last, end)
         # Scheduled messages that are being published are not skipped, because some may already be in their target
