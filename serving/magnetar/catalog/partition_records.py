@@ -66,14 +66,28 @@ class PartitionRecords:
     async def check_addable(self, record: TopicRecord, count: int) -> None:
         """Raises the errors that `add` would raise, without changing the topic."""
         await self._check_count(record.topic, count, adds=True)
-        _partitioned(record)
+        if count > _partitioned(record).partitions:
+            await self._check_places(record.topic, count)
 
-    async def add(self, record: TopicRecord, count: int) -> TopicRecord:
+    async def _check_places(self, topic: str, count: int) -> None:
+        subscriptions = self._topics.subscriptions
+        for record in await subscriptions.all(topic, await subscriptions.revision()):
+            if 0 < (concurrency := record.controls.concurrency) < count:
+                raise operation_refused(
+                    f"the concurrency of subscription {record.name} would be divided among {count} partitions, and "
+                    f"each needs one place: run `magnetar subscriptions limit {topic} {record.name} --concurrency "
+                    f"{count}` first (concurrency=`{concurrency}`)"
+                )
+
+    async def add(self, record: TopicRecord, count: int, *, follows_peer: bool = False) -> TopicRecord:
         """Gives the topic at least `count` partitions, and returns its record. The change is durable on return.
 
         A topic without partitions first gets one for each of its shards. After an error, the call can be repeated.
+        With `follows_peer`, a concurrency limit does not prevent the change, because replication would otherwise stop.
         """
-        await self.check_addable(record, count)
+        await self._check_count(record.topic, count, adds=True)
+        if count > _partitioned(record).partitions and not follows_peer:
+            await self._check_places(record.topic, count)
         for _ in range(TRANSACTIONS_MAX):
             stored = await self._topics.read(record.topic)
             if stored.record.created_us != record.created_us:

@@ -187,3 +187,20 @@ async def test_the_busy_key_is_known_of_a_shard_that_only_its_policy_calls_busy(
                 shard.slot_sample.add([700] * 50, time_us)
         planned = await client.admin.topics.split(TOPIC, dry_run=True)
     assert [child.slots for child in planned.children] == [(0, 699), (700, 700), (701, 65535)]
+
+
+async def test_a_split_that_a_concurrency_limit_forbids_is_reported_and_not_repeated(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(autoscale, "REFUSED_S", 60)
+    broker = await cluster.start_broker()
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        await publish(client, 0)
+        await client.admin.subscriptions.create(TOPIC, "q")
+        await client.admin.subscriptions.limit(TOPIC, "q", concurrency=1)
+        await client.admin.topics.policy(TOPIC, split_above=1)
+        for _ in range(3):
+            await broker.placement.autoscale_task.round()
+            assert any(f"limit {TOPIC} q --concurrency" in one for one in (await client.admin.cluster.health()).notices)
+        assert open_shards(await record_of(broker)) == 1
+        assert broker.metrics.cuts._decisions.labels("split")._value.get() == 1

@@ -9,7 +9,10 @@ from __future__ import annotations
 import asyncio
 import random
 from copy import deepcopy
+from dataclasses import replace
+from functools import partial
 
+from magnetar.broker.admin.subscriptions.places import check_places
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
 from magnetar.catalog import layout
 from magnetar.catalog.errors import operation_refused, topic_name
@@ -129,6 +132,7 @@ class ReshardAdmin:
         return (await self._owners.call(owner, "MergeShards", request, pb.MergeShardsResponse)).cut
 
     async def _reshard_here(self, order: ReshardRequest, request: SplitOrMergeRequest) -> pb.CutDescription:
+        order = replace(order, check=partial(check_places, self._topics, self._owners))
         if request.dry_run:
             return _described(await self._reshard_task.planned(order))
         return _described(await self._reshard_task.execute(order))

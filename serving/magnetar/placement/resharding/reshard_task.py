@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import zip_longest
@@ -112,6 +112,7 @@ class ReshardRequest:
         plan: Computes the change from the current layout and a sample of this shard's traffic. Raises CannotReshard.
         mark: A random idempotency key. A retry has the same mark, so the request is executed only once.
         is_automatic: Whether the brokers, rather than an operator, initiated the request.
+        check: Raises CannotReshard if the plan must not be carried out for the current layout.
     """
 
     topic: str
@@ -120,6 +121,7 @@ class ReshardRequest:
     mark: bytes
     reason: str
     is_automatic: bool = False
+    check: Callable[[TopicRecord, ReshardPlan], Awaitable[None]] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,7 +269,7 @@ class ReshardTask:
         stored = await self._topics.read(order.topic)
         try:
             plan = order.plan(stored.record, shard.slot_sample)
-            await self._checked_limit(stored.record, plan)
+            await self._checked_limit(order, stored.record, plan)
             # Only the parents on this broker are checked. The remaining parents are checked when the reshard is
             # executed.
             here = [one for parent in plan.parents if (one := self._served.get(parent.shard_id)) is not None]
@@ -291,7 +293,7 @@ class ReshardTask:
         try:
             shard = await self._open(order.shard_id)
             plan = order.plan(stored.record, shard.slot_sample)
-            max_shards = await self._checked_limit(stored.record, plan)
+            max_shards = await self._checked_limit(order, stored.record, plan)
             shares = _traffic_fractions(shard, plan)
             parents = await self._gather(plan)
             with self._reserved(parents):
@@ -300,12 +302,14 @@ class ReshardTask:
         except CannotReshard as error:
             raise operation_refused(str(error)) from None
 
-    async def _checked_limit(self, record: TopicRecord, plan: ReshardPlan) -> int:
+    async def _checked_limit(self, order: ReshardRequest, record: TopicRecord, plan: ReshardPlan) -> int:
         """Returns the topic's limit of open shards for this reshard. Raises CannotReshard or MetadataUnavailable."""
         if len(plan.ranges) < len(plan.parents):
             return layout.OPEN_SHARDS_MAX
         max_shards = policy_of(record, await self._topics.policies.over(record.topic)).scaling.max_shards
         layout.check_limit(record, plan, max_shards)
+        if order.check is not None:
+            await order.check(record, plan)
         return max_shards
 
     async def _open(self, shard_id: int) -> ServedShard:

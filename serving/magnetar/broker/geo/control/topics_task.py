@@ -175,7 +175,7 @@ class TopicSync:
         if peer is not None and record.geo.state is LinkState.PAIRED and not record.geo.conflict:
             count = max(record.partitions, peer.record.partitions)
             if count > record.partitions or missing_shards(record, count):
-                await self._parts.partitions.add(record, count)
+                await self._parts.partitions.add(record, count, follows_peer=True)
         return True
 
     async def _create(self, stored: StoredNamespace, peer: Definition, policies: Policies) -> bool:
