@@ -48,3 +48,9 @@ def test_use_while_none_expire_leaves_no_old_note() -> None:
 
 def test_the_owner_of_the_first_open_shard_decides() -> None:
     assert first_open(new_topic("t/n/x", [7, 8, 9], NOW)[0]) == 7
+
+
+def test_idle_time_counts_from_the_end_of_a_pause() -> None:
+    paused = replace(RECORD, controls=RECORD.controls.paused("ann", NOW - 400 * DAY, 401 * DAY))
+    assert evaluated(replace(paused, used_us=NOW - 400 * DAY), 30 * DAY, NOW, is_used=False) == paused
+    assert evaluated(paused, 30 * DAY, NOW + DAY, is_used=False) == replace(paused, used_us=NOW + DAY)

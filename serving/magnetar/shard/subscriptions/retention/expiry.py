@@ -9,6 +9,8 @@
    and never earlier.
 4. While the policy does not let subscriptions expire, no timestamps are written. A subscription that is used during
    that time has its old timestamp cleared. Otherwise it would appear unused if expiry were turned on again.
+5. A paused subscription has no timestamp, because its workers are often stopped for the pause. Its idle time counts
+   from the end of the pause.
 
 Pure: this module does no I/O.
 """
@@ -36,6 +38,8 @@ def evaluated(record: SubscriptionRecord, expire_us: int, now_us: int, *, is_use
         expire_us: The idle time after which a subscription expires, or 0 for never.
         is_used: Whether the subscription has a consumer or had one very recently.
     """
+    if record.controls.is_paused(now_us):
+        return replace(record, used_us=0)
     if expire_us == 0:
         return replace(record, used_us=0) if is_used else record
     unused_us = now_us - record.used_us
