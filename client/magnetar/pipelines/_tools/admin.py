@@ -10,7 +10,7 @@ import json
 import secrets
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 
 from magnetar.client import (
     EARLIEST,
@@ -191,6 +191,7 @@ async def reset_pipeline(
         for topic in topics_in(state):
             with suppress(TopicNotFound):  # The next run creates the topic and the subscription.
                 await _place(client, topic, subscription, EARLIEST if topic in tables else start)
+                await _copy_controls(client, topic, names_in(newest.summary.state(), name)[1], subscription)
         try:  # The new subscriptions retain the rows only from now on.
             if start == EARLIEST and not accept_loss:
                 await check_input(client, name, newest.summary.state())
@@ -282,6 +283,21 @@ async def _place(client: Client, topic: str, subscription: str, start: Position)
         await create_local_subscription(client, topic, subscription, start)
     except AlreadyExists:
         await client.admin.subscriptions.seek(topic, subscription, start)
+
+
+async def _copy_controls(client: Client, topic: str, former: str, subscription: str) -> None:
+    """Gives the new subscription the rate and the pause of the one that it replaces."""
+    subscriptions = client.admin.subscriptions
+    try:
+        found = await subscriptions.describe(topic, former)
+    except SubscriptionNotFound:
+        return
+    if found.rate is not None:
+        await subscriptions.limit(topic, subscription, rate=found.rate)
+    if found.paused is not None:
+        left = None if found.paused.until is None else found.paused.until - datetime.now(UTC)
+        if left is None or left.total_seconds() > 0:
+            await subscriptions.pause(topic, subscription, duration=left)
 
 
 async def _delete_subscriptions(client: Client, state: PipelineState, name: str, generations: range) -> None:

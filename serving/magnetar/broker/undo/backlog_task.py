@@ -31,7 +31,7 @@ from magnetar.broker.undo.old_shard import OldShard
 from magnetar.broker.undo.parts import UndoParts
 from magnetar.broker.undo.restore_task import TopicRestoreAt
 from magnetar.broker.undo.scope import FilterChange, Scope
-from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted
+from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted, note_pauses
 from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.policy import policy_of
 from magnetar.managed_log.cursors.codec import encode_part, replay_entry
@@ -65,6 +65,7 @@ class SubscriptionRestore:
         if request.topic == self._topic:
             self._request.topic = restored_name(self._topic, self._name)
         self._report = report
+        self._now_us = parts.common.now_us
         self._check_admin = check_admin
         self._survey = Survey(parts, request.at_us, last_positions=request.last_positions)
         self._copy = TopicRestoreAt(parts, self._request, caller, report)
@@ -104,6 +105,8 @@ class SubscriptionRestore:
                 f"{self._name} keeps its present filter in {self._topic}: change it with `magnetar subscriptions "
                 f"set-filter` (former=`{former}`)"
             )
+        if not old.is_deleted:
+            note_pauses(report, self._topic, [now or old.subscriptions[0]], self._now_us())
         if any(lost) and now is not None and pipeline_of(self._name) and await self._can_move_back(old, now):
             await self._move_back(old)
         elif any(lost) or old.is_deleted:

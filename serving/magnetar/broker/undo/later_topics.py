@@ -8,6 +8,7 @@ A later topic was created under the name of the deleted one, usually by a client
    restored backlog, or an old value of a key would be the last one that it sees.
 3. A subscription that only a later topic has keeps its position, and does not receive the restored messages.
 4. The topic stays compacted if all of them were only compacted, because clients such as a mirror depend on that.
+5. If a restored subscription also exists in the last later topic, a pause or a limit that was set there applies too.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from magnetar.broker.tier.jobs import add_notice
 from magnetar.broker.undo.backlog import acked_ranges
 from magnetar.broker.undo.old_shard import OldShard
 from magnetar.broker.undo.parts import UndoParts
-from magnetar.broker.undo.restore import Life, Timed, next_life
+from magnetar.broker.undo.restore import Life, Timed, next_life, with_controls
 from magnetar.broker.undo.schedules import by_creation
 from magnetar.broker.undo.shares import Share, partitioners_of
 from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey
@@ -28,6 +29,7 @@ from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.layout import open_shards
 from magnetar.catalog.shard_history import shard_ids
 from magnetar.managed_log.cursors.cursor import Cursor, CursorTable
+from magnetar.metadata.model.controls import NO_CONTROLS, DeliveryControls
 from magnetar.metadata.model.records import Anchor, Cleanup, ShardState, SubscriptionRecord, TopicRecord
 from magnetar.metadata.model.undo import is_replaced
 from magnetar.v1.archive_pb2 import ArchiveReport
@@ -65,6 +67,12 @@ def later_lives(versions: Sequence[Timed[TopicRecord]], deleted: TopicRecord) ->
     return lives
 
 
+def _with_later_controls(record: SubscriptionRecord, later: DeliveryControls, now_us: int) -> SubscriptionRecord:
+    own = record.controls
+    limits = later.rate_per_s or own.rate_per_s, later.concurrency or own.concurrency
+    return with_controls(record, own.followed_by((later if later.is_paused(now_us) else own).limited(*limits)))
+
+
 async def with_later_topics(parts: UndoParts, survey: Survey, old: OldTopic) -> OldTopic:
     """Adds the later topics to the plan of a deleted one. It raises the errors of `Survey`."""
     topic, history = old.record.topic, await parts.history(None)
@@ -87,6 +95,8 @@ async def with_later_topics(parts: UndoParts, survey: Survey, old: OldTopic) -> 
         plans = [await _followed_by(plan, old.record, life.record, shards, partitioners) for plan in plans]
         sources += shards
         own = await history.subscriptions(topic, END_OF_TIME_US if life.end_us is None else life.end_us - 1)
+    later, now_us = {one.name: one.controls for one in own}, parts.common.now_us()
+    subscriptions = [_with_later_controls(one, later.get(one.name, NO_CONTROLS), now_us) for one in old.subscriptions]
     start = {"start": Anchor.EARLIEST, "layout_epoch": old.record.layout_epoch, "excluded_shards": ()}
     own = [replace(one, **start) for one in own if one.name not in restored]  # type: ignore[arg-type]
     for plan in plans:
@@ -95,7 +105,7 @@ async def with_later_topics(parts: UndoParts, survey: Survey, old: OldTopic) -> 
     is_divided = any(one.share and one.share.place is not None for plan in plans for one in plan.later)
     return replace(
         old,
-        subscriptions=[*old.subscriptions, *own],
+        subscriptions=[*subscriptions, *own],
         shards=plans,
         later=sources,
         later_former_shards=[one for life in lives for one in life.record.former_shards],

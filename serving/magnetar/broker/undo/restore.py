@@ -19,6 +19,7 @@ from operator import attrgetter, itemgetter
 from typing import Generic, NamedTuple, TypeVar
 
 from magnetar.broker.tier.restore import restoring_topic
+from magnetar.metadata.model.controls import DeliveryControls
 from magnetar.metadata.model.records import (
     AtOffsets,
     Exchange,
@@ -26,6 +27,7 @@ from magnetar.metadata.model.records import (
     ShardRecord,
     ShardState,
     SubscriptionRecord,
+    SubscriptionType,
     TopicPurpose,
     TopicRecord,
 )
@@ -148,12 +150,28 @@ def _united(records: Sequence[TopicRecord]) -> TopicRecord:
 
 
 def subscription_at(versions: Sequence[Timed[SubscriptionRecord]], at_us: int) -> SubscriptionRecord | None:
-    """Returns the subscription that had a name at the time, unless it is one that clients cannot see."""
+    """Returns the subscription that had a name at the time, unless it is one that clients cannot see.
+
+    It has its newest controls, so that a restore neither ends a pause nor revives one.
+    """
     for version in since(versions, at_us):
         if (record := version.record) is not None:
             is_in_time = version.time_us <= at_us or record.created_us <= at_us
-            return record if is_in_time and not is_hidden(record.name) else None
+            if not is_in_time or is_hidden(record.name):
+                return None
+            newest_first = (one.record for one in reversed(versions) if one.record is not None)
+            newest = next(one for one in newest_first if one.subscription_id == record.subscription_id)
+            return with_controls(record, newest.controls)
     return None
+
+
+def with_controls(record: SubscriptionRecord, controls: DeliveryControls) -> SubscriptionRecord:
+    """Returns the record with the controls of a later one, which may have become a queue since."""
+    if controls.concurrency and record.type is SubscriptionType.STREAM:
+        controls = controls.limited(None, 0)
+    elif controls.concurrency:
+        record = replace(record, type=SubscriptionType.QUEUE, may_change_type=False)
+    return replace(record, controls=controls)
 
 
 def shard_past(

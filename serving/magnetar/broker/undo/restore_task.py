@@ -35,7 +35,7 @@ from magnetar.broker.undo.producers import restored_producers
 from magnetar.broker.undo.restore import has_same_shards, hidden_topic, restored_subscription
 from magnetar.broker.undo.schedules import former_shards
 from magnetar.broker.undo.shard_copy import OpenTransactions, ShardCopier
-from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted
+from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted, note_pauses
 from magnetar.catalog.errors import operation_refused, too_many_changes, topic_name
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.policy import policy_of
@@ -129,6 +129,7 @@ class TopicRestoreAt:
         await schemas.check()
         self.note_losses(olds)
         self._note_space(olds, placement)
+        note_pauses(report, request.topic, olds[0].subscriptions, parts.now_us())
         groups = GroupOffsets(self._undo, olds[0], report, accepts_loss=request.accept_loss)
         if not request.subscription:
             await self._note_differences(olds, groups)

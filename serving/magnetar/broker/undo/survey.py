@@ -231,6 +231,16 @@ def _restored_with_topic(schedule: TopicRecord) -> RpcError:
     )
 
 
+def note_pauses(report: ArchiveReport, topic: str, subscriptions: Sequence[SubscriptionRecord], now_us: int) -> None:
+    for record in subscriptions:
+        if record.controls.is_paused(now_us):
+            add_notice(
+                report,
+                f"{record.name} is paused in {topic}: end the pause with `magnetar subscriptions resume {topic} "
+                f"{record.name}`",
+            )
+
+
 def check_accepted(request: RestoreTopicAtRequest, problem: str) -> None:
     if not request.accept_loss:
         raise operation_refused(
