@@ -76,7 +76,7 @@ class ShadowRecords:
         self._topics = topics
         self._geo = geo
         self._policies = policies
-        self._now_us = now_us
+        self.now_us = now_us
         self.catch_up: Callable[[str], Awaitable[None]] | None = None
 
     # --- all subscriptions of a topic ---
@@ -125,7 +125,7 @@ class ShadowRecords:
     async def _encoded(self, stored: StoredTopic, record: SubscriptionRecord) -> bytes:
         if not record.subscription_id:
             number, epoch = await self._ids.next_id(COUNTER_SUBSCRIPTION), stored.record.layout_epoch
-            record = replace(record, subscription_id=number, created_us=self._now_us(), layout_epoch=epoch)
+            record = replace(record, subscription_id=number, created_us=self.now_us(), layout_epoch=epoch)
         return encode_subscription(record)
 
     # --- the requests of clients ---
@@ -194,6 +194,18 @@ class ShadowRecords:
         if record.geo.state is not ReplicationState.REMOVING:
             record = replace(record, geo=replace(record.geo, state=ReplicationState.ADDING))
         return record, compares
+
+    async def controls_change(self, record: SubscriptionRecord) -> list[Compare]:
+        """Returns what the transaction that changes a pause or a limit must compare.
+
+        Raises NOT_PRIMARY at the standby, where the next exchange would undo the change.
+        """
+        if record.geo is None:
+            return []
+        namespace = await self._geo.read(namespace_of(record.topic))
+        if namespace is not None and namespace.record.is_enabled:
+            self._check_primary(namespace.record, record, "pause, resume or limit replicated subscriptions")
+        return [self._geo.is_unchanged(namespace_of(record.topic), namespace)]
 
     def _check_primary(self, role: GeoNamespace, record: SubscriptionRecord, action: str) -> None:
         if role.is_primary and is_hidden(record.name):
