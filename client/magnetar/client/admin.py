@@ -34,7 +34,7 @@ from magnetar.client._admin.peek import MessageState, PeekedMessage, peeked_mess
 from magnetar.client._admin.policies import PolicyCalls, PolicyDescription, PolicyValues
 from magnetar.client._admin.ports import PortCheck, port_check, try_client_ports, try_relays
 from magnetar.client._admin.rebalance import Rebalance
-from magnetar.client._admin.redrive import RedriveClient, Redriving
+from magnetar.client._admin.redrive import RedriveClient, Redriving, Selection
 from magnetar.client._admin.results import (
     SUBSCRIPTION_TYPES,
     BookieDescription,
@@ -345,7 +345,16 @@ class Topics(PolicyCalls, CompactionCalls, UndoCalls):
         return await self._configure(values, unset, dry_run, topic=full_topic(topic))
 
     async def redrive(
-        self, dead_topic: str, *, to: str | None = None, count: int | None = None, dry_run: bool = False
+        self,
+        dead_topic: str,
+        *,
+        to: str | None = None,
+        count: int | None = None,
+        reason: str | None = None,
+        ids: Iterable[MessageId | str] | MessageId | str | None = None,
+        rate: float | str | None = None,
+        dry_run: bool = False,
+        progress: Callable[[int], None] | None = None,
     ) -> Redriven:
         """Republishes dead letters to the topics where they failed.
 
@@ -353,13 +362,17 @@ class Topics(PolicyCalls, CompactionCalls, UndoCalls):
         subscriptions.
 
         Each message is published to a target once, even if the call is interrupted and repeated. The redrive stops at
-        the first message that cannot be published.
+        the first message that cannot be published. Messages that are not selected keep waiting.
 
         Args:
             dead_topic: The dead letter topic.
             to: A different target topic. All of its subscriptions receive the messages.
-            count: How many of the oldest messages to republish. None means all that are stored now.
+            count: How many of the oldest selected messages to republish. None means all that are stored now.
+            reason: Selects the messages whose property `dead-letter.reason` contains this text.
+            ids: Selects the messages that have these ids in the dead letter topic.
+            rate: The maximum rate of publishing, as a number per second or as a text such as "20/s".
             dry_run: If true, nothing is changed.
+            progress: Is called with the number of messages that have been republished so far.
 
         Returns:
             A summary of the republished messages.
@@ -368,8 +381,16 @@ class Topics(PolicyCalls, CompactionCalls, UndoCalls):
             TopicNotFound: A topic does not exist.
             SubscriptionNotFound: The subscription in which a message failed no longer exists.
             MessageTooLarge: A message is too large to publish.
+            InvalidArgument: No waiting dead letter has one of the ids. Nothing was republished.
         """
-        return await Redriving(self._client, dead_topic, to, count, dry_run=dry_run).run()
+
+        async def skip(request: admin_pb2.SkipMessagesRequest) -> admin_pb2.SkipMessagesResponse:
+            return await self._call("SkipMessages", request, admin_pb2.SkipMessagesResponse)
+
+        selection = Selection(reason, ids)
+        return await Redriving(
+            self._client, skip, dead_topic, to, count, selection, rate=rate, dry_run=dry_run, progress=progress
+        ).run()
 
     async def _open_shard(self, topic: str, slot: int) -> int:
         """Returns the id of the open shard that contains the slot, or 0 if there is none."""
