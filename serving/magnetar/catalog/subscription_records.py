@@ -325,8 +325,24 @@ class SubscriptionRecords:
     async def change_controls(
         self, record: SubscriptionRecord, change: Callable[[SubscriptionRecord], SubscriptionRecord]
     ) -> SubscriptionRecord:
-        """Stores a new pause or new limits. Raises the errors of `change`, and those of `set_type`."""
-        return await self._update(record.topic, record.name, record.subscription_id, change)
+        """Stores a new pause or new limits. The record is durable on return.
+
+        Raises RpcError(SUBSCRIPTION_NOT_FOUND or NOT_PRIMARY), MetadataUnavailable, and the errors of `change`.
+        """
+        key = self._keyspace.subscription(record.topic, record.name)
+        for _ in range(CAS_ATTEMPTS):
+            found = await read_present(self._store, self._keyspace, key)
+            current = None if found is None else decode_subscription(found.value)
+            if found is None or current is None or current.subscription_id != record.subscription_id:
+                raise subscription_not_found(record.topic, record.name)
+            compares = [*await self.shadows.controls_change(current), unchanged(key, found.mod_revision)]
+            if (changed := change(current)) == current:
+                return current
+            # An idle shard does not notice a pause, after which an old timestamp would let the subscription expire.
+            changed = replace(changed, used_us=0)
+            if (await self._store.txn(compares, [Put(key, encode_subscription(changed))])).succeeded:
+                return changed
+        raise too_many_changes("subscription", record.name)
 
     async def set_type(self, record: SubscriptionRecord, kind: SubscriptionType) -> SubscriptionRecord:
         """Sets the type if it is undecided or may change. Raises RpcError(SUBSCRIPTION_NOT_FOUND) or MetadataError."""

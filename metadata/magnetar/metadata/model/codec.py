@@ -975,6 +975,8 @@ def _geo_subscription_to_message(geo: GeoSubscription) -> pb.GeoSubscription:
         marks=None if geo.marks is None else pb.ShardMarks(offsets=dict(geo.marks)),
         outputs=geo.outputs,
         exchanged_key_order=geo.exchanged_key_order,
+        exchanged_controls=geo.exchanged_controls,
+        lacks_controls=geo.lacks_controls,
     )
 
 
@@ -988,6 +990,8 @@ def _geo_subscription_from_message(message: pb.GeoSubscription) -> GeoSubscripti
         marks=tuple(sorted(message.marks.offsets.items())) if message.HasField("marks") else None,
         outputs=tuple(message.outputs),
         exchanged_key_order=message.exchanged_key_order,
+        exchanged_controls=message.exchanged_controls,
+        lacks_controls=message.lacks_controls,
     )
 
 

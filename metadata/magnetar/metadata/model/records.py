@@ -890,6 +890,8 @@ class GeoSubscription:
         marks: The shards and offsets that an unprotected subscription still has to pass, or None if they are not known.
         outputs: The dead letter topics that the subscription's consumers use.
         exchanged_key_order: The key order that the clusters last exchanged.
+        exchanged_controls: The `changes` of the subscription's controls at the last exchange.
+        lacks_controls: Whether the standby ignored the pause or the limits in that exchange.
     """
 
     replication_id: int
@@ -900,6 +902,8 @@ class GeoSubscription:
     marks: tuple[tuple[int, int], ...] | None = None
     outputs: tuple[str, ...] = ()
     exchanged_key_order: bool = False
+    exchanged_controls: int = 0
+    lacks_controls: bool = False
 
 
 @dataclass(frozen=True, slots=True)
