@@ -146,7 +146,9 @@ groups:
           summary: "broker {{ $labels.instance }} has an internal error"
           description: This is a bug. Please report it with the traceback in its log.
       - alert: MagnetarConsumerLag
-        expr: max by (topic, subscription) (magnetar_subscription_oldest_seconds{subscription!="redrive"}) > 3600
+        expr: >-
+          max by (topic, subscription) (magnetar_subscription_oldest_seconds{subscription!="redrive"}) > 3600
+          unless on (topic, subscription) max_over_time(magnetar_subscription_paused[10m])
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -154,8 +156,22 @@ groups:
             subscription {{ $labels.subscription }} of topic {{ $labels.topic }} is {{ $value | humanizeDuration }}
             behind
           description: >-
-            `magnetar subscriptions describe` shows why. Start more consumers. If the subscription is unused,
-            delete it, because its messages stay on disk until you do.
+            `magnetar subscriptions describe` shows why. Start more consumers, or raise the subscription's limits if
+            it has any. If it is unused, delete it, because its messages stay on disk until you do.
+      # The range lets this alert also fire for a subscription whose workers pause it again and again.
+      - alert: MagnetarSubscriptionPaused
+        expr: >-
+          max by (topic, subscription) (magnetar_subscription_oldest_seconds) > 3600
+          and on (topic, subscription) max_over_time(magnetar_subscription_paused[10m])
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            subscription {{ $labels.subscription }} of topic {{ $labels.topic }} is paused and
+            {{ $value | humanizeDuration }} behind
+          description: >-
+            `magnetar subscriptions describe` shows who paused it. Its messages wait until the pause ends or
+            `magnetar subscriptions resume` is run.
       - alert: MagnetarDeadLetters
         expr: sum by (topic) (magnetar_subscription_backlog_messages{subscription="redrive"}) > 0
         for: 5m

@@ -21,8 +21,11 @@ LOOKED_AT = "7h"
 IS_0, IS_1 = "0x220", "1x220"
 RISES = "0+120x220"
 """As a clock does that is looked at every two minutes."""
+PAUSED_AGE = 'magnetar_subscription_oldest_seconds{topic="t",subscription="paused"}'
 
 WELL = {
+    'magnetar_subscription_paused{topic="t",subscription="paused"}': "1 stale " * 110,
+    PAUSED_AGE: "20x220",
     'up{job="magnetar-metadata"}': IS_1,
     'up{job="magnetar-bookies"}': IS_1,
     'up{job="magnetar-brokers"}': IS_1,
@@ -101,6 +104,7 @@ WRONG = {
     "MagnetarOwnersFight": ('magnetar_ledger_lost_total{reason="fenced"}', RISES),
     "MagnetarInternalErrors": ('magnetar_broker_refusals_total{reason="internal"}', RISES),
     "MagnetarConsumerLag": ('magnetar_subscription_oldest_seconds{topic="t",subscription="s"}', "4000x220"),
+    "MagnetarSubscriptionPaused": (PAUSED_AGE, "4000x220"),
     "MagnetarDeadLetters": (
         'magnetar_subscription_backlog_messages{topic="t.s.dead",subscription="redrive"}',
         "3x220",
@@ -159,6 +163,7 @@ def test_each_alert_fires_for_its_reason(tmp_path: Path) -> None:
     # The others of its group count only while a bookie audits.
     alone = "MagnetarNobodyAudits"
     examples = [example(alerts) for alerts in ([], [alert for alert in ALERTS if alert != alone], [alone])]
+    examples.append(example(["MagnetarSubscriptionPaused"]))  # It does not also count as a lack of consumers.
     file = tmp_path / "tests.yaml"
     file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": examples}))
     result = subprocess.run([promtool, "test", "rules", str(file)], capture_output=True, text=True)

@@ -16,6 +16,7 @@ from testing.broker_world import Cluster, eventually
 pytestmark = pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is needed: apt-get install prometheus")
 
 METRIC = "magnetar_subscription_backlog_messages"
+PAUSED = "magnetar_subscription_paused"
 UP = {'up{job="magnetar-brokers",instance="a"}': "1x40", 'up{job="magnetar-brokers",instance="b"}': "1x40"}
 
 
@@ -61,8 +62,9 @@ def test_workers_are_not_stopped_while_the_backlog_is_unknown(tmp_path):
 async def scraped(broker, registry):
     await broker.lag_task.stored.refresh()
     await broker.lag_task.measure()
-    samples = [one for family in registry.collect() for one in family.samples if one.name == METRIC]
-    return UP | {backlog("a", **one.labels): f"{one.value}x40" for one in samples}
+    await broker.controlled.refresh()
+    samples = [one for family in registry.collect() for one in family.samples if one.name in (METRIC, PAUSED)]
+    return UP | {backlog("a", **one.labels).replace(METRIC, one.name): f"{one.value}x40" for one in samples}
 
 
 async def test_the_query_finds_a_backlog_without_workers_and_after_a_crash(tmp_path):
@@ -94,3 +96,26 @@ async def test_the_query_finds_a_backlog_without_workers_and_after_a_crash(tmp_p
         closed = await scraped(broker, registry)
     results = (empty, 0), (hidden, 1), (waiting, 7), (crashed, 7), (closed, 7)
     check(tmp_path, *((series, {"5m": value}) for series, value in results))
+
+
+async def test_the_query_starts_no_workers_for_a_paused_subscription(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        for number in range(3):
+            await cluster.start_bookie(f"bookie{number}")
+        broker = await cluster.start_broker(registry=(registry := CollectorRegistry()))
+        async with connect(broker.address) as client:
+            await client.admin.definitions.apply({"topics": {"orders": {"subscriptions": ["billing", "audit"]}}})
+            async with client.producer("orders") as producer:
+                await producer.send_many([b"job"] * 7)
+            for name in ("billing", "audit"):
+                await client.admin.subscriptions.pause("orders", name)
+        cluster.brokers.remove(broker)
+        await broker.stop()
+        broker = await cluster.start_broker(registry=(registry := CollectorRegistry()))
+        paused = await scraped(broker, registry)
+        assert backlog("a") in paused
+        async with connect(broker.address) as client:
+            await client.admin.subscriptions.resume("orders", "billing")
+        resumed = await scraped(broker, registry)
+    b_fails = paused | {'up{job="magnetar-brokers",instance="b"}': "0x40"}
+    check(tmp_path, (paused, {"5m": 0}), (b_fails, {"5m": 0}), (resumed, {"5m": 7}))

@@ -43,7 +43,8 @@ from magnetar.broker.server.interceptor import CallGuard
 from magnetar.broker.server.listeners import Listeners
 from magnetar.broker.server.local_calls import LocalCalls
 from magnetar.broker.server.similar_names import KnownTopicNames, SimilarNames
-from magnetar.broker.stats import lag_task, stored_lags
+from magnetar.broker.stats import controlled, lag_task, stored_lags
+from magnetar.broker.stats.controlled import ControlledSubscriptions
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.inherited_keys import InheritedKeys
 from magnetar.broker.stats.lag_task import LagTask
@@ -447,7 +448,8 @@ class Broker:
         self.topics.on_policy = self.served.revisit
         self.record_cache = RecordCache(store, keyspace, self.tasks)
         self.lag_task = self._lag_task(ClusterRecords(store, keyspace), parts.now_us)
-        self.policy_notices = PolicyNotices(self.served)
+        self.controlled = self._controlled(store, keyspace, parts.now_us)
+        self.policy_notices = PolicyNotices(self.served, self.controlled.of)
         self.idle_shards = IdleShards(self.served, self.ownership, parts, self.metrics)
         self._unused_names = UnusedNames(store, keyspace)
         self.topics.producers.on_added = self._unused_names.name_added
@@ -511,6 +513,19 @@ class Broker:
         self._archive_admin = ArchiveAdmin(restore, parts.ledgers, self.tasks, self.transactions.aborted)
         undo = UndoParts(restore, parts.ledgers, parts.settings, self._owners, self._groups)
         self._undo_admin = UndoAdmin(undo, self.deletions, self.tasks)
+
+    def _controlled(
+        self, store: MetadataStore, keyspace: Keyspace, now_us: Callable[[], int]
+    ) -> ControlledSubscriptions:
+        return ControlledSubscriptions(
+            store,
+            keyspace,
+            self.topics,
+            self.metrics.controls,
+            features=self.features,
+            has_session=lambda: self.ownership.session is not None,
+            now_us=now_us,
+        )
 
     def _lag_task(self, records: ClusterRecords, now_us: Callable[[], int]) -> LagTask:
         stored = StoredLags(
@@ -876,6 +891,7 @@ class Broker:
         tasks.every(STREAMS_CHECKED_S, self.access.check_streams, "end streams without a valid token")
         tasks.every(lag_task.MEASURE_S, self.lag_task.measure, "measure consumer lag", at_once=True)
         tasks.every(stored_lags.REFRESH_S, self.lag_task.stored.refresh, "read the lag of closed shards")
+        tasks.every(controlled.REFRESH_S, self.controlled.refresh, "find paused subscriptions", at_once=True)
         tasks.every(stall_watch.CHECK_S, stalls.check, "notice stalled subscriptions")
         tasks.every(SAMPLE_S, balance.measure, "measure loads", at_once=True)
         tasks.keep_running(self.features.follow, "follow the feature level")

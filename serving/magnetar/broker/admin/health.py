@@ -26,6 +26,7 @@ from magnetar.broker.health.storage_reports import StorageReports
 from magnetar.broker.health.storage_risks import in_maintenance
 from magnetar.broker.health.summaries import SimilarLedgers, Summaries
 from magnetar.broker.health.undo_window import NOT_CHOSEN, undo_window, unfinished_restores
+from magnetar.broker.stats.controlled import ControlledSubscriptions
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.compaction import is_only_requested
@@ -85,7 +86,9 @@ class HealthAdmin:
         overview: Overview,
         now_us: Callable[[], int],
         owners: ShardOwners,
+        controlled: ControlledSubscriptions,
     ) -> None:
+        self._controlled = controlled
         self._owners = owners
         self._overview = overview
         self._now_us = now_us
@@ -117,6 +120,7 @@ class HealthAdmin:
             self._add_geo(findings),
         )
         overview.undo.CopyFrom(undo_window(await self._records.undo(), findings.bookies.values(), self._now_us()))
+        findings.controls = self._controlled.all()
         replicas = findings.replications.of_cluster.replicas
         problems, notices = findings.problems(replicas.ensemble_size), [*down_notices, *findings.notices()]
         return pb.ClusterHealthResponse(

@@ -45,6 +45,7 @@ from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.ports import PortChecks
 from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.storage_reports import StorageReports
+from magnetar.broker.stats.controlled import ControlledSubscriptions
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.lag_task import LagTask
 from magnetar.broker.stats.open_ledgers import OpenLedgers
@@ -86,6 +87,7 @@ class AdministeredBroker(OwningBroker, Protocol):
     view: ClusterView
     served: ServedShards
     lag_task: LagTask
+    controlled: ControlledSubscriptions
     policy_notices: PolicyNotices
     record_cache: RecordCache
     placement: Placement
@@ -143,11 +145,7 @@ def admin_parts(
     return (
         GroupAclAdmin(store, keyspace, broker.access, groups.names),
         AccessChecks(broker.access, settings.kafka_namespace),
-        owners,
-        tier,
-        open_ledgers,
-        storage,
-        groups,
+        *(owners, tier, open_ledgers, storage, groups),
         TopicAdmin(topics, broker.partitions, records, owners, broker.delete_topic, unused, namespace_seen),
         reshards,
         PolicyAdmin(topics, store, keyspace, bookies, replicas, broker.tier, broker.sizes, broker.record_cache),
@@ -156,7 +154,7 @@ def admin_parts(
         SubscriptionAdmin(topics, owners, groups, broker.features, now_us),
         ControlAdmin(topics, owners, groups, broker.features, now_us),
         GroupOffsetAdmin(topics, owners, groups.own),
-        ExplainAdmin(topics, owners, groups),
+        ExplainAdmin(topics, owners, groups, now_us),
         MessageAdmin(topics, owners, groups, lambda: broker.geo),
         LocatingAdmin(topics, records, owners),
         LedgerAdmin(topics, records, bookies),
@@ -186,5 +184,6 @@ def admin_parts(
             Overview(reports, own_loads, OperationRecords(store, keyspace)),
             now_us,
             owners,
+            broker.controlled,
         ),
     )

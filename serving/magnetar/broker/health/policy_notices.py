@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
+from magnetar.metadata.model.controls import DeliveryControls
 from magnetar.node.wording import number_of
 from magnetar.placement.served_shards import ServedShards
 from magnetar.shard.shard import ServedShard, ShardFeature
@@ -30,17 +31,22 @@ QuotaNotices = Mapping[tuple[str, str], str]
 """Notices about backlogs that are near their quota, by topic and subscription."""
 
 
-def _quota_notices(shard: ServedShard) -> QuotaNotices:
+ControlsOf = Callable[[str, str], DeliveryControls]
+"""Returns the present pause and limits of a topic's subscription."""
+
+
+def _quota_notices(shard: ServedShard, controls_of: ControlsOf) -> QuotaNotices:
     """Returns a notice about the shard's slowest subscription if it is near its quota or has reached it."""
     quota, quota_bytes = shard.quota, shard.log.keeping.quota_bytes
     is_near = quota_bytes and quota.held_bytes >= NEAR_QUOTA * quota_bytes
-    return {(shard.topic, quota.slowest): _near(shard)} if is_near else {}
+    return {(shard.topic, quota.slowest): _near(shard, controls_of)} if is_near else {}
 
 
 class PolicyNotices(ShardFeature):
     """Reports on a broker's open shards, and on idle shards whose backlog was near its quota when they were closed."""
 
-    def __init__(self, served: ServedShards) -> None:
+    def __init__(self, served: ServedShards, controls_of: ControlsOf) -> None:
+        self._controls_of = controls_of
         self._served = served
         self._idle: dict[int, QuotaNotices] = {}
 
@@ -51,7 +57,7 @@ class PolicyNotices(ShardFeature):
         changes.
         """
         self._idle.pop(shard.shard_id, None)
-        if notices := _quota_notices(shard):
+        if notices := _quota_notices(shard, self._controls_of):
             self._idle[shard.shard_id] = notices
             if len(self._idle) > IDLE_MAX:
                 del self._idle[next(iter(self._idle))]
@@ -59,7 +65,8 @@ class PolicyNotices(ShardFeature):
     def notices(self) -> list[str]:
         """Returns up to NOTICES_MAX notices of each kind, with remedies. A subscription appears in at most one."""
         idle = (notices for shard_id, notices in self._idle.items() if self._served.unused_epoch(shard_id))
-        return [*_notices(self._served, idle), *_compaction_notices(self._served), *_schedule_notices(self._served)]
+        of_backlogs = _notices(self._served, idle, self._controls_of)
+        return [*of_backlogs, *_compaction_notices(self._served), *_schedule_notices(self._served)]
 
 
 def _schedule_notices(served: Iterable[ServedShard]) -> list[str]:
@@ -81,12 +88,12 @@ def _compaction_notices(served: Iterable[ServedShard]) -> list[str]:
     return [f"topic {topic} is not being compacted: {problem}" for topic, problem in problems.items()][:NOTICES_MAX]
 
 
-def _notices(served: Iterable[ServedShard], idle: Iterable[QuotaNotices]) -> list[str]:
+def _notices(served: Iterable[ServedShard], idle: Iterable[QuotaNotices], controls_of: ControlsOf) -> list[str]:
     near = {subscription: notice for notices in idle for subscription, notice in notices.items()}
     lost: Counter[tuple[str, str]] = Counter()
     now = asyncio.get_running_loop().time()
     for shard in served:
-        near |= _quota_notices(shard)
+        near |= _quota_notices(shard, controls_of)
         if now - shard.expiry.lost_at < LOST_S:
             shown = [name for name in shard.expiry.lost if name == LINK or not is_hidden(name)]
             lost.update({(shard.topic, name): shard.expiry.lost[name] for name in shown})
@@ -94,21 +101,22 @@ def _notices(served: Iterable[ServedShard], idle: Iterable[QuotaNotices]) -> lis
         *[notice for subscription, notice in near.items() if subscription not in lost][:NOTICES_MAX],
         *(
             f"{_holder(name)} of topic {topic} lost {number_of(messages, 'message')} because of the topic's TTL "
-            f"or quota: {_remedy(name)}, or see `magnetar topics policy {topic}`"
+            f"or quota: {_remedy(name, controls_of(topic, name))}, or see `magnetar topics policy {topic}`"
             for (topic, name), messages in lost.most_common(NOTICES_MAX)
         ),
     ]
 
 
-def _near(shard: ServedShard) -> str:
+def _near(shard: ServedShard, controls_of: ControlsOf) -> str:
     quota, rules = shard.quota, shard.log.keeping
     if quota.is_reached:
         then = "so producers wait"
     else:
         then = "and at 100% " + ("the oldest messages are dropped" if rules.drops_oldest else "producers wait")
+    remedy = _remedy(quota.slowest, controls_of(shard.topic, quota.slowest))
     return (
         f"{_holder(quota.slowest)} of topic {shard.topic} holds {quota.held_bytes / rules.quota_bytes:.0%} of its "
-        f"quota in shard {shard.shard_id}, {then}: {_remedy(quota.slowest)}, or raise it with `magnetar topics policy "
+        f"quota in shard {shard.shard_id}, {then}: {remedy}, or raise it with `magnetar topics policy "
         f"{shard.topic} --quota-bytes`"
     )
 
@@ -117,5 +125,9 @@ def _holder(subscription: str) -> str:
     return "geo-replication" if is_hidden(subscription) else f"subscription {subscription}"
 
 
-def _remedy(subscription: str) -> str:
-    return "restore the link to the peer" if is_hidden(subscription) else "add consumers"
+def _remedy(subscription: str, controls: DeliveryControls) -> str:
+    if is_hidden(subscription):
+        return "restore the link to the peer"
+    if controls.paused_us:
+        return "end the subscription's pause"
+    return "check the subscription's limits, add consumers" if controls.is_limited else "add consumers"

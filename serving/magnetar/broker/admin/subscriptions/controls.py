@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container
+from contextlib import suppress
 from dataclasses import replace
 
+from magnetar.broker.stats.control_texts import pause_warnings
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
 from magnetar.catalog.errors import checked_name, operation_refused, subscription_not_found, topic_name
@@ -60,7 +62,8 @@ class ControlAdmin:
             return replace(current, controls=paused)
 
         record = await self._store(record, change, dry_run=request.dry_run)
-        return pb.PauseSubscriptionResponse(controls=controls_to_message(record.controls))
+        notices = await self._pause_warnings(record, reads_ages=not request.only_extends)
+        return pb.PauseSubscriptionResponse(controls=controls_to_message(record.controls), notices=notices)
 
     @rpc("ResumeSubscription", needs=Rule.CONSUME, changes=Changes.AUDITED)
     async def resume(self, request: pb.ResumeSubscriptionRequest, _context: Context) -> pb.ResumeSubscriptionResponse:
@@ -116,6 +119,24 @@ class ControlAdmin:
                 f"(group=`{name}`)"
             )
         raise subscription_not_found(topic, checked_name("subscription", name))
+
+    async def _pause_warnings(self, record: SubscriptionRecord, *, reads_ages: bool) -> list[str]:
+        """Warns of the topic's TTL and quota. Many workers may pause at once, so their requests read no ages."""
+
+        async def age_s(shard_id: int) -> float:
+            request = admin_pb2.DescribeShardRequest(
+                topic=record.topic, shard_id=shard_id, subscriptions=[record.name], ages=True
+            )
+            with suppress(RpcError):  # The pause is already stored, so a warning must not fail the request.
+                if (found := await self._owners.describe(request)) is not None:
+                    return found.subscriptions[0].oldest_age_s
+            return 0.0
+
+        rules, layout = await self._topics.keeping(record.topic), await self._topics.get(record.topic)
+        ages_s = await bounded_map(age_s, [one.shard_id for one in layout.shards if rules.ttl_us and reads_ages])
+        until_us = record.controls.paused_until_us
+        left_us = until_us and max(1, until_us - self._now_us())
+        return pause_warnings(record.topic, rules, left_us, round(1e6 * max(ages_s, default=0)))
 
     async def _places(self, record: SubscriptionRecord, concurrency: int) -> dict[int, int]:
         """Returns the places of each shard. A sealed shard whose owner does not respond may have a backlog."""

@@ -5,10 +5,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from magnetar.broker.stats.blockers import decode_blocker, encode_blocker, encode_explanation
+from magnetar.broker.stats.control_texts import with_controls
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
@@ -35,7 +36,10 @@ _NO_PERMISSION = Explanation("no-right", "the caller has no permission for this 
 
 
 class ExplainAdmin:
-    def __init__(self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports) -> None:
+    def __init__(
+        self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports, now_us: Callable[[], int]
+    ) -> None:
+        self._now_us = now_us
         self._topics = topics
         self._owners = owners
         self._groups = groups
@@ -77,6 +81,7 @@ class ExplainAdmin:
         for number, record in enumerate(records):
             keeps_letters = layout.purpose is TopicPurpose.DEAD_LETTERS and record.name == REDRIVE
             causes = _of_subscription(record, number, by_shard, keeps_letters=keeps_letters)
+            causes = with_controls(causes, record, layout, _backlogs(number, by_shard), self._now_us())
             response.causes.extend(encode_explanation(record.name, cause) for cause in causes)
         response.causes.extend(
             encode_explanation(record.name, _NO_PERMISSION) for record in known if record not in records
@@ -169,6 +174,12 @@ def _of_subscription(
         blockers = [replace(one, reason=waiting) if one.reason == without else one for one in blockers]
     begun_us = (record.begun_us or record.created_us) if record.start is Anchor.LATEST else 0
     return explain(record.topic, record.name, blockers, begun_us)
+
+
+def _backlogs(number: int, responses: Responses) -> dict[int, int]:
+    """Returns the backlog of the subscription with this index in each shard that has counted it."""
+    known = (response.subscriptions[number] for response in responses.values() if response is not None)
+    return {cursor.shard_id: cursor.backlog_messages for described in known for cursor in described.shards}
 
 
 def _reported(shard_id: int, described: pb.SubscriptionDescription) -> Iterator[Blocker]:
