@@ -1,7 +1,4 @@
-"""The pause and the limits of a subscription, which are part of its record.
-
-Pure: this module does no I/O.
-"""
+"""The pause and the limits of a subscription, which are part of its record."""
 
 from __future__ import annotations
 
