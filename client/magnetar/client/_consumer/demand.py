@@ -35,6 +35,9 @@ class Demand:
 
     Args:
         fetchers: Returns the fetchers of all topics.
+
+    Attributes:
+        is_stalled: Whether the event loop has just been blocked, so that arriving messages may be old.
     """
 
     def __init__(self, fetchers: Callable[[], Sequence[QueueFetcher]]) -> None:
@@ -42,7 +45,7 @@ class Demand:
         self._fetchers = fetchers
         self._loop = asyncio.get_running_loop()
         self._waiting = 0
-        self._has_taken = self._is_stalled = False
+        self._has_taken = self.is_stalled = False
         self._taken_s = self._asked_s = self._loop.time()
         self._turns_s: dict[int, float] = {}
         """When the application last took a message of each shard."""
@@ -61,7 +64,7 @@ class Demand:
             self._favour(set())
         self._has_taken, self._asked_s = False, self._loop.time()
         self._waiting += 1
-        if self.is_busy and not self._is_stalled:
+        if self.is_busy and not self.is_stalled:
             self._become_ready()
         try:
             yield
@@ -123,8 +126,8 @@ class Demand:
         now_s = self._loop.time()
         unasked_s = 0.0 if self._waiting else now_s - self._asked_s
         if now_s - self._check_due_s > BUFFERED_S:
+            self.is_stalled = True
             self._become_busy()
-            self._is_stalled = True
             self._after(CHECK_S, self._end_stall)
         elif unasked_s > POLLED_S and not self._has_taken:
             self._become_busy()
@@ -138,7 +141,7 @@ class Demand:
             self._schedule_check()
 
     def _end_stall(self) -> None:
-        self._is_stalled = False
+        self.is_stalled = False
         if self._waiting or not self._has_taken:
             self._become_ready()
 

@@ -140,7 +140,8 @@ class QueueFetcher(SubscriptionFetcher):
 
     def release(self, batch: MessageBatch) -> None:
         self.is_passed_over = True
-        if self._mode.is_limited:
+        # The tokens of messages from before a stall would add to those that have accumulated since.
+        if self._mode.is_limited and not (self._core.demand and self._core.demand.is_stalled):
             self._unused += len(batch)
         self._return(batch, 0.0, counted=False)
 

@@ -44,6 +44,7 @@ class DemandView(Protocol):
     """The part of `_consumer/demand.py` that a fetcher uses."""
 
     is_busy: bool
+    is_stalled: bool
 
     def wants(self, fetcher: object) -> bool: ...
     def took(self, shard_id: int) -> None: ...
