@@ -62,3 +62,11 @@ def test_a_repeated_warning_is_omitted_and_counted_without_hiding_other_lines():
         limit.end_window()
     assert [(entry["repeated"], entry["lines"]) for entry in logged] == [("bad handshake", 500 - REPEATS_MAX)]
     assert written(limit, "warning", "bad handshake", 1) == 1
+
+
+def test_the_lines_of_a_library_are_counted_together_although_their_text_varies():
+    limit = RepeatLimit()
+    for number in range(REPEATS_MAX):
+        limit(None, "error", {"event": f"Exception in callback {number}", "logger": "asyncio"})
+    with pytest.raises(structlog.DropEvent):
+        limit(None, "error", {"event": "Exception in another callback", "logger": "asyncio"})

@@ -93,7 +93,10 @@ def _escape_unencodable_output() -> None:
 
 
 def _keep_libraries_quiet() -> None:
-    """Stops libraries from writing messages and tracebacks to stderr between the command's own lines."""
+    """Stops libraries from writing messages and tracebacks to stderr between the command's own lines.
+
+    A server sends these messages to its log instead, once it has set up the log (`log_libraries`).
+    """
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     importlib.import_module("magnetar.wire.grpc_environment")
     if os.environ.get("MAGNETAR_LOG") == "debug":

@@ -20,6 +20,8 @@ import structlog
 import structlog.tracebacks
 from structlog.typing import EventDict
 
+from magnetar.rpc.library_logs import log_libraries
+
 QUEUED_BYTES_MAX = 4 << 20
 FLUSH_S = 1.0
 """How long an exiting process waits for its last lines to be written."""
@@ -105,14 +107,17 @@ STDERR = LineWriter(2)
 
 
 class RepeatLimit:
-    """A structlog processor that omits a warning or error once it has been logged REPEATS_MAX times in a window."""
+    """A structlog processor that omits a warning or error once it has been logged REPEATS_MAX times in a window.
+
+    The lines of a library's logger are counted together, because their text contains varying details.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._counts = Counter[str]()
 
     def __call__(self, _logger: Any, level: str, entry: EventDict) -> EventDict:
-        event = str(entry.get("event"))
+        event = str(entry.get("logger") or entry.get("event"))
         if level in ("debug", "info") or event in UNLIMITED_EVENTS or "repeated" in entry:
             return entry
         with self._lock:
@@ -133,6 +138,33 @@ class RepeatLimit:
         for event, count in counts.items():
             if count > REPEATS_MAX:
                 log.warning("repeated log lines were omitted", repeated=event, lines=count - REPEATS_MAX)
+
+
+class LibraryHandler(logging.Handler):
+    """Writes the records of the standard `logging` module to the server's log, with the name of their logger."""
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Writes a record without taking the handler's lock.
+
+        The garbage collector reports abandoned tasks in any thread, including one that holds the lock of the queue.
+        While Python is finalized, the threads that write and count lines can no longer run.
+        """
+        if sys.is_finalizing() or not self.filter(record):
+            return False
+        try:
+            event, _, details = record.getMessage().strip().partition("\n")
+            fields = {"logger": record.name, "details": details, "exc_info": record.exc_info}
+            level = min(max(record.levelno // 10 * 10, logging.DEBUG), logging.CRITICAL)  # structlog knows no others.
+            log.log(level, event, **{name: value for name, value in fields.items() if value})
+        except Exception:
+            self.handleError(record)
+        return True
+
+
+def configure_server_logging() -> None:
+    """Configures the log at the level in MAGNETAR_LOG, and includes the warnings and errors of libraries in it."""
+    configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
+    log_libraries(LibraryHandler())
 
 
 def configure_logging(level: str = "info") -> None:

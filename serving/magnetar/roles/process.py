@@ -25,7 +25,7 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.store import MetadataError, MetadataStore, MetadataUnavailable
 from magnetar.node import lifecycle
-from magnetar.node.logs import configure_logging
+from magnetar.node.logs import configure_server_logging
 from magnetar.node.registration import IdInUse
 from magnetar.node.rpc import ListenError
 from magnetar.node.scrapes import Scrapes
@@ -108,7 +108,7 @@ def run_role(
     Raises:
         RoleError: The role cannot start or cannot continue. Everything has been stopped.
     """
-    configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
+    configure_server_logging()
     _check_reachable(settings)
     expected: tuple[type[Exception], ...] = (MetadataError, DamagedRecord, ListenError, IdInUse, *start_errors)
 

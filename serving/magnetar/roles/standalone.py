@@ -29,7 +29,7 @@ from magnetar.metadata.model.records import BookieRegistration
 from magnetar.metadata.store import MetadataError
 from magnetar.node import lifecycle
 from magnetar.node.audit import AuditFileError
-from magnetar.node.logs import configure_logging
+from magnetar.node.logs import configure_server_logging
 from magnetar.node.memory_limit import EMBEDDED_BOOKIE_BYTES
 from magnetar.node.registration import IdInUse
 from magnetar.node.rpc import ListenError
@@ -147,7 +147,7 @@ def run_standalone(
         StandaloneError: The server cannot start, or its metadata database failed and must be reopened. Everything has
             been stopped.
     """
-    configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
+    configure_server_logging()
 
     async def main(stop: asyncio.Event) -> None:
         parts = lifecycle.Stack()

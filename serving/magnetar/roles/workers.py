@@ -25,7 +25,7 @@ from typing import TextIO
 
 import structlog
 
-from magnetar.node.logs import configure_logging
+from magnetar.node.logs import configure_server_logging
 from magnetar.node.memory_limit import WORKERS
 from magnetar.node.named_listeners import named_addresses
 from magnetar.node.settings import BrokerSettings
@@ -88,7 +88,7 @@ def run_workers(settings: BrokerSettings, workers: int, arguments: Sequence[str]
 
     Raises RoleError, with all workers stopped, if a worker fails to start, keeps exiting, or does not stop cleanly.
     """
-    configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
+    configure_server_logging()
     os.environ[WORKERS] = str(workers)
     # A worker's own settings come last, so they override the other arguments and the environment.
     commands = [[*MAGNETAR, "broker", *arguments, *_options(worker_assignments(settings, i))] for i in range(workers)]

@@ -250,7 +250,7 @@ def test_a_signal_during_the_start_ends_it(monkeypatch: pytest.MonkeyPatch, tmp_
         stop.set()
         await main(stop)
 
-    monkeypatch.setattr(standalone, "configure_logging", lambda level: None)
+    monkeypatch.setattr(standalone, "configure_server_logging", lambda: None)
     monkeypatch.setattr(standalone.lifecycle, "run", lambda main: asyncio.run(stopped(main)))
     run_standalone(Standalone(tmp_path, port=0), lambda where: pytest.fail("it went on"))
 

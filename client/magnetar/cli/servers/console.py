@@ -23,7 +23,7 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import emit_json, note
 from magnetar.cli.servers.installation import server_missing
-from magnetar.cli.servers.role_process import needs_server
+from magnetar.cli.servers.role_process import log_as_text, needs_server
 from magnetar.console.http.permissions import Permissions
 from magnetar.console.http.site import site_of
 from magnetar.console.server import HOST, PORT, RESPONSE_S, ConsoleServer, Team
@@ -125,6 +125,7 @@ def console(
     connect(server, timeout=timeout)  # Raises InvalidArgument here, and not in the thread of the web server.
     if data_dir is not None:
         data_dir.mkdir(parents=True, exist_ok=True)
+    log_as_text()
     web = ConsoleServer(server, port, response_s=timeout, permissions=permissions, team=team, data_dir=data_dir)
     try:
         address = web.start()

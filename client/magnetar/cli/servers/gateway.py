@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import gc
 import importlib
-import logging
 import re
 import signal
 import threading
@@ -30,7 +29,7 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import emit_json, note
 from magnetar.cli.servers.installation import server_missing
-from magnetar.cli.servers.role_process import announcing, warn_of_exposure
+from magnetar.cli.servers.role_process import announcing, log_as_text, warn_of_exposure
 from magnetar.gateway.server import GatewayServer
 from magnetar.gateway.settings import HOST, HTTP_PORT, STREAMS_DEFAULT, Addresses, Limits, Settings, StartError
 from magnetar.roles.child import end_with_parent
@@ -97,7 +96,7 @@ def gateway(
         Limits(streams=max_streams),
     )  # fmt: skip
     _raise_file_limit()
-    _log_warnings("magnetar")
+    log_as_text()
     gc.set_threshold(*GC_THRESHOLDS)  # With thousands of waiting pulls, each full collection takes about a second.
     running = GatewayServer(settings)
     try:
@@ -137,14 +136,6 @@ def _cluster_ca() -> Path | None:
     return None if found.ca is None else found.ca.path
 
 
-def _log_warnings(logger: str) -> None:
-    """Writes a logger's warnings and errors to stderr, unless MAGNETAR_LOG=debug already does."""
-    if not logging.getLogger().isEnabledFor(logging.DEBUG):
-        handler = logging.StreamHandler()
-        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
-        logging.getLogger(logger).addHandler(handler)
-
-
 def _raise_file_limit() -> None:
     """Raises the limit on open files.
 
@@ -177,7 +168,6 @@ class EmbeddedGateway:
 
     def prepare(self) -> None:
         """Imports the gateway's libraries, so that `start` blocks the server's event loop only briefly."""
-        _log_warnings("magnetar.gateway")
         with suppress(ModuleNotFoundError):  # `start` reports it.
             importlib.import_module("magnetar.gateway.runtime")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import logging
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from magnetar.cli.framework.output import drop_unwritten, emit_json, emit_table,
 from magnetar.cli.servers.installation import server_missing
 from magnetar.roles.child import end_with_parent
 from magnetar.roles.systemd import notify_ready
+from magnetar.rpc.library_logs import log_libraries
 
 if TYPE_CHECKING:
     from magnetar.roles.process import Ready
@@ -85,6 +87,13 @@ def import_log() -> None:
         importlib.import_module("structlog")
     finally:
         del sys.modules["rich"]
+
+
+def log_as_text() -> None:
+    """Writes all warnings and errors to stderr, for the gateway and the console, whose extras lack structlog."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    log_libraries(handler)
 
 
 @contextmanager

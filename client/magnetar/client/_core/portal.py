@@ -10,7 +10,6 @@ from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from queue import SimpleQueue
-from traceback import walk_tb
 from typing import Any, TypeVar
 
 from magnetar.client._core import forks
@@ -18,6 +17,7 @@ from magnetar.client._core.inbox import Inbox
 from magnetar.client._core.interrupts import keeping_wakeup_descriptor, next_item, wait_for_future
 from magnetar.client._core.real_time import monotonic_clock
 from magnetar.client.errors import ClientClosed
+from magnetar.rpc.library_logs import is_harmless_poller_error
 
 T = TypeVar("T")
 
@@ -152,20 +152,9 @@ class Portal:
 
 
 def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Logs an unhandled error of the loop, except for two harmless ones that gRPC raises when it serves several loops.
-
-    All event loops wait on the same gRPC socket. A loop may find that another loop has already read the socket, or may
-    get the result of a cancelled call whose loop is closed.
-    """
-    error = context.get("exception")
-    is_harmless = isinstance(error, BlockingIOError) or (isinstance(error, RuntimeError) and "is closed" in str(error))
-    if not (is_harmless and error is not None and _is_from_grpc_poller(error)):
+    """Logs an unhandled error of the loop, except for the harmless errors of gRPC's poller."""
+    if not is_harmless_poller_error(context.get("exception")):
         loop.default_exception_handler(context)
-
-
-def _is_from_grpc_poller(error: BaseException) -> bool:
-    """Checks the traceback, because asyncio's message omits the callback if another thread has just cancelled it."""
-    return any("PollerCompletionQueue" in frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__))
 
 
 async def _cancel_all() -> None:
