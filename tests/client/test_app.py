@@ -127,7 +127,51 @@ with multiprocessing.get_context("fork").Pool(2) as pool:
     assert sorted(stored(server, "pooled")) == [b"%d" % number for number in range(6)]
 
 
-def test_the_worker_of_a_pool_takes_further_jobs_while_its_results_wait_for_their_messages(server):
+def test_a_job_that_crashes_the_worker_of_a_pool_loses_nothing_of_earlier_jobs(server):
+    text = """
+import multiprocessing
+from magnetar.client import Batching
+events = app.producer("before-crash", batching=Batching(linger=1))
+def publish(number):
+    events.send_nowait(b"%d" % number)
+    return number
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    results = [pool.apply_async(publish, [number]) for number in range(5)]
+    pool.apply_async(os._exit, [1])
+    assert [result.get(20) for result in results] == list(range(5))
+"""
+    with program(server, text) as process:
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    assert stored(server, "before-crash") == [b"%d" % number for number in range(5)]
+
+
+def test_a_worker_that_waits_for_its_messages_does_not_delay_the_others_of_its_pool(server):
+    text = f"""
+import multiprocessing, signal
+events, (flushing, ready) = app.producer("unlocked"), multiprocessing.Pipe(duplex=False)
+def publish():
+    events.send(b"first")
+    os.kill({server._process.pid}, signal.SIGSTOP)
+    events.send_nowait(b"second")
+    from magnetar.client.sync import Producer
+    flush = Producer.flush
+    Producer.flush = lambda self: (ready.send(True), flush(self))
+with multiprocessing.get_context("fork").Pool(2) as pool:
+    try:
+        waiting = pool.apply_async(publish)
+        assert flushing.poll(20)
+        assert pool.apply_async(abs, [-1]).get(10) == 1 and not waiting.ready()
+    finally:
+        os.kill({server._process.pid}, signal.SIGCONT)
+    waiting.get()
+"""
+    with program(server, text) as process:
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    assert stored(server, "unlocked") == [b"first", b"second"]
+
+
+def test_with_background_flushes_a_worker_takes_further_jobs_while_its_results_wait(server, monkeypatch):
+    monkeypatch.setenv("MAGNETAR_POOL_FLUSH", "background")
     text = f"""
 import multiprocessing, signal
 held, (started, ready) = app.producer("held"), multiprocessing.Pipe(duplex=False)
@@ -151,7 +195,8 @@ with multiprocessing.get_context("fork").Pool(1) as pool:
 
 
 @pytest.mark.parametrize(("jobs_per_worker", "held_max"), [(2, 100), (None, 1)])
-def test_a_pool_gets_every_result_from_workers_that_end_or_hold_too_many(server, jobs_per_worker, held_max):
+def test_a_pool_gets_every_result_from_workers_that_end_or_hold_too_many(server, jobs_per_worker, held_max, monkeypatch):
+    monkeypatch.setenv("MAGNETAR_POOL_FLUSH", "background")
     topic = uuid4().hex
     text = f"""
 import multiprocessing

@@ -2,11 +2,15 @@
 
 Leaving `with Pool()` terminates the workers, usually as soon as their last result has arrived. A handler for that
 signal would keep a worker alive that hangs in C code, and Windows has no such signal. So a result has to wait for its
-messages. It waits in another thread, while the worker continues with its next jobs.
+messages.
+
+By default the worker waits too, because a crash in its next job would lose the result and the messages. With
+MAGNETAR_POOL_FLUSH=background, the result waits in another thread, and the worker continues with its next jobs.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -46,9 +50,10 @@ class HeldResults:
         flush: Callable[[], None],
     ) -> None:
         self._write = write
-        self._pipe_lock = pipe_lock or nullcontext()
+        self._pipe_lock = pipe_lock
         self._has_unconfirmed = has_unconfirmed
         self._flush = flush
+        self._may_hold = os.environ.get("MAGNETAR_POOL_FLUSH") == "background"
         self._lock = threading.Lock()
         self._held: list[bytes] = []
         self._held_bytes = 0
@@ -59,9 +64,19 @@ class HeldResults:
     def __call__(self, result: bytes) -> None:
         if not self._has_unconfirmed():
             self._write(result)
-        elif not self._hold(bytes(result)):
-            self._flush()
+        elif not (self._may_hold and self._hold(bytes(result))):
+            self._flush_unlocked()
             self._write(result)
+
+    def _flush_unlocked(self) -> None:
+        """Releases the pool's lock, which the caller holds, during the flush, so that other workers need not wait."""
+        if self._pipe_lock is not None:
+            self._pipe_lock.release()
+        try:
+            self._flush()
+        finally:
+            if self._pipe_lock is not None:
+                self._pipe_lock.acquire()
 
     def _hold(self, result: bytes) -> bool:
         with self._lock:
@@ -83,7 +98,7 @@ class HeldResults:
                     self._sender = None
                     return
             self._flush()
-            with suppress(OSError), self._pipe_lock:  # The parent may have exited.
+            with suppress(OSError), self._pipe_lock or nullcontext():  # The parent may have exited.
                 for result in results:
                     self._write(result)
 
