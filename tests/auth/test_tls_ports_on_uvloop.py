@@ -1,8 +1,11 @@
 """The Kafka and Pulsar ports keep track of their TLS connections on uvloop, which servers use, as on asyncio's loop."""
 
 import asyncio
+import os
+import resource
 import ssl
 from contextlib import AsyncExitStack, suppress
+from types import SimpleNamespace
 
 import pytest
 import structlog
@@ -40,9 +43,9 @@ class Greeter(listener.ClientConnection):
 
 
 class Port(AsyncExitStack):
-    """A TLS port that admits one connection from each host."""
+    """A TLS port that admits one connection from each host, unless it is given other limits."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, limits=None):
         super().__init__()
         write_certificate(folder / "tls", new_authority("test", days=1), "127.0.0.1")
         create_authority(folder / "clients", "clients", 10)
@@ -51,7 +54,7 @@ class Port(AsyncExitStack):
         self.context.load_cert_chain(app / "tls.crt", app / "tls.key")
         self.certificate = ServerCertificate(folder / "tls", CollectorRegistry())
         self.certificate.trust_clients(folder / "clients/ca.crt")
-        limits, context = ConnectionLimits(10, 1, "Kafka"), self.certificate.login_context
+        limits, context = limits or ConnectionLimits(10, 1, "Kafka"), self.certificate.login_context
         tasks = Supervisor(structlog.get_logger())
         self.port = listener.ClientPort("127.0.0.1:0", tasks, Greeter, context, limits, setting="kafka_listen")
         self.port.serve()
@@ -87,5 +90,24 @@ def test_a_tls_connection_counts_towards_the_limit_of_its_host(run, tmp_path):
             await port.connect()
             with pytest.raises(ConnectionError):
                 await port.connect()
+
+    run(main())
+
+
+@on_both_loops
+def test_by_default_tls_connections_may_use_all_but_the_last_open_files(run, tmp_path, monkeypatch):
+    async def main():
+        # Each connection takes two files here, because the client is in the same process.
+        files_max = len(os.listdir("/proc/self/fd")) + 100
+        monkeypatch.setattr(listener, "CONNECTIONS_MAX", 2)
+        monkeypatch.setattr(resource, "getrlimit", lambda _: (files_max, files_max))
+        settings = SimpleNamespace(kafka_listen=":9092", pulsar_listen="", pulsar_relay_listen="")
+        limits, admitted = listener.connection_limits("Kafka", 0, settings), []
+        async with Port(tmp_path, limits) as port, asyncio.timeout(30):
+            with pytest.raises(ConnectionError):
+                while len(admitted) < 100:
+                    admitted.append(await port.connect())
+            assert len(admitted) > 10
+            assert "limit on open files" in limits.notices(asyncio.get_running_loop().time())[0]
 
     run(main())

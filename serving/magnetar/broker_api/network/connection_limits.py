@@ -13,21 +13,34 @@ NOTICE_S = 600.0
 
 
 class ConnectionLimits:
-    """Counts the open connections. A `per_host_max` of 0 means that one host may use all of them."""
+    """Counts the open connections.
 
-    def __init__(self, total_max: int, per_host_max: int, protocol: str) -> None:
+    Args:
+        total_max: The limit on plaintext connections and TLS handshakes. Established TLS connections do not count,
+            because clusters rely on having more of them, and no setting raises this limit.
+        per_host_max: The limit on all connections of one host, or 0 for no limit.
+        descriptors_max: No connection is admitted while the process has this many open files.
+    """
+
+    def __init__(self, total_max: int, per_host_max: int, protocol: str, descriptors_max: float = inf) -> None:
         self.protocol = protocol
         self._total_max = total_max
-        self._per_host_max = per_host_max or total_max
+        self._per_host_max = per_host_max or inf
+        self._descriptors_max = descriptors_max
         self._total = 0
         self._hosts: Counter[str] = Counter()
         self._rejected_s = -inf
         self._rejection = ""
 
-    def admit(self, host: str, now_s: float) -> str:
-        """Counts a new connection and returns "", or returns the reason why the connection is rejected."""
+    def admit(self, host: str, now_s: float, descriptor: int = 0) -> str:
+        """Counts a new connection and returns "", or returns the reason why the connection is rejected.
+
+        A new socket gets the lowest free number, so its `descriptor` shows that at least so many files are open.
+        """
         if self._total >= self._total_max:
             self._rejection = f"the {self.protocol} port is full"
+        elif descriptor >= self._descriptors_max:
+            self._rejection = "the process has nearly reached its limit on open files"
         elif self._hosts[host] >= self._per_host_max:
             self._rejection = f"the host {host} has reached its limit of {self.protocol} connections"
         else:
@@ -37,8 +50,13 @@ class ConnectionLimits:
         self._rejected_s = now_s
         return self._rejection
 
-    def release(self, host: str) -> None:
+    def finish_handshake(self) -> None:
+        """Removes an admitted connection from the total, because it uses TLS. It still counts for its host."""
         self._total -= 1
+
+    def release(self, host: str, *, uses_tls: bool = False) -> None:
+        """Forgets a closed connection. `uses_tls` says whether `finish_handshake` was called for it."""
+        self._total -= not uses_tls
         self._hosts[host] -= 1
         if not self._hosts[host]:
             del self._hosts[host]
@@ -54,6 +72,6 @@ class ConnectionLimits:
         host, count = max(self._hosts.items(), key=lambda one: one[1], default=("", 0))
         return [
             f"{cause}: check the clients for leaked connections, change {self.protocol.lower()}_connections_per_host, "
-            f"or add brokers (connections=`{self._total}` max=`{self._total_max}` "
+            f"or add brokers (connections=`{self._hosts.total()}` max=`{self._total_max}` "
             f"busiest_host=`{host}` its_connections=`{count}`)"
         ]

@@ -32,10 +32,9 @@ FIRST_BYTE_S = 30.0
 """How long a new connection may take to send its first byte."""
 HANDSHAKE_S = 10.0
 CONNECTIONS_MAX = 10_000
-"""The connection limit.
-
-All ports together use at most half of the open file limit, so that the process can always open its data files.
-"""
+"""The limit on plaintext connections and TLS handshakes. Those of all ports use at most half of the open file limit."""
+RESERVED_FILES_SHARE = 1 / 32
+"""The share of the open file limit that no connection may use, so that the process can still open its data files."""
 RETRY_S = 0.1
 CERTIFICATES_CHECKED_S = 1.0
 REJECTION_LOG_S = 10.0
@@ -84,8 +83,10 @@ def connection_limits(protocol: str, per_host_max: int, settings: BrokerSettings
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     # A relayed connection has a second socket, which leads to the owner.
     shares = max(1, sum(map(bool, (settings.kafka_listen, settings.pulsar_listen, settings.pulsar_relay_listen))))
-    share = CONNECTIONS_MAX if files_max == resource.RLIM_INFINITY else files_max // 2 // shares
-    return ConnectionLimits(min(CONNECTIONS_MAX, share), per_host_max, protocol)
+    if files_max == resource.RLIM_INFINITY:
+        return ConnectionLimits(CONNECTIONS_MAX, per_host_max, protocol)
+    total_max = min(CONNECTIONS_MAX, files_max // 2 // shares)
+    return ConnectionLimits(total_max, per_host_max, protocol, files_max * (1 - RESERVED_FILES_SHARE))
 
 
 class ClientPort:
@@ -170,7 +171,7 @@ class ClientPort:
                 self._log.warning(f"a {self._protocol} client could not connect", problem=str(error))
                 await asyncio.sleep(RETRY_S)
                 continue
-            if problem := self._limits.admit(address[0], loop.time()):
+            if problem := self._limits.admit(address[0], loop.time(), client.fileno()):
                 client.close()
                 if loop.time() - logged_s >= REJECTION_LOG_S:
                     logged_s = loop.time()
@@ -190,29 +191,33 @@ class ClientPort:
 
     async def _hold(self, client: socket.socket, host: str) -> None:
         """Sets up a connection, and counts it against the limits until it is closed."""
-        protocol = None
+        protocol, uses_tls = None, False
         try:
-            if (protocol := await self._connect(client)) is not None:
+            if (connected := await self._connect(client)) is not None:
+                protocol, uses_tls = connected
+                if uses_tls:
+                    self._limits.finish_handshake()
                 await protocol.closed()
         finally:
             if protocol is not None:
                 self._certified.pop(protocol, None)
-            self._limits.release(host)
+            self._limits.release(host, uses_tls=uses_tls)
 
-    async def _connect(self, client: socket.socket) -> ClientConnection | None:
+    async def _connect(self, client: socket.socket) -> tuple[ClientConnection, bool] | None:
+        """Returns the connection and whether it uses TLS, or None if the socket has been closed."""
         try:
             for level, option, value in SOCKET_OPTIONS:
                 client.setsockopt(level, option, value)
             async with asyncio.timeout(FIRST_BYTE_S):
                 first = await _first_byte(client)
             if first != TLS_RECORD and not self._requires_tls:
-                return await self._attach(client, PortKind.PLAIN, None)
+                return await self._attach(client, PortKind.PLAIN, None), False
             if self._context is None:
                 self._log.warning(
                     f"a {self._protocol} client requested TLS, but this broker has no certificate: set tls_dir"
                 )
             elif first == TLS_RECORD:
-                return await self._attach(client, PortKind.CLIENTS, self._context())
+                return await self._attach(client, PortKind.CLIENTS, self._context()), True
             elif first:
                 self._log.warning(
                     f"rejected a {self._protocol} client that does not use TLS", client=client.getpeername()[0]
