@@ -75,6 +75,14 @@ class Conditions:
     def avoided(self) -> set[str]:
         return self.slow | self.silent
 
+    def is_suspected(self, name: str) -> bool:
+        """Returns whether the bookie is late, but not yet slow.
+
+        Such a bookie must be probed in every round. Otherwise a single late sample, such as the first one after its
+        restart, would last long enough to make it slow.
+        """
+        return name in self._bookies and self._bookies[name].late_since != inf and name not in self.slow
+
     def loads(self) -> dict[str, DiskLoad]:
         return {name: bookie.load for name, bookie in self._bookies.items()}
 
@@ -95,6 +103,8 @@ class Conditions:
             some.intersection_update(names)
 
     def update(self, now: float) -> None:
+        for name in self.silent & self._bookies.keys():
+            self._bookies[name].late_since = inf  # The time that a restart takes is no evidence of a slow bookie.
         bookies = {name: bookie for name, bookie in self._bookies.items() if name not in self.silent}
         syncs = {name: bookie.load.sync_s for name, bookie in bookies.items() if bookie.load.sync_s is not None}
         usual_sync_s = median_low(syncs.values()) if 2 * len(syncs) > len(bookies) else inf

@@ -4,26 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from itertools import count
 from typing import Protocol
 
 import structlog
 
-from magnetar.ledger.ensembles.current import CurrentEnsembles, OpenLedger
+from magnetar.ledger.ensembles.current import MOVES_MAX, CurrentEnsembles, OpenLedger
 from magnetar.ledger.ensembles.metrics import EnsembleMetrics
 from magnetar.ledger.placement.ensemble import Preference, Randomness
 from magnetar.ledger.placement.replication import Replication
 from magnetar.ledger.transport.bookie_rpc import Bookies, EntryOutcome, LacQuery, LacResult
 from magnetar.ledger.transport.probe import NO_LEDGER, TEST_COMMIT
-from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord
+from magnetar.metadata.model.records import BookieRegistration, LedgerPurpose, LedgerRecord
 
 ROUND_S = 1.0
 ALL_ROUNDS = 3
 IDLE_ROUNDS = 15
 """The bookies in use are probed in every round. All are probed every ALL_ROUNDS, or this rarely by an idle broker."""
 CORDON_ROUNDS = 2
+"""While a bookie is cordoned, idle ledgers are reviewed at most this often."""
 NEW_WEIGHT = 0.4
 """The weight of the last round in a ledger's rate."""
 RATE_MIN = 1.0
@@ -64,13 +65,19 @@ class CurrentEnsemblesTask:
         self._rates: dict[Key, float] = {}
         self._last_lengths: dict[Key, int] = {}
         self._probing: set[str] = set()
+        self._opened: dict[Key, None] = {}
+        """The ledgers that were opened since the last round. They may have been planned before a cordon."""
+        self._idle_reviewed_for: object = None
+        """The state of the bookies in which no idle ledger was left that could leave a cordoned bookie."""
 
     def opened(self, writer: Writer) -> None:
-        self._writers[key_of(writer.record)] = writer
+        self._writers[key := key_of(writer.record)] = writer
+        self._opened[key] = None
 
     def ended(self, writer: Writer) -> None:
         if self._writers.get(key := key_of(writer.record)) is writer:
             del self._writers[key]
+            self._opened.pop(key, None)
             if key in self._rates:
                 self._last_lengths[key] = writer.length
 
@@ -114,8 +121,9 @@ class CurrentEnsemblesTask:
         core, registered = self.core, self._bookies.registered()
         conditions, needed_tests, was_slow = core.conditions, core.conditions.needs_tests, core.conditions.slow
         core.follow(registered)
-        includes_idle = number % CORDON_ROUNDS == 0 and any(bookie.cordoned for bookie in registered)
-        moves = core.review(list(self._open_ledgers(self._writers if includes_idle else self._rates)), now)
+        moves = core.review(list(self._open_ledgers(self._keys_to_review(number, registered))), now)
+        if len(moves) == MOVES_MAX:
+            self._idle_reviewed_for = None
         for ledger, reason in moves:
             self._writers[ledger.shard_id, ledger.is_cursor].ask_to_roll(reason.value)
             self._metrics.moves.labels(reason.value).inc()
@@ -127,8 +135,21 @@ class CurrentEnsemblesTask:
         self._metrics.slow_bookies.set(len(conditions.slow))
         is_due = number % (ALL_ROUNDS if self._rates else IDLE_ROUNDS) == 0 or conditions.needs_tests > needed_tests
         for name in (bookie.bookie_id for bookie in registered):
-            if is_due or name in core.own or name in conditions.silent:
+            if is_due or name in core.own or name in conditions.silent or conditions.is_suspected(name):
                 self._probe(name)
+
+    def _keys_to_review(self, number: int, registered: Sequence[BookieRegistration]) -> Collection[Key]:
+        """Returns the recently written ledgers, and the idle ones that may now be able to leave a cordoned bookie."""
+        opened, self._opened = self._opened, {}
+        if not any(bookie.cordoned for bookie in registered):
+            self._idle_reviewed_for = None
+            return self._rates
+        silent = self.core.conditions.silent
+        state = {(one.bookie_id, one.state, one.rack, one.cordoned, one.bookie_id in silent) for one in registered}
+        if state == self._idle_reviewed_for:
+            return {**self._rates, **opened}
+        self._idle_reviewed_for = None if number % CORDON_ROUNDS else state
+        return self._rates if number % CORDON_ROUNDS else self._writers
 
     def _open_ledgers(self, keys: Collection[Key]) -> Iterator[OpenLedger]:
         for key in keys:
