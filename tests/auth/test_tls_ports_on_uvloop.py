@@ -104,10 +104,10 @@ def test_by_default_tls_connections_may_use_all_but_the_last_open_files(run, tmp
         settings = SimpleNamespace(kafka_listen=":9092", pulsar_listen="", pulsar_relay_listen="")
         limits, admitted = listener.connection_limits("Kafka", 0, settings), []
         async with Port(tmp_path, limits) as port, asyncio.timeout(30):
-            with pytest.raises(ConnectionError):
+            with suppress(ConnectionError):
                 while len(admitted) < 100:
                     admitted.append(await port.connect())
-            assert len(admitted) > 10
+            assert 10 < len(admitted) < 100
             assert "limit on open files" in limits.notices(asyncio.get_running_loop().time())[0]
 
     run(main())

@@ -195,7 +195,9 @@ with multiprocessing.get_context("fork").Pool(1) as pool:
 
 
 @pytest.mark.parametrize(("jobs_per_worker", "held_max"), [(2, 100), (None, 1)])
-def test_a_pool_gets_every_result_from_workers_that_end_or_hold_too_many(server, jobs_per_worker, held_max, monkeypatch):
+def test_a_pool_gets_every_result_from_workers_that_end_or_hold_too_many(
+    server, jobs_per_worker, held_max, monkeypatch
+):
     monkeypatch.setenv("MAGNETAR_POOL_FLUSH", "background")
     topic = uuid4().hex
     text = f"""
