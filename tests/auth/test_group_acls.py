@@ -263,3 +263,19 @@ async def test_whoami_the_check_and_the_console_show_the_acls(shared):
     page = access_page(Seen(identity), None, None, Paging(), may_change=False)
     assert "only the subscriptions and groups that a grant or a group ACL names" in str(page)
     assert [cell.text for cell in page.sections[1].rows[0]] == ["token:b", "read", "group", "b.", "prefixed"]
+
+
+async def test_after_its_read_is_revoked_no_consumer_gets_more_but_the_subscriptions_stay(shared):
+    await shared.admin.topics.create(ORDERS, partitions=1)
+    token = await reader(shared, groups="*")
+    native, pulsar = await shared.native(token), await shared.pulsar(token)
+    await pulsar.ask("subscribe", topic=f"persistent://{ORDERS}-partition-0", subscription="pulsar")
+    async with native.queue_consumer(ORDERS, subscription="queue") as queue, native.reader(ORDERS) as plain:
+        await shared.admin.access.revoke("token:b", ORDERS, "consume")
+        async with shared.root.producer(ORDERS) as producer:
+            await producer.send(b"secret")
+        for consumer in (queue, plain):
+            with pytest.raises(NotAuthorized):
+                await consumer.receive(timeout=30)
+    assert (await pulsar.receive()).name == "close_consumer"
+    assert {one.subscription for one in await shared.admin.subscriptions.list(ORDERS)} == {"pulsar", "queue"}
