@@ -202,6 +202,22 @@ async def test_a_ledger_that_moved_after_the_backup_is_kept_until_its_named_book
     assert (await bookie.collector.collect()).deleted == (2,)
 
 
+async def test_a_copy_that_was_not_needed_after_a_restore_is_examined_again_until_it_is_deleted(
+    bookies: Any, records: Records, writer: Any
+) -> None:
+    """Its listed bookie may have been lost since then, or its policy raised."""
+    bookie, key = await bookies.start(), records.keyspace.restored()
+    await bookie.local().add(writer(2).add(0, 1))
+    await records.put(2, "a", "b", "c", closed=True)
+    counter = Put(records.keyspace.counter(COUNTER_LEDGER), encode_counter(IDS_SKIPPED + 5))
+    for changes in ([counter, Put(key, encode_restored(Restored(1, 2, ledgers_below=5)))], [counter], [Delete(key)]):
+        await records.metadata.txn([], changes)
+        assert (await bookie.collector.collect()).deleted == ()
+        assert bookie.collector.displaced == {2}
+        bookie.collector.found_elsewhere(2)
+    assert (await bookie.collector.collect()).deleted == (2,)
+
+
 async def test_a_deleted_ledger_is_kept_for_a_while_in_case_of_a_restore(bookies: Any, writer: Any) -> None:
     bookie = await bookies.start()
     await bookie.local().add(writer(7).add(0))

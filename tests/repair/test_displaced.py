@@ -65,6 +65,28 @@ async def test_a_copy_that_was_added_after_the_backup_is_kept_while_the_policy_n
     assert (not found) is is_kept
 
 
+@pytest.mark.parametrize("running", ["abcd", "cd"])
+async def test_copies_that_were_added_after_the_backup_are_listed_again(world: RepairWorld, running: str) -> None:
+    """Readers then find them, also if the only listed bookie is already lost. Bookie d has only a part."""
+
+    async def promises() -> Promises:
+        return Promises({1: Replicas(3, 3, 2)}, is_enabled=True)
+
+    await world.start(running)
+    record = closed_ledger(5, 120, (0, ("a",)))
+    await world.put_record(record)
+    for name in running:
+        await world.add(name, record, envelopes(record)[: 50 if name == "d" else None])
+    for name in reversed(running):
+        await DisplacedCopies(
+            name, world.local(name), world.replicators[name], world.directory, world.store, world.keyspace,
+            lambda: [5], lambda _: pytest.fail("the copy is needed"), lambda: world.now_us, promises,
+        ).offer()  # fmt: skip
+        await world.until_no_tasks()
+    corrected = await world.record(5)
+    assert (corrected.roles(), corrected.ack_quorum) == ({"a", *running} - {"d"}, 2)
+
+
 async def test_a_part_of_a_ledger_replaces_nothing(world: RepairWorld) -> None:
     await world.start("abcd")
     record = closed_ledger(5, 120, (0, ("a", "b", "c")))

@@ -136,6 +136,7 @@ class Collector:
         self.unknown = UnknownLedgers(entries)
         self.displaced: set[int] = set()
         self._found_elsewhere: set[int] = set()
+        self._was_restored = False
         self._local_count = 0
         self._decoded_revision = 0
         """The revision up to which earlier passes have decoded all ledger records.
@@ -182,8 +183,7 @@ class Collector:
             moved_below = max(keep_below, await self._before_restore())
             displaced = {i for i, revision in unnamed if revision and i < moved_below}
             await self.kept.update(unnamed)
-            self._found_elsewhere &= displaced
-            self.displaced = displaced - self._found_elsewhere
+            self._update_displaced(displaced, is_restored=bool(keep_below))
             deletable = {i: revision for i, revision in unnamed if i >= keep_below and i not in self.displaced}
             if find_limits is not None:
                 self.kept.limits = await find_limits(self.kept.among(deletable))
@@ -211,6 +211,18 @@ class Collector:
         with suppress(StoreStalled):  # The next pass continues.
             await self._entries.reclaim(deleted)
         return Pass(tuple(deleted), forgotten, moved=any(revision for _, revision in needless))
+
+    def _update_displaced(self, ledger_ids: set[int], *, is_restored: bool) -> None:
+        """Has all of these ledgers verified again in each pass while the key `restored` exists, and once afterwards.
+
+        The key may exist for days. Meanwhile, a listed bookie may be lost, or an operator may raise a policy that the
+        restore has lowered, and then a copy that was not needed at first becomes necessary.
+        """
+        if is_restored or self._was_restored:
+            self._found_elsewhere.clear()
+        self._was_restored = is_restored
+        self._found_elsewhere &= ledger_ids
+        self.displaced = ledger_ids - self._found_elsewhere
 
     async def _local_marks(self) -> list[tuple[int, LedgerMark]]:
         """Returns all marks except the tombstones that must stay, which can far outnumber the stored ledgers."""

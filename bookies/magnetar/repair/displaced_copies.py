@@ -5,8 +5,9 @@ its *displaced* copies. For each such ledger, the bookie queries the listed book
 this bookie replaces that bookie through a copy task, as in a rebalancing move. The task finds all entries already in
 place, so only the record changes. The garbage collector keeps the ledger until all listed bookies have it.
 
-The backup may also predate copies that were added for a higher policy. Such a copy is kept while the ledger is below
-its policy, so that the restore does not leave the ledger with fewer copies than it had.
+The backup may also predate copies that were added for a higher policy. If the ledger is below its policy, this bookie
+adds itself to the record in the same way. No reader would find the copy otherwise, so the loss of the listed bookies
+would make the ledger unreadable until their repair. The copy is also kept while the policy is undecided.
 
 If all listed bookies are permanently gone, the auditor assigns replacements, which find no source to copy from. Only
 one copy of a ledger can run at a time, so such a stalled copy blocks all other copies of the ledger. This bookie
@@ -110,16 +111,14 @@ class DisplacedCopies:
             if ledger is None or self._bookie_id in ledger.record.roles():
                 continue
             missing = await self._missing(ledger.record)
-            if not missing:
-                promises = promises or await self._promises()
-                if not promises.may_need_copy(ledger.record):
-                    self._found_elsewhere(ledger_id)
+            if missing and await self._take_over(ledger):
                 continue
-            if await self._take_over(ledger):
-                continue
-            task = await self._replacement(ledger.record, missing)
+            promises = promises or await self._promises()
+            task = await self._replacement(ledger.record, missing) or await self._addition(ledger.record, promises)
             if task is not None:
                 await self._order(ledger, task)
+            elif not missing and not promises.may_need_copy(ledger.record):
+                self._found_elsewhere(ledger_id)
 
     async def _take_over(self, ledger: StoredLedger) -> bool:
         """Makes this bookie the target of the copy in progress, if that copy has no source and the entries are here."""
@@ -167,6 +166,13 @@ class DisplacedCopies:
             if await _has(self._local, record, _ends(record, slot)):
                 return self._task(record, slot)
         return None
+
+    async def _addition(self, record: LedgerRecord, promises: Promises) -> CopyTask | None:
+        """Returns a task that adds this bookie to the record, if it has a copy that the ledger's policy needs."""
+        wanted = promises.to_add(record)
+        if wanted is None or not await _has(self._local, record, _ends(record, NEW_COPY)):
+            return None
+        return replace(self._task(record, NEW_COPY), ack_quorum=wanted.ack_quorum)
 
     def _task(self, record: LedgerRecord, slot: str) -> CopyTask:
         return CopyTask(record.ledger_id, slot, self._bookie_id, CopyReason.REBALANCE, created_us=self._now_us())
