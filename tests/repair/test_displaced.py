@@ -87,6 +87,21 @@ async def test_copies_that_were_added_after_the_backup_are_listed_again(world: R
     assert (corrected.roles(), corrected.ack_quorum) == ({"a", *running} - {"d"}, 2)
 
 
+@pytest.mark.parametrize("running", ["b", "ab"])
+async def test_a_member_that_is_lost_or_empty_is_not_asked_for_each_entry(
+    world: RepairWorld, monkeypatch: pytest.MonkeyPatch, running: str
+) -> None:
+    await world.start(running)
+    record, rpc, asked = closed_ledger(5, 120, (0, ("a",))), world.directory.rpc, []
+    await world.add("b", record, envelopes(record))
+    await world.put_record(record)
+    monkeypatch.setattr(world.directory, "rpc", lambda name: asked.append(name) or rpc(name))
+    await world.store.txn([], [Put(world.keyspace.copy(5, "a"), encode_copy(CopyTask(5, "a", "b", CopyReason.LOST)))])
+    await world.until_no_tasks()
+    assert (await world.record(5)).roles() == {"b"}
+    assert 0 < asked.count("a") < 5
+
+
 async def test_a_part_of_a_ledger_replaces_nothing(world: RepairWorld) -> None:
     await world.start("abcd")
     record = closed_ledger(5, 120, (0, ("a", "b", "c")))

@@ -18,6 +18,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddStatus,
     BookieRpc,
     Bookies,
+    EntryOutcome,
     ReadGroup,
     ReadResult,
     TableTarget,
@@ -213,13 +214,22 @@ class CopyingTask:
         await self._pace(0, 0)
 
     async def _compare_some(self, run: Run, first: int, headers: Sequence[bytes]) -> int:
+        """Returns how many leading entries have been compared, or cannot be compared because no source has them.
+
+        A source that does not respond is skipped for all these entries. Each attempt to reach it may take seconds, so
+        asking again for every entry would delay the copy for hours.
+        """
+        lacking = len(headers)
         for source in self._order(run.sources):
             read = self._read(first, first + len(headers) - 1, COMPARED_BYTES, headers_only=True)
-            group = first_group(self._record.ledger_id, first, (await self._bookies.rpc(source).read(read)).responses)
+            responses = (await self._bookies.rpc(source).read(read)).responses
+            group = first_group(self._record.ledger_id, first, responses)
             if isinstance(group, HeldEntries):
                 self._check_equal(first, headers, group.headers, source)
                 return len(group.headers)
-        return 1
+            if [response.outcome for response in responses[:2]] != [EntryOutcome.UNKNOWN]:
+                lacking = min(lacking, group.entries)
+        return lacking
 
     def _check_equal(self, first: int, expected: Sequence[bytes], found: Sequence[bytes], source: str) -> None:
         position = first_difference(expected, found)
