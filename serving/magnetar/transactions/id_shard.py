@@ -252,7 +252,7 @@ class IdShard:
         if record.state is State.OPEN and before is None:
             self._start_timeout(record, record.timeout_ms / 1000)
         elif record.is_decided and (before is None or not before.is_decided):
-            self._parts.metrics.ended[record.abort_cause or record.state.name.lower()].inc()
+            self._parts.metrics.ended[record.reported_cause or record.state.name.lower()].inc()
             self._deadlines.pop(record.id, None)
             if (timeout := self._tasks.pop(record.id, None)) is not None:
                 timeout.cancel()

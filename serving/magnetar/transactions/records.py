@@ -31,6 +31,8 @@ CROWDED_IDLE_US = 24 * 3_600 * 1_000_000
 
 TIMEOUT = "timeout"
 OPERATOR = "operator"
+RESTORE = "restore"
+"""The causes for which a broker aborts a transaction. A merged restore needs feature level 12."""
 
 
 class State(Enum):
@@ -82,6 +84,11 @@ class TransactionRecord:
     @property
     def is_decided(self) -> bool:
         return self.state in (State.COMMITTED, State.ABORTED)
+
+    @property
+    def reported_cause(self) -> str:
+        """The abort cause for native clients and metrics, for which a restore counts as an operator's abort."""
+        return OPERATOR if self.abort_cause == RESTORE else self.abort_cause
 
 
 def is_next(record: TransactionRecord, number: int) -> bool:

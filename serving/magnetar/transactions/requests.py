@@ -13,7 +13,6 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.transactions.id_shard import IdShard
 from magnetar.transactions.records import (
-    OPERATOR,
     Participant,
     State,
     TooManyParticipants,
@@ -70,7 +69,7 @@ async def end(
         if record != stored:
             await ids.store(record)
     is_settled = await ids.wait_settled(transaction_id)
-    return pb.EndTransactionResponse(state=record.state.value, settled=is_settled, abort_cause=record.abort_cause)
+    return pb.EndTransactionResponse(state=record.state.value, settled=is_settled, abort_cause=record.reported_cause)
 
 
 async def join(ids: IdShard, tag: bytes, participant: Participant) -> pb.JoinTransactionResponse:
@@ -106,11 +105,11 @@ async def _numbered(ids: IdShard, stored: TransactionRecord | None, number: int)
     return opened(stored, ids.now_us())
 
 
-async def abort(ids: IdShard, transaction_id: bytes, *, release: bool) -> pb.TransactionInfo:
+async def abort(ids: IdShard, transaction_id: bytes, cause: str, *, release: bool) -> pb.TransactionInfo:
     """Aborts the id's open transaction for an operator. With `release`, also forgets the id. Raises RpcError."""
     async with ids.locked(transaction_id) as record:
         if record is not None and record.state is State.OPEN:
-            record = aborted_by_broker(record, OPERATOR)
+            record = aborted_by_broker(record, cause)
             await ids.store(record)
         else:
             await ids.check_newest()

@@ -46,6 +46,8 @@ from magnetar.transactions.metrics import TransactionMetrics
 from magnetar.transactions.participants import Participants, TransactionTimeouts
 from magnetar.transactions.records import (
     NATIVE_TIMEOUT_MS_MAX,
+    OPERATOR,
+    RESTORE,
     TIMEOUT,
     Participant,
     State,
@@ -173,7 +175,7 @@ class Transactions(ShardFeature):
         if (state := State((await self.join(question)).state)) is not State.OPEN:
             return state
         try:
-            await self._abort_id(split_tag(tag)[0], pb.AbortTransactionRequest())
+            await self._abort_id(split_tag(tag)[0], pb.AbortTransactionRequest(for_restore=True))
         except RpcError:
             if (state := State((await self.join(question)).state)) is State.OPEN:
                 raise
@@ -285,7 +287,8 @@ class Transactions(ShardFeature):
 
 
 async def _aborted(ids: IdShard, request: pb.AbortTransactionRequest) -> pb.AbortTransactionResponse:
-    info = await requests.abort(ids, _parsed_id(request.id), release=request.release)
+    cause = RESTORE if request.for_restore else OPERATOR
+    info = await requests.abort(ids, _parsed_id(request.id), cause, release=request.release)
     return pb.AbortTransactionResponse(transaction=info)
 
 

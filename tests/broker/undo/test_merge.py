@@ -255,6 +255,46 @@ async def test_a_running_kafka_producer_finds_each_key_in_one_partition(tmp_path
         assert ([int(one.payload) for one in own], len({one.id.shard for one in own})) == ([*range(key, 120, 13)], 1)
 
 
+@pytest.mark.process
+@pytest.mark.parametrize("next_step", ["commit", "same topic", "other topic", "offsets"])
+async def test_a_librdkafka_producer_continues_after_a_merge_has_aborted_its_transaction(tmp_path, next_step):
+    kafka = pytest.importorskip("confluent_kafka")
+    async with undoable_cluster(tmp_path, kafka_listen="127.0.0.1:0") as cluster:
+        settings = {"bootstrap.servers": f"127.0.0.1:{cluster.broker.protocols[0].port}", "log_level": 0}
+        producer = kafka.Producer(settings | {"transactional.id": "loader", "topic.metadata.refresh.interval.ms": 300})
+
+        def begin(payload):
+            producer.begin_transaction()
+            producer.produce("t", payload)
+            assert not producer.flush(PATIENCE_S)
+
+        def finish():
+            if next_step == "offsets":
+                group = kafka.Consumer(settings | {"group.id": GROUP}).consumer_group_metadata()
+                producer.send_offsets_to_transaction([kafka.TopicPartition("other", 0, 0)], group, PATIENCE_S)
+            elif next_step != "commit":
+                producer.produce("t" if next_step == "same topic" else "other", b"2")
+            producer.commit_transaction(PATIENCE_S)
+
+        def run_again():
+            with pytest.raises(kafka.KafkaException) as failed:
+                finish()
+            assert failed.value.args[0].txn_requires_abort(), failed.value
+            producer.abort_transaction(PATIENCE_S)
+            begin(b"3")
+            producer.commit_transaction(PATIENCE_S)
+
+        for topic in ("t", "other"):
+            await cluster.admin.topics.create(topic, partitions=1)
+        await cluster.send("t", [0])
+        at = await delete(cluster)
+        await asyncio.to_thread(producer.init_transactions, PATIENCE_S)
+        await asyncio.to_thread(begin, b"1")
+        await merge(cluster, at)
+        await asyncio.to_thread(run_again)
+        assert (await cluster.numbers("t"), await stored(cluster, "other")) == ([0, 3], [])
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 async def test_a_running_kafka_consumer_ends_with_every_message_in_order(tmp_path, protocol):

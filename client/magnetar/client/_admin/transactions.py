@@ -36,7 +36,7 @@ class TransactionDescription:
         number: The number of the transaction within its id, from 1.
         principal: The principal that owns the id.
         state: `open`, `committed`, `aborted`, or `unused` before the id's first transaction.
-        abort_cause: `timeout` or `operator` if a broker aborted the transaction, otherwise "".
+        abort_cause: `timeout`, `operator` or `restore` if a broker aborted the transaction, otherwise "".
         age_s: The seconds since the coordinator learned of the transaction.
         timeout_s: The seconds after which the coordinator aborts the transaction if it is still open.
         unsettled: The shards that have not stored an outcome. Their consumers wait for the transaction.

@@ -32,7 +32,7 @@ from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, Kafk
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.kafka.transactions.admissions import Admissions
-from magnetar.kafka.transactions.connections import ProvenConnections
+from magnetar.kafka.transactions.connections import ProvenConnections, code_for_client
 from magnetar.kafka.transactions.epochs import Rejected
 from magnetar.metadata.model.leader_epochs import NO_EPOCH
 from magnetar.metadata.model.records import TopicRecord
@@ -176,7 +176,7 @@ class OffsetHandler:
         shard.check_served()
         admission = self._admissions.find(shard, producer)
         if admission is None:
-            return _NOT_ADMITTED.get(code, code)
+            return _NOT_ADMITTED.get(code, code_for_client(request.connection, code))
         scope, marks = (producer.pair, admission.last_aborted), [(group, shard_id) for shard_id in offsets]
         if not is_implicit and not self._proven.check(shard, request.connection, producer.name, scope, marks):
             return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS

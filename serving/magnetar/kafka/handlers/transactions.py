@@ -13,7 +13,7 @@ from magnetar.kafka.handlers.groups import problem_of_group
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
-from magnetar.kafka.transactions.connections import principal_of
+from magnetar.kafka.transactions.connections import code_for_client, principal_of
 from magnetar.kafka.transactions.coordinator import TransactionCoordinator
 from magnetar.kafka.transactions.epochs import NAME_LENGTH_MAX, NO_PAIR, Pair, Rejected, TransactionalProducer
 from magnetar.node.rpc import RpcError
@@ -160,7 +160,7 @@ def coordinator_code_of(error: Exception) -> ErrorCode:
 
 
 def _code_for(request: KafkaRequest, error: Exception) -> ErrorCode:
-    code = coordinator_code_of(error)
+    code = code_for_client(request.connection, coordinator_code_of(error))
     is_unknown = code is ErrorCode.PRODUCER_FENCED and request.version < _KNOWS_FENCED_FROM[request.key]
     return ErrorCode.INVALID_PRODUCER_EPOCH if is_unknown else code
 

@@ -23,7 +23,7 @@ CAUGHT_UP_S = 1.0
 """If a connection was not throttled for this long, no old request is left in it."""
 
 
-def sends_ahead(software: str) -> bool:
+def is_librdkafka(software: str) -> bool:
     """Returns whether this client library is librdkafka or one of its bindings."""
     return "rdkafka" in software or software.startswith("confluent-kafka")
 

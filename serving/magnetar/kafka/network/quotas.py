@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 
-from magnetar.kafka.network.pipelined_requests import PipelinedRequests, sends_ahead
+from magnetar.kafka.network.pipelined_requests import PipelinedRequests, is_librdkafka
 from magnetar.kafka.protocol.apis import ApiKey, Handler, KafkaConnection, KafkaRequest, Response
 from magnetar.node.rpc import RpcError
 from magnetar.shard.limits.accounts import DEBT_S_MAX, UNLIMITED, Accounts, Throttle
@@ -84,7 +84,7 @@ class ClientQuotas:
         if connection not in self._throttled:
             self._throttled[connection] = PipelinedRequests(now_s)
             connection.flow.throttle(delay_s, delays_responses=True)
-        resends = request.body["acks"] != 0 and sends_ahead(connection.software)
+        resends = request.body["acks"] != 0 and is_librdkafka(connection.software)
         if resends and self._throttled[connection].may_time_out(size_bytes, delay_s, now_s):
             connection.flow.throttle(delay_s, delays_responses=True)
             self._expect_reconnect(connection.host, now_s + delay_s + RECONNECT_S)

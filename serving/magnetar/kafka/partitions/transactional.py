@@ -28,8 +28,8 @@ from magnetar.kafka.partitions.producer import SEQUENCES_TAKEN, PartitionProduce
 from magnetar.kafka.protocol.apis import KafkaConnection, KafkaRequest
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.transactions.admissions import Admission, Admissions
-from magnetar.kafka.transactions.connections import principal_of
-from magnetar.kafka.transactions.epochs import Pair, TransactionalProducer
+from magnetar.kafka.transactions.connections import code_for_client, principal_of
+from magnetar.kafka.transactions.epochs import ABORTED_BY_RESTORE, Pair, TransactionalProducer
 from magnetar.managed_log.errors import LogError
 from magnetar.shard.shard import ServedShard
 from magnetar.transactions.service import Transactions
@@ -49,6 +49,7 @@ _PROBLEMS = {
     **{
         code: (code, why)
         for code, why in (
+            (ABORTED_BY_RESTORE, "the restore of a topic has aborted the transaction: abort it too, and run it again"),
             (ErrorCode.INVALID_TXN_STATE, "the partition is not part of an open transaction"),
             (ErrorCode.INVALID_PRODUCER_ID_MAPPING, "the transactional.id does not have this producer id"),
             (ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "the transactional.id belongs to another principal"),
@@ -87,7 +88,7 @@ class TransactionalBatches:
         async def ask(shard: ServedShard, sender: TransactionalProducer) -> None:
             code = await self._admissions.request(shard, sender, is_implicit=request.version >= IMPLICIT_FROM)
             for batch in waiting[shard, sender]:
-                batch.not_admitted = _PROBLEMS.get(code)
+                batch.not_admitted = _PROBLEMS.get(code_for_client(request.connection, code))
 
         with request.connection.flow.paused(), suppress(TimeoutError):
             async with asyncio.timeout_at(due_s):

@@ -7,7 +7,10 @@ from functools import partial
 
 from prometheus_client import Counter
 
+from magnetar.kafka.network.pipelined_requests import is_librdkafka
 from magnetar.kafka.protocol.apis import KafkaConnection
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.kafka.transactions.epochs import ABORTED_BY_RESTORE
 from magnetar.kafka.transactions.proofs import Proofs
 from magnetar.metadata.model.access_records import AclOperation
 from magnetar.node.authorization import Rule
@@ -80,3 +83,14 @@ def principal_of(connection: KafkaConnection, name: str) -> str:
     if connection.has_permission(Rule.OPERATE) or connection.has_acl(AclOperation.WRITE, transactional_id=name):
         return ""
     return connection.caller.principal
+
+
+def code_for_client(connection: KafkaConnection, code: ErrorCode) -> ErrorCode:
+    """Replaces ABORTED_BY_RESTORE by the error of a timed-out transaction, unless the client is librdkafka.
+
+    For librdkafka, INVALID_PRODUCER_EPOCH is fatal, whereas UNKNOWN_PRODUCER_ID makes it abort the transaction and
+    request a new epoch (KIP-360). That request fails if another producer has taken the transactional.id meanwhile.
+    Frameworks on other clients, such as Kafka Streams, expect the error that Kafka sends.
+    """
+    is_replaced = code is ABORTED_BY_RESTORE and not is_librdkafka(connection.software)
+    return ErrorCode.INVALID_PRODUCER_EPOCH if is_replaced else code

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hash
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
+from magnetar.kafka.network.pipelined_requests import is_librdkafka
 from magnetar.kafka.protocol.apis import KafkaConnection
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.transactions import epochs
@@ -19,7 +20,7 @@ from magnetar.kafka.transactions.connections import ProvenConnections
 from magnetar.kafka.transactions.epochs import Pair, Rejected, TransactionalProducer, pair_of
 from magnetar.node.authorization import ANONYMOUS
 from magnetar.transactions.id_shard import IdShard
-from magnetar.transactions.records import TIMEOUT, Participant, State, TransactionRecord
+from magnetar.transactions.records import RESTORE, TIMEOUT, Participant, State, TransactionRecord
 from magnetar.transactions.service import Transactions
 from magnetar.v1 import transactions_pb2 as pb
 from magnetar.wire.kafka_records import NO_PRODUCER
@@ -95,9 +96,12 @@ class TransactionCoordinator:
         ids = await self.ids(producer.name)
         async with _locked(ids, producer.name) as (_, found):
             stored = epochs.checked_owner(found, producer)
-            is_too_late = stored.abort_cause == TIMEOUT and producer.pair == epochs.previous_pair_of(stored)
-            if is_too_late and outcome is State.COMMITTED:
+            abort_cause = stored.abort_cause if producer.pair == epochs.previous_pair_of(stored) else ""
+            if abort_cause == TIMEOUT and outcome is State.COMMITTED:
                 self._coordinator.note_late_commit(stored)
+            if abort_cause == RESTORE and is_librdkafka(connection.software):
+                # If its abort succeeded, librdkafka would keep the old epoch, and its next transactions would fail too.
+                raise Rejected(epochs.ABORTED_BY_RESTORE)
             unused_id = await self._id_for(stored) if raises_epoch else NO_PRODUCER
             record = epochs.ended(
                 stored, producer.pair, outcome, ids.now_us(), raises_epoch=raises_epoch, unused_id=unused_id

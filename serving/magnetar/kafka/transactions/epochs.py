@@ -26,6 +26,7 @@ from typing import NamedTuple
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.authorization import ANONYMOUS
 from magnetar.transactions.records import (
+    RESTORE,
     Participant,
     State,
     TooManyParticipants,
@@ -40,6 +41,9 @@ NAME_LENGTH_MAX = 1_000
 
 EPOCH_MAX = 32_766
 """The highest epoch that a producer receives. The protocol has room for one more, which is reserved for fencing."""
+
+ABORTED_BY_RESTORE = ErrorCode.UNKNOWN_PRODUCER_ID
+"""The error after a merged restore has aborted the transaction. `connections.code_for_client` decides who gets it."""
 
 
 class Pair(NamedTuple):
@@ -199,7 +203,8 @@ def _check_pair(record: TransactionRecord, pair: Pair) -> None:
     if pair == pair_of(record) and pair.epoch <= EPOCH_MAX:
         return
     if _is_previous(record, pair) and record.abort_cause:
-        raise Rejected(ErrorCode.INVALID_PRODUCER_EPOCH)  # Unlike a fenced producer, this one may initialize again.
+        # Unlike a fenced producer, this one may initialize again.
+        raise Rejected(ABORTED_BY_RESTORE if record.abort_cause == RESTORE else ErrorCode.INVALID_PRODUCER_EPOCH)
     is_known = pair.producer_id >= 0 and pair.producer_id in (record.producer_id, record.previous_producer_id)
     raise Rejected(ErrorCode.PRODUCER_FENCED if is_known else ErrorCode.INVALID_PRODUCER_ID_MAPPING)
 
