@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from magnetar.client import EARLIEST, LATEST
+from magnetar.client import EARLIEST, LATEST, TopicNotFound
 from magnetar.gateway.settings import REQUEST_BYTES_MAX, Limits
 from testing.gateway_world import JSONL, gateway_for, numbers_in, ok, refusal
 from testing.ports import free_port
@@ -56,6 +56,13 @@ async def test_each_id_belongs_to_its_line(gateway, client, topic):
     await client.admin.topics.create(topic, shards=3)
     ids = await gateway.publish_numbers(range(50))
     assert {str(one.id): int(one.key) for one in await stored(client, topic)} == dict(zip(ids, range(50), strict=True))
+
+
+@pytest.mark.parametrize("size_bytes", [6 << 20, REQUEST_BYTES_MAX + 1])
+async def test_a_request_that_is_too_large_does_not_create_its_topic(gateway, client, topic, size_bytes):
+    assert refusal(await gateway.post(b"x" * size_bytes)) == (413, "too_large")
+    with pytest.raises(TopicNotFound):
+        await client.admin.topics.describe(topic)
 
 
 async def test_a_request_with_one_invalid_message_stores_nothing(gateway):

@@ -128,6 +128,7 @@ async def test_the_gateway_and_celery_follow_the_policy(world, limit, payload):
         request = pb.PublishRequest(topic="web", messages=[{"payload": payload}])
         assert refusal(await gateway.post(payload)) == (413, "too_large")
         assert await gateway.Publish(request).code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert "public/default/web" not in await world.admin.topics.list()
         await world.admin.namespaces.policy("public/default", max_message_bytes=limit)
         await eventually(lambda: world.broker.topics.policies.known)
         await gateway.publish(payload)

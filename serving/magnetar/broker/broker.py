@@ -484,6 +484,7 @@ class Broker:
             is_schedule=self.schedules.exists,
             names=KnownTopicNames(self.topics.last_known, keyspace),
             invites_second_watch=self.settings.failure_detection,
+            kafka_namespace=self.settings.kafka_namespace,
         )
         self._topic_watches = TopicWatches(self.topics, self.ownership)
         self._similar_names = SimilarNames(store, keyspace)

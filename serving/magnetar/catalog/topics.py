@@ -307,6 +307,14 @@ class TopicCatalog:
                 return stored.record
         raise too_many_changes("topic", topic)
 
+    async def check_read(self, topic: str, kafka_namespace: str) -> None:
+        """Raises RpcError(REFUSED) if a client that creates the topic in order to read it would hide a view."""
+        if topic == f"{kafka_namespace}/{OFFSETS_VIEW}" and await self._cache.get(topic) is None:
+            raise operation_refused(
+                f"{OFFSETS_VIEW} is a view for Kafka's lag monitors, which a topic of this name would hide: read it "
+                f"with a Kafka client, or see `magnetar subscriptions list TOPIC` (topic=`{topic}`)"
+            )
+
     async def _use_for_dead_letters(self, topic: str, role: Role) -> None:
         """Converts the topic to a dead letter topic, unless it has another role by now."""
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
@@ -321,11 +329,7 @@ class TopicCatalog:
 
         Returns None if another broker created the topic first, or if the source of a schedule topic changed.
         """
-        if topic.rpartition("/")[2] == OFFSETS_VIEW:
-            raise operation_refused(
-                f"{OFFSETS_VIEW} is a view for Kafka's lag monitors, which a topic of this name would hide: read it "
-                f"with a Kafka client, or see `magnetar subscriptions list TOPIC` (topic=`{topic}`)"
-            )
+        await self.check_read(topic, topic.rpartition("/")[0])
         if role is None:
             return await self._try_create(topic, 1, by_use=True, caller=caller)
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):

@@ -79,6 +79,8 @@ class Topics:
         name = parse_name(text)
         client.check(rule, Resource(name.topic, subscription))
         may_create, is_reader = may_create and name.partition == NO_PARTITION, rule is Rule.CONSUME and not subscription
+        if may_create and rule is Rule.CONSUME:
+            await self.check_read(name.topic)
         record = await self.record(client, name.topic, may_create=may_create, is_reader=is_reader)
         if name.partition == NO_PARTITION and partition_count(record) > 1:
             raise Refusal(f"the topic has partitions now: create the producer or consumer again (topic=`{name}`)")
@@ -86,6 +88,10 @@ class Topics:
         if self._is_new(found) and lookup.owner_by_name(name.topic) == self._broker.settings.id:
             await lookup.claim(found.shard_id)
         return found
+
+    async def check_read(self, topic: str) -> None:
+        """Raises RpcError if a consumer or a subscription must not create this topic."""
+        await self._catalog.check_read(topic, self._broker.settings.kafka_namespace)
 
     def _is_new(self, partition: Partition) -> bool:
         """Returns whether rule 4 applies."""

@@ -10,11 +10,12 @@ from magnetar.client._producer.key_order import OUTAGES, OrderedMessage, Ordered
 from magnetar.client._producer.outcomes import REFUSALS, failure_among
 from magnetar.client._producer.receipts import EndOf, MessageIds
 from magnetar.client._producer.scheduled import SCHEDULED_BYTES_MAX, scheduled_properties
-from magnetar.client._producer.validation import IdempotencyKey, Key
+from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, IdempotencyKey, Key, too_large
 from magnetar.client.client import Client
 from magnetar.client.producer import Producer
 
 __all__ = [
+    "MESSAGE_BYTES_MAX",
     "OUTAGES",
     "REFUSALS",
     "EndOf",
@@ -23,10 +24,12 @@ __all__ = [
     "copying_producer",
     "failure_among",
     "message_limit",
+    "message_limit_if_missing",
     "next_sequence",
     "require_tombstones",
     "send_columns",
     "send_in_key_order",
+    "too_large",
     "validate",
 ]
 
@@ -60,6 +63,12 @@ async def configured_message_limit(producer: Producer[Any], *, timeout_s: float)
     """
     layout = await producer._router._cluster.layouts.get(producer.topic, create=False, timeout_s=timeout_s)
     return layout.batch_bytes_max
+
+
+async def message_limit_if_missing(client: Client, topic: str) -> int | None:
+    """Returns what `message_limit` would return once the topic is created, or None if it exists or that is unknown."""
+    limit = await client._entered().producing.layouts.limit_if_missing(topic)
+    return None if limit is None else max(MESSAGE_BYTES_MAX, limit)
 
 
 async def require_tombstones(producer: Producer[Any]) -> None:

@@ -173,6 +173,7 @@ class Layouts:
         source: str = "",
         timeout_s: float | None = None,
         accepts_stale: bool = True,
+        for_reading: bool = False,
     ) -> Layout:
         """Returns the topic's current layout. Raises only public errors.
 
@@ -182,10 +183,11 @@ class Layouts:
             source: The topic that the created topic serves.
             timeout_s: The timeout. None uses the client's timeout.
             accepts_stale: Whether the last known layout will do if no broker reaches the metadata store.
+            for_reading: Whether the caller is a consumer or a reader, which must not create a topic that hides a view.
         """
         request = broker_pb2.ResolveRequest(topic=topic, purpose=purpose, source=source)  # type: ignore[arg-type]  # same numbers
         request.create = create and bool(purpose)
-        request.accepts_stale = accepts_stale
+        request.accepts_stale, request.for_reading = accepts_stale, for_reading
         try:
             return await self._get(request, timeout_s)
         except TopicNotFound as missing:
@@ -198,6 +200,18 @@ class Layouts:
                 log.info("a new topic is created: topic=`%s`", topic)
         request.create = True
         return await self._get(request, timeout_s)
+
+    async def limit_if_missing(self, topic: str) -> int | None:
+        """Returns the limit on a message that a missing topic would get, without creating the topic.
+
+        Returns None if the topic exists, if the client may not create it, or if the broker is too old to say.
+        """
+        request = broker_pb2.ResolveRequest(topic=topic, accepts_stale=True, previews_missing=True)
+        try:
+            layout = (await self._brokers.retry(partial(self._lookups.resolve, request), None)).layout
+        except TopicNotFound:
+            return None
+        return None if layout.shards else layout.batch_bytes_max
 
     async def check_retired(self, topic: str, shard_ids: list[int]) -> None:
         """Raises InvalidArgument if a shard that the layout lacks was not retired, but belongs to another cluster."""

@@ -90,7 +90,9 @@ class Resolver:
         is_schedule: Callable[[str], bool],
         names: KnownTopicNames,
         invites_second_watch: bool,
+        kafka_namespace: str,
     ) -> None:
+        self._kafka_namespace = kafka_namespace
         self._names = names
         self._is_schedule = is_schedule
         self._sizes = sizes
@@ -167,8 +169,14 @@ class Resolver:
         role = _role(request)
         creates = request.create and context.allows(Rule.PRODUCE, Resource(topic))
         if creates:
+            if request.for_reading:
+                await self._topics.check_read(topic, self._kafka_namespace)
             may_change = partial(context.allows, Rule.ADMIN, Resource(topic))
             record = await self._topics.get_or_create(topic, role, may_change=may_change, caller=context.caller)
+        elif request.previews_missing and context.allows(Rule.PRODUCE, Resource(topic)):
+            with suppress(NameNotFound):
+                return await self._topics.get(topic)
+            return TopicRecord(topic, layout_epoch=0, shards=())
         else:
             record = await self._existing(topic, context)
         if request.position_shards and why_foreign(record, request.position_shards):

@@ -21,7 +21,16 @@ from magnetar.client import (
     ProducerFenced,
     TopicNotFound,
 )
-from magnetar.client._tooling.producers import REFUSALS, failure_among, message_limit, send_columns, validate
+from magnetar.client._tooling.producers import (
+    MESSAGE_BYTES_MAX,
+    REFUSALS,
+    failure_among,
+    message_limit,
+    message_limit_if_missing,
+    send_columns,
+    too_large,
+    validate,
+)
 from magnetar.client._tooling.values import due_time_us
 from magnetar.client.message import from_microseconds
 from magnetar.client.producer import SEQUENCE_MAX
@@ -85,6 +94,10 @@ class Publisher:
             MagnetarError: Any of the messages may have been stored.
         """
         _check(new, name, sequence)
+        if (size := max(map(len, new.payloads))) > MESSAGE_BYTES_MAX:
+            limit = await self._limit_if_missing(token, topic)
+            if limit is not None and size > limit:
+                raise too_large(size, limit, ", or raise the policy of its namespace")
         # An open producer may be outdated, because its topic was deleted, another gateway has used its name, or a
         # numbered message was refused. Sending again stores nothing twice: a deleted topic has no messages, and a named
         # producer's messages are numbered.
@@ -94,8 +107,15 @@ class Publisher:
 
     async def request_bytes_max(self, token: str, topic: str) -> int:
         """Returns the limit on a request to this topic, which has room for its largest message in base64."""
-        async with self.pool.use((token, topic, ""), lambda: self._open(token, topic, "")) as (producer, _):
-            return max(REQUEST_BYTES_MAX, await message_limit(producer) * 3 // 2)
+        if (limit := await self._limit_if_missing(token, topic)) is None:
+            async with self.pool.use((token, topic, ""), lambda: self._open(token, topic, "")) as (producer, _):
+                limit = await message_limit(producer)
+        return max(REQUEST_BYTES_MAX, limit * 3 // 2)
+
+    async def _limit_if_missing(self, token: str, topic: str) -> int | None:
+        """Returns a missing topic's limit on a message. Opening a producer to find it would create the topic."""
+        async with self._callers.client(token) as client:
+            return await message_limit_if_missing(client, topic)
 
     async def _send(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> Published:
         async with self.pool.use((token, topic, name), lambda: self._open(token, topic, name)) as (producer, lock):

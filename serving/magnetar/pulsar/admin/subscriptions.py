@@ -25,6 +25,7 @@ async def create(call: Call) -> None:
     if call.flag("replicated"):
         raise unsupported("the subscriptions of Pulsar's clients cannot be geo-replicated: pass replicated=false")
     start = _position(call.body(dict, {"ledgerId": LATEST_ID}))
+    await call.topics.check_read(topic)
     await call.topics.record(call.context, topic, may_create=True)
     request = pb.CreateSubscriptionRequest(topic=topic, subscription=name, start=start)
     await call.native(request, pb.CreateSubscriptionResponse)
