@@ -329,7 +329,6 @@ class TopicCatalog:
 
         Returns None if another broker created the topic first, or if the source of a schedule topic changed.
         """
-        await self.check_read(topic, topic.rpartition("/")[0])
         if role is None:
             return await self._try_create(topic, 1, by_use=True, caller=caller)
         if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):

@@ -58,11 +58,25 @@ async def test_principals_that_can_bypass_group_acls_are_named_until_an_operator
     assert await notices() == []
 
 
-async def test_no_client_hides_the_view_of_offsets_by_using_its_name(shared):
+async def test_no_consumer_hides_the_view_of_offsets_by_using_its_name(shared):
     view, token = "__consumer_offsets", await shared.token("root")
-    for opening in (shared.root.stream_consumer(view, subscription="look"), shared.root.producer(view)):
+    for opening in (shared.root.stream_consumer(view, subscription="look"), shared.root.reader(view, create=True)):
         with pytest.raises(OrderRefused, match="lag monitors"):
             await opening.__aenter__()
     with pytest.raises(Refused, match="lag monitors"):
         await (await shared.pulsar(token)).ask("subscribe", topic=view, subscription="look")
     assert await shared.admin.topics.list() == []
+
+
+@pytest.mark.parametrize("protocol", ["native", "pulsar"])
+async def test_a_producer_creates_a_topic_with_the_name_of_the_view(shared, protocol):
+    view = "__consumer_offsets"
+    if protocol == "pulsar":
+        await (await shared.pulsar(await shared.token("root"))).producer(view)
+    else:
+        async with shared.root.producer(view):
+            pass
+    for topic in (view, f"team/copies/{view}"):
+        async with shared.root.stream_consumer(topic, subscription="look"):
+            pass
+    assert await shared.admin.topics.list() == [f"public/default/{view}", f"team/copies/{view}"]

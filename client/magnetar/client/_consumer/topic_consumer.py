@@ -17,6 +17,7 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Set
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from magnetar.client._consumer.buffer_watch import BufferWatch
@@ -180,14 +181,12 @@ class TopicConsumer:
             raise OrderRefused("brokers of an older version do not support dead letters: upgrade them first")
 
     async def _first_layout(self) -> Layout:
-        layouts, timeout_s = self._cluster.layouts, self._cluster.timeout_s
+        get = partial(self._cluster.layouts.get, self.topic, timeout_s=self._cluster.timeout_s, for_reading=True)
         try:
-            layout = await layouts.get(self.topic, create=bool(self._create), timeout_s=timeout_s)
+            layout = await get(create=bool(self._create))
             if layout.is_stale and self.core.stop_at_end:
                 # This reader would end without an error, and without the shards that the layout lacks.
-                return await layouts.get(
-                    self.topic, create=bool(self._create), timeout_s=timeout_s, accepts_stale=False
-                )
+                return await get(create=bool(self._create), accepts_stale=False)
             return layout
         except TopicNotFound:
             if self._create is not None:
@@ -198,7 +197,7 @@ class TopicConsumer:
             DeprecationWarning,
             stacklevel=1,
         )
-        return await layouts.get(self.topic, create=True, timeout_s=timeout_s)
+        return await get(create=True)
 
     @property
     def passed_messages(self) -> int:
