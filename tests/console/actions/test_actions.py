@@ -144,7 +144,8 @@ async def test_dead_letters_are_published_again(browser: httpx.AsyncClient, clie
         await queue.nack(await queue.receive())
     [dead] = [name for name in await client.admin.topics.list() if name.endswith(".dead")]
     assert "Republish dead letters" in (await browser.get(f"/topics/{dead}")).text
-    planned, done = await change(browser, f"/topics/{dead}/change/redrive", count="5")
+    planned, done = await change(browser, f"/topics/{dead}/change/redrive", count="5", reason="nacked")
+    assert "--reason nacked" in planned
     assert "1 dead letter would be republished" in planned
     assert "orders mailer 1" in done
     assert await waiting(client) == 1

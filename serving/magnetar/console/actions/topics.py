@@ -85,6 +85,8 @@ class _TopicActions:
                     FormField(
                         "count", "number of messages", kind="number", hint=f"oldest first, at most {REDRIVEN_MAX:,}"
                     ),
+                    FormField("reason", "reason contains", hint="default: any reason"),
+                    FormField("ids", "ids", hint="instead of a reason, such as 7:42 7:45"),
                     FormField("to", "target topic", hint="default: each message's original topic"),
                 ],
             ),
@@ -115,11 +117,16 @@ class _TopicActions:
     async def redrive(self, values: Values, dry_run: bool) -> Outcome:
         to = values.get("to", "").strip() or None
         count = min(whole_number(values, "count") or REDRIVEN_MAX, REDRIVEN_MAX)
-        done = await self._topics.redrive(self._topic, to=to, count=count, dry_run=dry_run)
+        reason, ids = values.get("reason") or None, values.get("ids", "").replace(",", " ").split()
+        done = await self._topics.redrive(
+            self._topic, to=to, count=count, reason=reason, ids=ids or None, dry_run=dry_run
+        )
+        nothing = "There are no dead letters." if reason is None else "No dead letter has this reason."
         rows = [(Cell(short(one.topic)), Cell(one.subscription or "all"), number(one.messages)) for one in done.targets]
-        targets = Section("", ("topic", "subscription", "messages"), rows, "There are no dead letters.")
+        targets = Section("", ("topic", "subscription", "messages"), rows, nothing)
         letters = number_of(done.messages, "dead letter")
-        options = ["--count", str(count), *(["--to", to] if to else [])]
+        options = ["--count", str(count), *(["--to", to] if to else []), *(["--reason", reason] if reason else [])]
+        options += [word for id in ids for word in ("--id", id)]
         return Outcome(
             f"{letters} would be republished" if dry_run else f"Republished {letters}",
             f"Republish {letters}" if done.messages else "",
