@@ -18,7 +18,7 @@ from magnetar.broker.geo.callers import PeerCallers
 from magnetar.broker.geo.control.states import required_namespace
 from magnetar.broker.geo.groups import GroupCursors
 from magnetar.broker.geo.links.senders import Senders
-from magnetar.broker.geo.subscription_plan import NAME_TAKEN, NOT_RECEIVED
+from magnetar.broker.geo.subscription_plan import LACKS_CONTROLS, NAME_TAKEN, NOT_RECEIVED
 from magnetar.broker.geo.subscriptions import ReplicatedSubscriptions
 from magnetar.broker.health.checks import Finding, Findings
 from magnetar.broker.stats.idle_description import inline_cursors
@@ -209,8 +209,8 @@ class GeoStatus:
                 raise
             states = []
         is_idle = not any(one.shard_id in open_shards for one in topic.shards)
-        if record.is_primary and is_idle and any(one.problem == NAME_TAKEN for one in states):
-            # The operator may have deleted the standby's subscription, which only the owner of an open shard finds out.
+        if record.is_primary and is_idle and any(one.problem in (NAME_TAKEN, LACKS_CONTROLS) for one in states):
+            # The operator may have corrected the standby, which only the owner of an open shard finds out.
             unknown.append(admin_pb2.DescribeShardRequest(topic=topic.topic, shard_id=topic.shards[0].shard_id))
         unprotected = [f"{one.name}: {one.problem}" for one in states if one.problem != NOT_RECEIVED]
         status = backlog.topic_status(topic.topic, shards, why_stopped(topic) or record.conflict, unprotected)

@@ -21,8 +21,9 @@ from magnetar.catalog.replicated_subscriptions import RecordChanges
 from magnetar.catalog.shadow_records import TopicState, new_replication_id
 from magnetar.catalog.subscription_records import requested_filter
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.controls import NO_CONTROLS, controls_from_message, controls_to_message
 from magnetar.metadata.model.geo_records import GeoNamespace
-from magnetar.metadata.model.levels import FILTER_CHANGES, FILTERS, LEASES
+from magnetar.metadata.model.levels import FILTER_CHANGES, FILTERS, LEASES, SUBSCRIPTION_CONTROLS
 from magnetar.metadata.model.records import FORMER_FILTERS_MAX, Exchange, SubscriptionType, TopicRecord
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.geo.outbound import Outbound
@@ -99,11 +100,13 @@ class SubscriptionExchange:
                 retry_after_ms=RETRY_AFTER_MS,
             )
 
-    def _understood(
-        self, sent: pb.SyncSubscriptionsRequest | pb.SyncSubscriptionsResponse
-    ) -> list[pb.ReplicatedSubscription]:
-        """Returns those of the peer's subscriptions that this cluster can store."""
-        return [*sent.subscriptions, *(sent.filtered if FILTERS in self._features else ())]
+    def _understood(self, sent: pb.SyncSubscriptionsRequest | pb.SyncSubscriptionsResponse) -> list[Definition]:
+        """Returns as much of the peer's subscriptions as this cluster can store."""
+        messages = [*sent.subscriptions, *(sent.filtered if FILTERS in self._features else ())]
+        found = _from_messages(messages, with_key_order=LEASES in self._features)
+        if SUBSCRIPTION_CONTROLS in self._features:
+            return found
+        return [one._replace(controls=NO_CONTROLS) for one in found]
 
     # --- the primary ---
 
@@ -123,7 +126,7 @@ class SubscriptionExchange:
 
     async def send(self, state: TopicState, *, always: bool) -> bool:
         """Makes an exchange with the standby if one is needed. Returns whether the records have to be read again."""
-        primary = _primary(state)
+        primary = _primary(state)._replace(now_us=self._records.now_us())
         # The shards of a quiet topic may never stay open until the periodic check of a conflict.
         conflicts = {name for name, one in state.listing.replicated.items() if one.geo.state is plan.CONFLICT}
         if not (always or conflicts or primary.needs_exchange):
@@ -142,7 +145,7 @@ class SubscriptionExchange:
                 f"the peer has not applied the topic's subscriptions yet: try again (topic=`{request.topic}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
-        theirs = {one.name: one for one in _from_messages(self._understood(response))}
+        theirs = {one.name: one for one in self._understood(response)}
         if not conflicts.isdisjoint(theirs):
             # This opens the shards that became idle with acknowledgements that they could not report.
             await self._shards.each(state.topic.record, ActOnShardRequest(examine=True))
@@ -164,7 +167,7 @@ class SubscriptionExchange:
     async def receive(self, topic: str, request: pb.SyncSubscriptionsRequest) -> pb.SyncSubscriptionsResponse:
         """Applies the primary's subscriptions. When the response is complete, every shard has the new cursors."""
         sent = Definitions(
-            _from_messages(self._understood(request), with_key_order=LEASES in self._features),
+            self._understood(request),
             set(request.removed),
             changes_filters=FILTER_CHANGES in self._features,
         )
@@ -235,13 +238,14 @@ def _to_message(one: Definition) -> pb.ReplicatedSubscription:
         is_protected=one.is_protected,
         where=filter_to_messages(one.where),
         former_filters=[{"where": filter_to_messages(former)} for former in one.former_filters],
+        controls=controls_to_message(one.controls),
     )
     if one.key_ordered is not None:
         message.key_ordered = one.key_ordered
     return message
 
 
-def _from_messages(messages: Iterable[pb.ReplicatedSubscription], *, with_key_order: bool = False) -> list[Definition]:
+def _from_messages(messages: Iterable[pb.ReplicatedSubscription], *, with_key_order: bool) -> list[Definition]:
     found = {}
     for message in messages:
         if not message.name.startswith(GROUP_PREFIX) or "/" in message.name:
@@ -252,7 +256,8 @@ def _from_messages(messages: Iterable[pb.ReplicatedSubscription], *, with_key_or
         key_ordered = message.key_ordered if with_key_order and message.HasField("key_ordered") else None
         where = requested_filter(message.where, [FILTERS])
         former = tuple(requested_filter(one.where, [FILTERS]) for one in message.former_filters[-FORMER_FILTERS_MAX:])
+        settings = key_ordered, where, former, controls_from_message(message.controls)
         found[message.name] = Definition(
-            message.name, message.replication_id, kind, message.is_new, message.is_protected, key_ordered, where, former
+            message.name, message.replication_id, kind, message.is_new, message.is_protected, *settings
         )
     return list(found.values())

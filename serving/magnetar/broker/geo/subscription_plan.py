@@ -16,6 +16,8 @@ In an *exchange*, the primary sends all replicated subscriptions of a topic, and
 6. A cluster without filters ignores the subscriptions that have one. They stay in conflict until it supports filters.
 7. A subscription whose filter was replaced is added again under the same id, and the copy takes the primary's filter.
    It stays in conflict while the standby's feature level does not allow that.
+8. A copy takes the primary's pause and limits. If the standby ignores them, its copy still receives acknowledgements,
+   but the subscription is unprotected while it has a pause or a limit.
 
 A topic sends nothing further until the standby has created a new subscription, whose messages it could otherwise
 delete.
@@ -38,6 +40,7 @@ from magnetar.catalog.replicated_subscriptions import (
     new_record,
     with_shadow,
 )
+from magnetar.metadata.model.controls import NO_CONTROLS, DeliveryControls
 from magnetar.metadata.model.records import (
     Exchange,
     GeoSubscription,
@@ -58,6 +61,10 @@ NAME_TAKEN = "the standby has a local subscription with this name: delete that o
 LACKS_FILTERS = (
     "the standby does not support filters or their replacement, or has a local subscription with this name: upgrade "
     "the standby and raise its feature level, or delete that subscription"
+)
+LACKS_CONTROLS = (
+    "the standby does not support pauses and limits, so its consumers would ignore them: upgrade the standby and raise "
+    "its feature level, or remove the pause and the limits"
 )
 LACKS_MESSAGES = (
     "the standby has deleted messages that the subscription may still need: wait until its consumers have acknowledged "
@@ -81,6 +88,7 @@ class Definition(NamedTuple):
     key_ordered: bool | None = None
     where: Filter = ()
     former_filters: tuple[Filter, ...] = ()
+    controls: DeliveryControls = NO_CONTROLS
 
 
 class Definitions(NamedTuple):
@@ -103,12 +111,23 @@ def _definition(one: Replicated) -> Definition:
     is_protected = one.geo.is_protected or one.geo.marks == ()
     record, is_new = one.record, one.geo.state is not COPIED
     key_ordered = record.is_key_ordered if record.key_order_changes else None
-    filters = record.where, record.former_filters
-    return Definition(record.name, one.geo.replication_id, record.type, is_new, is_protected, key_ordered, *filters)
+    settings = key_ordered, record.where, record.former_filters, record.controls
+    return Definition(record.name, one.geo.replication_id, record.type, is_new, is_protected, *settings)
 
 
 def _copy_of(topic: TopicRecord, theirs: Definition) -> SubscriptionRecord:
-    return new_record(topic.topic, theirs.name, theirs.type, theirs.where)
+    return _with_controls_of(new_record(topic.topic, theirs.name, theirs.type, theirs.where), theirs)
+
+
+def _with_controls_of(record: SubscriptionRecord, theirs: Definition) -> SubscriptionRecord:
+    record = replace(record, controls=record.controls.followed_by(theirs.controls))
+    if record.controls.concurrency and record.type is SubscriptionType.UNDECIDED:
+        record = replace(record, type=SubscriptionType.QUEUE)  # A stream would ignore the concurrency.
+    return record
+
+
+def _has_same_effect(one: DeliveryControls, other: DeliveryControls, now_us: int) -> bool:
+    return replace(one.at(now_us), changes=0) == replace(other.at(now_us), changes=0)
 
 
 def _with_filters_of(record: SubscriptionRecord, theirs: Definition) -> SubscriptionRecord:
@@ -134,17 +153,16 @@ def protection(listing: Listing, selection: Selection, *, is_primary: bool) -> d
             name: LACKS_MESSAGES if geo.is_copy and not geo.is_protected else "" for name, geo in geos.items()
         }
     wanted = [one for one in listing.records.values() if selection.wants(one)]
-    return {
-        one.name: _why_unprotected(geos.get(one.name), has_filter=bool(one.where or one.filter_changes))
-        for one in wanted
-    }
+    return {one.name: _why_unprotected(one, geos.get(one.name)) for one in wanted}
 
 
-def _why_unprotected(geo: GeoSubscription | None, *, has_filter: bool) -> str:
+def _why_unprotected(record: SubscriptionRecord, geo: GeoSubscription | None) -> str:
     if geo is not None and geo.state is CONFLICT:
-        return LACKS_FILTERS if has_filter else NAME_TAKEN
-    if geo is None or geo.state is not COPIED:
+        return LACKS_FILTERS if record.where or record.filter_changes else NAME_TAKEN
+    if geo is None or geo.state is not COPIED or geo.exchanged_controls != record.controls.changes:
         return NOT_RECEIVED
+    if geo.lacks_controls:
+        return LACKS_CONTROLS
     return "" if geo.is_protected else LACKS_MESSAGES
 
 
@@ -163,6 +181,7 @@ class Primary(NamedTuple):
     selection: Selection
     term: int
     new_id: Callable[[], int]
+    now_us: int = 0
 
     def own_changes(self, passed: Container[tuple[int, int]]) -> Iterator[RecordChanges]:
         """Yields the changes that need no exchange.
@@ -214,6 +233,9 @@ class Primary(NamedTuple):
         has_news = any(geo.state in (ADDING, REMOVING) or (geo.marks == () and not geo.is_protected) for geo in geos)
         copied = [one for one in self.listing.replicated.values() if one.geo.state is COPIED]
         has_news = has_news or any(one.record.is_key_ordered != one.geo.exchanged_key_order for one in copied)
+        has_news = has_news or any(
+            one.record.controls.changes != one.geo.exchanged_controls or one.geo.lacks_controls for one in copied
+        )
         return has_news or bool(self.listing.orphans) or not self.is_exchanged
 
     def exchanged(self, theirs: Mapping[str, Definition], conflicts: Container[str]) -> Iterator[RecordChanges]:
@@ -233,7 +255,12 @@ class Primary(NamedTuple):
                     yield one.changed(replace(geo, state=CONFLICT))
             elif copy is not None and copy.replication_id == geo.replication_id:
                 after = replace(geo, state=COPIED, is_protected=geo.is_protected or copy.is_protected)
-                after = replace(after, exchanged_key_order=one.record.is_key_ordered)
+                after = replace(
+                    after,
+                    exchanged_key_order=one.record.is_key_ordered,
+                    exchanged_controls=one.record.controls.changes,
+                    lacks_controls=not _has_same_effect(one.record.controls, copy.controls, self.now_us),
+                )
                 if after != geo:
                     yield one.changed(replace(after, marks=None if after.is_protected else geo.marks))
             elif geo.state is COPIED:
@@ -293,7 +320,9 @@ def standby_changes(listing: Listing, topic: TopicRecord, sent: Definitions) -> 
             # The standby stores what its response says, because the primary does not send the same news back.
             is_protected = _definition(own).is_protected or theirs[name].is_protected
             after = replace(own.geo, state=COPIED, is_protected=is_protected)
-            record = replace(own.record, geo=after)
+            record = _with_controls_of(own.record, theirs[name])
+            after = replace(after, exchanged_controls=record.controls.changes, lacks_controls=False)
+            record = replace(record, geo=after)
             if sent.changes_filters:
                 record = _with_filters_of(record, theirs[name])
             if (order := theirs[name].key_ordered) is not None:

@@ -44,7 +44,9 @@ UNREACHABLE_S = 2.0
 """How often the task checks whether the peer responds again. The check needs neither the peer nor the metadata."""
 
 CONFLICT_AGAIN_S = 10.0
-"""How often the primary checks whether a local subscription of the standby still has a replicated name."""
+"""How often the primary checks whether a local subscription of the standby still has a replicated name, and
+whether the standby still ignores a pause or a limit.
+"""
 
 
 class TopicSubscriptions:
@@ -190,7 +192,7 @@ class TopicSubscriptions:
     def has_conflicts(self) -> bool:
         found = () if self.listing is None else self.listing.replicated.values()
         is_primary = self.namespace is not None and self.namespace.is_primary
-        return is_primary and any(one.geo.state is ReplicationState.CONFLICT for one in found)
+        return is_primary and any(one.geo.state is ReplicationState.CONFLICT or one.geo.lacks_controls for one in found)
 
     async def sync(self) -> None:
         """Returns when the records reflect all changes that were noted before this call.
