@@ -35,3 +35,11 @@ def test_messages_that_never_come_keep_no_window_open():
     assert not ends.has_more(SHARD)
     ends.on_response(104.0 + GIVEN_UP_S, {SHARD: 13})
     assert ends.has_more(SHARD)
+
+
+def test_messages_of_a_paused_subscription_are_expected_for_any_time():
+    ends = KnownEnds(100.0)
+    for now_s in (102.0, 1000.0):
+        ends.on_response(now_s, {SHARD: 12}, {SHARD[0]})
+    ends.on_response(1002.0, {SHARD: 12})
+    assert ends.has_more(SHARD)

@@ -9,7 +9,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import NamedTuple, TypeAlias
 
 GIVEN_UP_S = 20.0
@@ -36,9 +36,15 @@ class KnownEnds:
         self.known_at = now_s
         self._missing: dict[TopicShard, MissingEnd] = {}
 
-    def on_response(self, asked_at: float, ends: Mapping[TopicShard, int]) -> None:
-        """Records a response from all owners. `ends` has the end offsets of the shards with unprocessed messages."""
-        former, self.known_at = self._missing, asked_at
+    def on_response(self, asked_at: float, ends: Mapping[TopicShard, int], held_back: Container[str] = ()) -> None:
+        """Records a response from all owners.
+
+        Args:
+            ends: The end offsets of the shards with unprocessed messages.
+            held_back: The topics whose subscriptions are paused or limited, so that their messages can take any time.
+        """
+        former = {shard: known for shard, known in self._missing.items() if shard[0] not in held_back}
+        self.known_at = asked_at
         self._missing = {
             shard: known if (known := former.get(shard)) and known.offset == end else MissingEnd(end, asked_at)
             for shard, end in ends.items()

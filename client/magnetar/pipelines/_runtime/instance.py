@@ -217,7 +217,7 @@ class PipelineInstance:
 
     def _check_inputs(self, *, is_idle: bool) -> None:
         """Reports inputs that have gone stale, and the stored rows that no newer row has made fit."""
-        is_at_end = is_idle and (self._sources.behind == 0 or not self._options.wait)
+        is_at_end = is_idle and (self._sources.behind == 0 or not (self._options.wait or self._sources.paused))
         self._stale.check_mirrors(self._mirrored)
         self._stale.check_heartbeats(self._state, self._pipeline.topics, is_at_end=is_at_end)
         if is_at_end and self._steps.queries is not None:
@@ -413,6 +413,7 @@ class PipelineInstance:
     async def _receive(self, *topic: str, timeout_s: float) -> list[Message]:
         messages = await self._sources.receive(*topic, timeout_s=timeout_s)
         self._statistics.behind, self._statistics.received_at = self._sources.behind, time.monotonic()
+        self._sources.report_pauses(self._options.report)
         return messages
 
     async def _begin(self, drop: Collection[str], rebuilt: Collection[str], shards: Mapping[str, set[int]]) -> None:

@@ -50,6 +50,7 @@ class PipelineSources:
 
     Attributes:
         floors: The floors of the subscriptions, as last fetched.
+        paused: The topics whose subscriptions were paused at that time.
     """
 
     def __init__(
@@ -65,6 +66,8 @@ class PipelineSources:
         self._waiting, self._stack = waiting, stack
         self._known = dict(known)
         self.floors: dict[TopicShard, int] = {}
+        self.paused: set[str] = set()
+        self._reported: set[str] = set()
         self._sources: dict[str, StreamConsumer] = {}
         """Consumers by topic. The tables of queries have a separate consumer because they are read first."""
         self.behind: int | None = None
@@ -148,6 +151,15 @@ class PipelineSources:
     def ends_known_at(self) -> float:
         """The monotonic time at which the shards that were read to the end were last known to have no more messages."""
         return self._ends.known_at
+
+    def report_pauses(self, report: Callable[[str], None]) -> None:
+        """Reports each pause once, because a run would otherwise seem to hang."""
+        for topic in sorted(self.paused - self._reported):
+            report(
+                f"the subscription is paused, so no rows of {topic} arrive: end the pause with `magnetar subscriptions "
+                f"resume {topic} {self._subscription}`"
+            )
+        self._reported = self.paused
 
     @property
     def _intakes(self) -> list[TopicConsumer]:
@@ -248,19 +260,24 @@ class PipelineSources:
     async def _count_behind(self) -> bool:
         """Measures the lag. Returns False if the cluster does not respond."""
         asked_at, behind, ends, floors = time.monotonic(), 0, {}, {}
+        paused, limited = set(), set()
         for topic in self._sources:
             try:
-                shards = (await describe_all_shards(self._client, topic, self._subscription)).shards
+                found = await describe_all_shards(self._client, topic, self._subscription)
             except RetriableError:
                 return False
             except MagnetarError:  # Retrying would not help, for example because the topic was deleted.
                 continue
-            for one in shards:
+            if found.paused is not None:
+                paused.add(topic)
+            elif found.rate is not None:
+                limited.add(topic)
+            for one in found.shards:
                 floors[topic, one.shard] = one.floor
                 place = max(one.floor, self._steps.next_in(topic, one.shard))
                 if one.end_offset > place:
                     behind += one.end_offset - place
                     ends[topic, one.shard] = one.end_offset
-        self._ends.on_response(asked_at, ends)
-        self.behind, self.floors = behind, floors
+        self._ends.on_response(asked_at, ends, paused | limited)
+        self.behind, self.floors, self.paused = behind, floors, paused
         return True
