@@ -404,6 +404,40 @@ def test_tasks_that_exceed_their_time_limit_fail_and_do_not_stop_the_queue(shop,
     assert names == {"shop.tasks.hang", "shop.tasks.hang_in_a_coroutine"}
 
 
+GATED_TASK = """
+    import os
+    import time
+
+
+    @task
+    def gated(number):
+        open(f"started{number}", "x").close()
+        while not os.path.exists("gate"):
+            time.sleep(0.02)
+"""
+
+
+def test_tasks_keep_the_concurrency_of_their_subscription_and_wait_during_a_pause(shop, client):
+    def started():
+        return len(list(shop.folder.glob("started*")))
+
+    subscriptions, names = client.admin.subscriptions, ("tasks.default", "tasks")
+    shop.add("tasks.py", GATED_TASK)
+    enqueue(client, "shop.tasks.gated", *([number] for number in range(6)))
+    subscriptions.create(*names, start="earliest")
+    subscriptions.limit(*names, concurrency=2)
+    shop.command("magnetar_worker", "tasks", "--concurrency", "4")
+    shop.until(lambda: started() >= 2)
+    subscriptions.pause(*names)
+    (shop.folder / "gate").touch()
+    shop.until(lambda: subscriptions.describe(*names).backlog_messages <= 4)
+    time.sleep(0.5)
+    assert started() == 2
+    subscriptions.resume(*names)
+    wait_until_empty(client, *names, timeout=WAIT_S)
+    assert started() == 6
+
+
 WITHOUT_OPTIONS = 'del DATABASES["default"]["OPTIONS"]\n'
 
 READ_THEN_WRITE = """

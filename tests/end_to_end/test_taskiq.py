@@ -264,3 +264,36 @@ async def test_only_quick_first_deliveries_wait_for_other_acknowledgements(app: 
             await app.broker.shutdown()
         await asyncio.gather(*others)
         assert await backlog() == 0
+
+
+async def test_a_worker_keeps_the_concurrency_and_starts_no_task_during_a_pause(app: App) -> None:
+    subscriptions = app.client.admin.subscriptions
+    for number in range(8):
+        await app.send("gated", number)
+    await subscriptions.limit(app.topic, "workers", concurrency=2)
+    app.start_worker()
+    await until(lambda: len(app.noted("started")) == 2)
+    await subscriptions.pause(app.topic, "workers")
+    (app.folder / "gate").touch()
+    await until(lambda: len(app.noted("done")) == 2)
+    await asyncio.sleep(0.5)
+    assert len(app.noted("started")) == 2
+    await subscriptions.resume(app.topic, "workers")
+    await app.drained()
+    assert app.noted("started") == list(range(8))
+
+
+async def test_a_busy_worker_starts_no_buffered_task_during_a_pause(app: App) -> None:
+    for number in range(30):
+        await app.send("gated", number)
+    app.start_worker()
+    await until(lambda: len(app.noted("started")) == 5)
+    await app.client.admin.subscriptions.pause(app.topic, "workers")
+    await asyncio.sleep(1)
+    (app.folder / "gate").touch()
+    await until(lambda: len(app.noted("done")) >= 5)
+    await asyncio.sleep(0.5)
+    assert len(app.noted("started")) == 5
+    await app.client.admin.subscriptions.resume(app.topic, "workers")
+    await app.drained()
+    assert app.noted("started") == list(range(30))
