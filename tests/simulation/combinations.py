@@ -13,6 +13,7 @@ from simulation.features.availability import Availability
 from simulation.features.balancing import Balancing
 from simulation.features.compaction import Compaction
 from simulation.features.compaction_drills import CompactionDrills
+from simulation.features.controls import Controls
 from simulation.features.detection import Accusations, Detection
 from simulation.features.ensembles import Ensembles
 from simulation.features.filters import Filters
@@ -67,6 +68,7 @@ FEATURES: dict[str, type[Feature]] = {
         Filters,
         Pulsar,
         Idempotency,
+        Controls,
         Ttl,
         Quotas,
         Recreation,

@@ -23,6 +23,7 @@ RUNS = (
     "transactions,drop-oldest",
     "idempotency,schedules,resharding",
     "restore,schedules,compaction,drop-oldest",
+    "controls,switch,resharding",
 )
 
 PROGRAM = """

@@ -1,0 +1,23 @@
+"""Planted bugs in the pauses and limits of subscriptions. See `planted.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from magnetar.broker.geo import subscription_plan
+from magnetar.shard.dispatch.gate import Gate
+
+
+def gate_ignores_a_pause() -> None:
+    Gate.room = lambda self, outstanding, messages_max: 0 if self.wanted else messages_max  # type: ignore[method-assign]
+
+
+def standby_ignores_a_pause() -> None:
+    subscription_plan._with_controls_of = lambda record, theirs: record
+    subscription_plan._has_same_effect = lambda one, other, now_us: True
+
+
+PLANTS: dict[str, Callable[[], None]] = {
+    "gate that ignores a pause": gate_ignores_a_pause,
+    "standby that ignores a pause": standby_ignores_a_pause,
+}
