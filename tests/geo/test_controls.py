@@ -36,6 +36,8 @@ async def test_they_follow_a_switch_in_both_directions(regions, east):
     for change in (west.subscriptions.pause, west.subscriptions.resume):
         with pytest.raises(NotPrimary, match="pause, resume or limit"):
             await change(TOPIC, BILLING)
+    with pytest.raises(NotPrimary):
+        await west.subscriptions.limit(TOPIC, BILLING, rate=1, dry_run=True)
     await switch(regions.east)
     assert await controls(regions.west) == (paused, 0.5, 3)
     assert (await west.subscriptions.describe(TOPIC, BILLING)).type == "queue"

@@ -32,7 +32,6 @@ NOTICED_S = 1.0
 
 class Controls(TopicFeature):
     name = "controls"
-    share = 0.0
 
     def attach(self) -> None:
         self._kind = self.shared.subscriptions[CONTROLLED] = self.rng.choice(["stream", "queue", "queue"])

@@ -154,7 +154,9 @@ class ControlAdmin:
     async def _store(self, record: SubscriptionRecord, change: Change, *, dry_run: bool) -> SubscriptionRecord:
         """Changes the record, and waits until the shards have applied it."""
         if dry_run:
-            return change(record)
+            if (changed := change(record)) != record:  # The standby can still show the limits.
+                await self._topics.subscriptions.shadows.controls_change(record)
+            return changed
         record = await self._topics.subscriptions.change_controls(record, change)
 
         async def update(shard_id: int) -> None:
