@@ -127,7 +127,8 @@ with multiprocessing.get_context("fork").Pool(2) as pool:
     assert sorted(stored(server, "pooled")) == [b"%d" % number for number in range(6)]
 
 
-def test_a_job_that_crashes_the_worker_of_a_pool_loses_nothing_of_earlier_jobs(server):
+def test_a_job_that_crashes_a_waiting_worker_of_a_pool_loses_nothing_of_earlier_jobs(server, monkeypatch):
+    monkeypatch.setenv("MAGNETAR_POOL_FLUSH", "wait")
     text = """
 import multiprocessing
 from magnetar.client import Batching
@@ -145,7 +146,8 @@ with multiprocessing.get_context("fork").Pool(1) as pool:
     assert stored(server, "before-crash") == [b"%d" % number for number in range(5)]
 
 
-def test_a_worker_that_waits_for_its_messages_does_not_delay_the_others_of_its_pool(server):
+def test_a_worker_that_waits_for_its_messages_does_not_delay_the_others_of_its_pool(server, monkeypatch):
+    monkeypatch.setenv("MAGNETAR_POOL_FLUSH", "wait")
     text = f"""
 import multiprocessing, signal
 events, (flushing, ready) = app.producer("unlocked"), multiprocessing.Pipe(duplex=False)
@@ -170,8 +172,7 @@ with multiprocessing.get_context("fork").Pool(2) as pool:
     assert stored(server, "unlocked") == [b"first", b"second"]
 
 
-def test_with_background_flushes_a_worker_takes_further_jobs_while_its_results_wait(server, monkeypatch):
-    monkeypatch.setenv("MAGNETAR_POOL_FLUSH", "background")
+def test_a_pools_worker_takes_further_jobs_while_its_results_wait(server):
     text = f"""
 import multiprocessing, signal
 held, (started, ready) = app.producer("held"), multiprocessing.Pipe(duplex=False)
@@ -195,10 +196,7 @@ with multiprocessing.get_context("fork").Pool(1) as pool:
 
 
 @pytest.mark.parametrize(("jobs_per_worker", "held_max"), [(2, 100), (None, 1)])
-def test_a_pool_gets_every_result_from_workers_that_end_or_hold_too_many(
-    server, jobs_per_worker, held_max, monkeypatch
-):
-    monkeypatch.setenv("MAGNETAR_POOL_FLUSH", "background")
+def test_a_pool_gets_every_result_from_workers_that_end_or_hold_too_many(server, jobs_per_worker, held_max):
     topic = uuid4().hex
     text = f"""
 import multiprocessing

@@ -4,8 +4,8 @@ Leaving `with Pool()` terminates the workers, usually as soon as their last resu
 signal would keep a worker alive that hangs in C code, and Windows has no such signal. So a result has to wait for its
 messages.
 
-By default the worker waits too, because a crash in its next job would lose the result and the messages. With
-MAGNETAR_POOL_FLUSH=background, the result waits in another thread, and the worker continues with its next jobs.
+The result waits in another thread, and the worker continues with its next jobs. A crash in one of those loses the
+result, and perhaps its messages. With MAGNETAR_POOL_FLUSH=wait, the worker itself waits.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class HeldResults:
         self._pipe_lock = pipe_lock
         self._has_unconfirmed = has_unconfirmed
         self._flush = flush
-        self._may_hold = os.environ.get("MAGNETAR_POOL_FLUSH") == "background"
+        self._may_hold = os.environ.get("MAGNETAR_POOL_FLUSH") != "wait"
         self._lock = threading.Lock()
         self._held: list[bytes] = []
         self._held_bytes = 0
