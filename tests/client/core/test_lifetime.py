@@ -649,6 +649,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "close": lambda thing: thing.close(),
     "delete": lambda producer: producer.delete("key"),
     "flush": lambda producer: producer.flush(),
+    "pause_subscription": lambda consumer: consumer.pause_subscription(1),
     "receive": lambda consumer: consumer.receive(),
     "receive_batch": lambda consumer: consumer.receive_batch(),
     "run": lambda queue: queue.run(print),

@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from magnetar.metadata.model import codec, records
+from magnetar.metadata.model.controls import NO_CONTROLS, DeliveryControls
 from magnetar.metadata.model.records import (
     Anchor,
     AtOffset,
@@ -244,6 +245,7 @@ CODECS: dict[str, st.SearchStrategy[Any]] = {
         ),
         is_local=st.booleans(),
         exchange=st.builds(records.Exchange, U64, I64),
+        controls=st.just(NO_CONTROLS) | st.builds(DeliveryControls, ID, I64, I64, TEXT, st.floats(0, 1e9), U32),
     ),
     "drained": st.builds(Drained, U64, st.binary(max_size=9)),
     "producer": st.builds(ProducerRecord, st.binary(min_size=16, max_size=16), U64),
@@ -287,7 +289,7 @@ def test_every_codec_is_in_this_test() -> None:
     parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy", "PlacementPolicy", "Replicas"}
     parts |= {"CopyOperation", "ShardOperation"}  # of which each Operation is one
     parts |= {"Exclusivity", "GeoPolicy", "TopicLink", "GeoSubscription", "Exchange", "RestoredEnd", "LostTail"}
-    parts |= {"FormerShard"}
+    parts |= {"FormerShard", "DeliveryControls"}
     kinds = {name for name, value in vars(records).items() if isinstance(value, type) and is_dataclass(value)} - parts
     assert len(kinds) == len(set(CODECS) - {"page", "moves", "counter", "text"})
 
