@@ -92,7 +92,7 @@ class Controls(TopicFeature):
         messages = await self.shared.receive(site, consumer, opened_s, count)
         if self._confirmed is not None and self._confirmed[0] is site:
             _, since_s, pause = self._confirmed
-            later = [sent for one in messages if (sent := self.shared.seen(site, one)).earliest_s > since_s]
+            later = [sent for one in messages if (sent := self.shared.seen(site, one)).earliest_s >= since_s]
             # The record decides, because a resume whose caller has given up can still arrive.
             if later and (await client.admin.subscriptions.limit(TOPIC, CONTROLLED)).paused == pause:
                 self.fail(f"pause: {later[0]} was delivered, although the pause was confirmed at {since_s:.3f}")
