@@ -180,9 +180,9 @@ async def test_clients_with_certificates_are_not_relayed(certified):
     assert refused.value.code == ErrorCode.NOT_AUTHENTICATED
     await raw_pulsar(certified, certified.app, relay, proxy_target=address_of(other))
     async with native(certified, certified.app, other.ports.certificate_address) as client:
-        assert not await client.admin.access._brokers().entry_for(certified.broker.ports.certificate_address)
+        assert not await client.admin.access._brokers().bootstrap_for(certified.broker.ports.certificate_address)
     async with connect(other.tls_address, ca=certified.ca, token=await certified.token("root")) as client:
-        assert await client.admin.access._brokers().entry_for(certified.broker.tls_address)
+        assert await client.admin.access._brokers().bootstrap_for(certified.broker.tls_address)
 
 
 async def test_at_expiry_connections_end_and_a_renewed_native_client_continues(certified, cluster, tmp_path):

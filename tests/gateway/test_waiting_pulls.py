@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from magnetar.gateway.core.shares import RETURN_S, Shares
-from magnetar.gateway.core.turns import Turns, Worker
+from magnetar.gateway.core.worker_lock import Worker, WorkerLock
 from magnetar.gateway.settings import PULLS_PER_STREAM, Limits
 from testing.gateway_world import JSONL, ok, refusal
 
@@ -40,20 +40,20 @@ async def test_workers_that_wait_on_several_queues_take_turns(gateway):
 
 
 async def test_a_cancelled_pull_neither_keeps_the_turn_nor_stays_in_line():
-    turns, workers = Turns(), [Worker() for _ in range(3)]
-    await turns.acquire(Worker())
-    served, cancelled, next_in_line = (asyncio.create_task(turns.acquire(worker)) for worker in workers)
+    lock, workers = WorkerLock(), [Worker() for _ in range(3)]
+    await lock.acquire(Worker())
+    served, cancelled, next_in_line = (asyncio.create_task(lock.acquire(worker)) for worker in workers)
     for _ in range(100):
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0):
-                await turns.acquire(Worker())
-    assert len(turns._heap) < 10
+                await lock.acquire(Worker())
+    assert len(lock._heap) < 10
     workers[0].move_to_back()
-    turns.release()
+    lock.release()
     cancelled.cancel()
     await next_in_line
     assert not served.done()
-    turns.release()
+    lock.release()
     await served
 
 

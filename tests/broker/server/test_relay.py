@@ -116,7 +116,7 @@ async def test_calls_of_operators_and_brokers_are_not_relayed(site):
 async def test_a_caller_with_a_certificate_is_told_to_use_a_token(site, network):
     network.hide(site.owner.ports.internal_address)
     async with connect(site.entry.ports.internal_address, certificate=site.operator, timeout=2) as client:
-        assert not await client._parts.brokers.entry_for(site.entry.tls_address)
+        assert not await client._parts.brokers.bootstrap_for(site.entry.tls_address)
         with pytest.raises(ClusterUnavailable, match="use a token"):
             async with client.producer("t") as producer:
                 await producer.send(b"")

@@ -69,8 +69,8 @@ async def try_client_ports(
 async def try_relays(attempts: Iterable[admin_pb2.PortAttempt], brokers: Brokers) -> dict[str, str]:
     """Returns `PortCheck.relayed`, given this client's attempts to connect directly."""
     ports = [one.port for one in attempts if one.failure and one.port.is_tls == (brokers.tls is not None)]
-    entries = await asyncio.gather(*(brokers.entry_for(port.address) for port in ports))
-    return {f"broker {port.id}": entry for port, entry in zip(ports, entries, strict=True) if entry}
+    relays = await asyncio.gather(*(brokers.bootstrap_for(port.address) for port in ports))
+    return {f"broker {port.id}": relay for port, relay in zip(ports, relays, strict=True) if relay}
 
 
 def port_check(

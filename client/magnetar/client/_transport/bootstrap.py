@@ -83,9 +83,9 @@ class Brokers:
             for address in addresses:
                 self._rpc.end_backoff(address)
 
-    async def entry_for(self, address: str) -> str:
+    async def bootstrap_for(self, address: str) -> str:
         """Returns a configured address through which this broker answers now, or "" if there is none."""
-        return await self._rpc.entry_for(address) if isinstance(self._rpc, RoutedRpc) else ""
+        return await self._rpc.bootstrap_for(address) if isinstance(self._rpc, RoutedRpc) else ""
 
     def known(self) -> list[str]:
         """Returns the broker that responded last, then the configured brokers, then the learned brokers."""

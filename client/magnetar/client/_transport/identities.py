@@ -34,13 +34,13 @@ class Identities:
     def names_itself(self, address: str) -> bool:
         return self.configured[address] not in (None, BrokerIdentity())
 
-    def entries(self) -> list[str]:
+    def bootstrap_addresses(self) -> list[str]:
         """Returns the configured addresses, beginning with those at which a broker has named itself."""
         return sorted(self.configured, key=lambda address: not self.names_itself(address))
 
-    def entry_of(self, learned: str) -> str:
+    def bootstrap_of(self, learned: str) -> str:
         """Returns the configured address at which the broker with this learned address has answered, or ""."""
-        found = (entry for entry, one in self.configured.items() if one is not None and one.address == learned)
+        found = (bootstrap for bootstrap, one in self.configured.items() if one is not None and one.address == learned)
         return "" if learned in self.configured else next(found, "")
 
     def target(self, address: str, method: str) -> CallTarget:

@@ -38,13 +38,13 @@ class RoutedRpc(GrpcRpc):
         if not self._has_looked_up and method == BROKER_SERVICE + "Resolve":
             self._has_looked_up = True
             # One of these brokers may own the shard, and connecting only afterwards would take two more round trips.
-            for other in self.identities.entries()[:CONNECT_AHEAD_MAX]:
+            for other in self.identities.bootstrap_addresses()[:CONNECT_AHEAD_MAX]:
                 if other != address:
                     self._begin_connecting(other)
         if (route := self._route(address, method)) is None:
             return await super().call(self._any_broker(address), method, request, timeout_s)
         path, deadline = route.path, asyncio.get_running_loop().time() + timeout_s
-        call = self._call(path.entry or address, method, request, timeout_s, path.target(address))
+        call = self._call(path.bootstrap or address, method, request, timeout_s, path.target(address))
         try:
             response = await route.attempt(path, call, deadline)
         except BrokerError as refused:
@@ -55,7 +55,7 @@ class RoutedRpc(GrpcRpc):
     def stream(self, address: str, method: str) -> RpcStream:
         if (route := self._route(address, method)) is None:
             return super().stream(self._any_broker(address), method)
-        stream = self._stream(route.path.entry or address, method, route.path.target(address))
+        stream = self._stream(route.path.bootstrap or address, method, route.path.target(address))
         return RoutedStream(stream, route)
 
     def responses(self, address: str, method: str, request: bytes) -> RpcStream:
@@ -67,24 +67,24 @@ class RoutedRpc(GrpcRpc):
         super().end_backoff(address)
         super().end_backoff(self._any_broker(address))
 
-    async def entry_for(self, address: str) -> str:
+    async def bootstrap_for(self, address: str) -> str:
         """Returns a configured address through which this broker answers now, or "" if there is none."""
         if self._credentials.certificate is not None and self._credentials.token is None:
             return ""  # A response at the port for servers says nothing about the broker's port for clients.
-        for entry in self.identities.entries():
-            if await self.probe(address, Path(entry, may_relay=True), PROBE_S) is None:
-                return entry
+        for bootstrap in self.identities.bootstrap_addresses():
+            if await self.probe(address, Path(bootstrap, may_relay=True), PROBE_S) is None:
+                return bootstrap
         return ""
 
     async def probe(self, address: str, path: Path, timeout_s: float) -> BrokerError | None:
         if path == DIRECT:
             super().end_backoff(address)
         try:
-            await self._ask(path.entry or address, PROBE_METHOD, b"", timeout_s, path.target(address))
+            await self._ask(path.bootstrap or address, PROBE_METHOD, b"", timeout_s, path.target(address))
         except BrokerError as refused:
             return refused
-        if path.entry and not self.identities.names_itself(path.entry):
-            return unavailable(f"brokers before 0.5.0 do not relay (relay=`{path.entry}`)")
+        if path.bootstrap and not self.identities.names_itself(path.bootstrap):
+            return unavailable(f"brokers before 0.5.0 do not relay (relay=`{path.bootstrap}`)")
         return None
 
     async def answers_directly(self, address: str) -> bool:
@@ -110,11 +110,11 @@ class RoutedRpc(GrpcRpc):
         return route
 
     def _any_broker(self, address: str) -> str:
-        """Returns where to send a call that any broker can serve. An entry serves it without relaying."""
+        """Returns where to send a call that any broker can serve. Such a call is never relayed."""
         route = self._routes.get(address)
         if route is None or address in self.identities.configured:
-            return self.identities.entry_of(address) or address
-        return route.path.entry or address
+            return self.identities.bootstrap_of(address) or address
+        return route.path.bootstrap or address
 
 
 class RoutedStream:
@@ -148,7 +148,7 @@ class RoutedStream:
     def check_broker(self, registered: str) -> None:
         """Raises BrokerError if the handshake names another broker. Brokers before 0.5.0 ignore a call's target."""
         route = self._route
-        if registered != route.address and (self._path.entry or not route.is_configured):
+        if registered != route.address and (self._path.bootstrap or not route.is_configured):
             refused = wrong_server(f"the broker {registered} answers at this address", route.address)
             self._stream.failed(refused)
             route.failed(self._path, wrong_server=True)
@@ -163,8 +163,8 @@ class RoutedStream:
 
 def _explained(refused: BrokerError, route: Route, path: Path) -> BrokerError:
     """Returns an error that says where the cluster has sent the client, if the application never named that address."""
-    is_entry_down = path.entry and refused.message.startswith(NO_ANSWER)
-    if refused.is_response or refused.final or route.is_configured or is_entry_down:
+    is_bootstrap_down = path.bootstrap and refused.message.startswith(NO_ANSWER)
+    if refused.is_response or refused.final or route.is_configured or is_bootstrap_down:
         return refused
     cause = refused.message.replace(
         START_ONE, "check that it runs, and that this host can reach its advertised address"

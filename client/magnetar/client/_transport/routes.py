@@ -1,16 +1,18 @@
-"""Chooses how the client reaches one broker: directly, or through an *entry*, which is a configured address.
+"""Chooses how the client reaches one broker: directly, or through a *bootstrap address*, which the user has configured.
 
-    KEPT ── fails ──▶ DIRECT ── fails, and an entry reaches the broker ──▶ RELAYED
-                        ▲                                                     │
-                        └──────────────── the broker answers a probe ◀────────┘
+    KEPT ── fails ──▶ DIRECT ── fails, and a bootstrap address reaches the broker ──▶ RELAYED
+                        ▲                                                                │
+                        └──────────────────── the broker answers a probe ◀───────────────┘
 
-A route starts as KEPT if the broker itself has answered at an entry, and as DIRECT otherwise. Calls never wait for a
-probe before they start, so a route that works costs no round trip. When a call fails without a response, or its
-connection takes SLOW_CONNECT_S, the route searches for an entry in the background. A crashed broker answers through no
-entry, and its route stays as it is. When it is back, a route that last worked as KEPT becomes KEPT again.
+A route starts as KEPT if the broker itself has answered at a bootstrap address, and as DIRECT otherwise. Calls never
+wait for a probe before they start, so a route that works costs no round trip. When a call fails without a response, or
+its connection takes SLOW_CONNECT_S, the route tries the bootstrap addresses in the background. A crashed broker answers
+through none of them, and its route stays as it is. When it is back, a route that last worked as KEPT becomes KEPT
+again.
 
-A broker that advertises a loopback address and answers at an entry is never called directly. The entry may be a tunnel,
-and the server at that address on this host may be too old to reject the call, or a copy with the same identity.
+A broker that advertises a loopback address and answers at a bootstrap address is never called directly. The bootstrap
+address may be a tunnel, and the server at the advertised address on this host may be too old to reject the call, or a
+copy with the same identity.
 """
 
 from __future__ import annotations
@@ -29,10 +31,10 @@ from magnetar.runtime.tasks import TaskSet
 from magnetar.v1.common_pb2 import CallTarget
 
 SLOW_CONNECT_S = 0.25
-"""A direct connection has this time before the search, and as much again after an entry has reached the broker."""
+"""A direct connection has this time before the search, and as much again after a relay has reached the broker."""
 PROBE_S = 3.0
 SEARCH_S = 10.0
-"""The time that the entries share in a search. The only entry may be overloaded, and is then worth waiting for."""
+"""The time that the bootstrap addresses share in a search. If there is only one, it is worth waiting for."""
 SEARCH_WAIT_S = 1.0
 """How long a failed call waits for the search. It does not wait if the route has worked before, as in a failover."""
 SEARCH_EVERY_S = 0.5
@@ -45,13 +47,13 @@ T = TypeVar("T")
 
 
 class Path(NamedTuple):
-    """The entry of a route, and whether the broker there may pass calls on."""
+    """The bootstrap address of a route, and whether the broker there may pass calls on."""
 
-    entry: str = ""
+    bootstrap: str = ""
     may_relay: bool = False
 
     def target(self, address: str) -> CallTarget | None:
-        return CallTarget(address=address, may_relay=self.may_relay) if self.entry else None
+        return CallTarget(address=address, may_relay=self.may_relay) if self.bootstrap else None
 
 
 DIRECT = Path()
@@ -78,14 +80,14 @@ class Route:
     """The path to the broker with one advertised address.
 
     Attributes:
-        relay_problem: Why the last search found no entry, or "".
+        relay_problem: Why the last search found no relay, or "".
         relayed_streams: Functions that end the open streams of a relayed path, whose users then connect again.
     """
 
     def __init__(self, address: str, network: Network, tasks: TaskSet) -> None:
         self.address = address
         self.is_configured = address in network.identities.configured
-        self.path = Path(network.identities.entry_of(address))
+        self.path = Path(network.identities.bootstrap_of(address))
         self.relay_problem = ""
         self.relayed_streams: set[Callable[[], None]] = set()
         self._network = network
@@ -105,7 +107,7 @@ class Route:
         Raises:
             BrokerError: The work has failed. It is never repeated here, because it may have been carried out.
         """
-        timer = self._loop.call_later(PROBE_S if path.entry else SLOW_CONNECT_S, self._slow, path)
+        timer = self._loop.call_later(PROBE_S if path.bootstrap else SLOW_CONNECT_S, self._slow, path)
         try:
             async with asyncio.timeout(None) as interruption:
                 if path == DIRECT:
@@ -115,7 +117,7 @@ class Route:
             refused = unavailable(f"the broker cannot be reached directly (broker=`{self.address}`)")
         except BrokerError as error:
             # A broker before 0.5.0 ignores the target, and redirects to the address that the call has named.
-            if (error.is_response or error.final) and not (path.entry and error.owner == self.address):
+            if (error.is_response or error.final) and not (path.bootstrap and error.owner == self.address):
                 raise
             refused = error
         finally:
@@ -136,44 +138,45 @@ class Route:
     def registered(self) -> None:
         """Records that the broker may have restarted. Its consumers must return sooner than a search would allow."""
         kept = self._worked_on
-        if self.path == DIRECT and kept is not None and kept.entry and not kept.may_relay:
+        if self.path == DIRECT and kept is not None and kept.bootstrap and not kept.may_relay:
             self._switch(kept)
 
     def failed(self, path: Path, wrong_server: bool = False) -> None:
         """Records that the broker did not answer on this path."""
         if path != self.path or self._network.is_closed:
             return
-        if path.entry and not path.may_relay and not self._avoids_direct():
+        if path.bootstrap and not path.may_relay and not self._avoids_direct():
             self._switch(DIRECT)
         elif (self._search is None or self._search.done()) and self._loop.time() >= self._searched_at + SEARCH_EVERY_S:
-            # The broker's own address is an entry only if it leads to another broker, like a tunnel on the same port.
-            is_entry = wrong_server or path.entry == self.address
-            entries = [one for one in self._network.identities.entries() if one != self.address or is_entry]
-            if entries:
-                entries.sort(key=lambda entry: entry != path.entry)
+            # The broker's own address can relay only if it leads to another broker, like a tunnel on the same port.
+            leads_elsewhere = wrong_server or path.bootstrap == self.address
+            addresses = self._network.identities.bootstrap_addresses()
+            candidates = [one for one in addresses if one != self.address or leads_elsewhere]
+            if candidates:
+                candidates.sort(key=lambda bootstrap: bootstrap != path.bootstrap)
                 self._searched_at = self._loop.time()
-                self._search = self._tasks.spawn(self._find_path(entries), f"find a route to {self.address}")
+                self._search = self._tasks.spawn(self._find_path(candidates), f"find a route to {self.address}")
 
     def _slow(self, path: Path) -> None:
-        if path.entry or not self._network.is_connected(self.address):
+        if path.bootstrap or not self._network.is_connected(self.address):
             self.failed(path)
 
-    async def _find_path(self, entries: list[str]) -> None:
+    async def _find_path(self, candidates: list[str]) -> None:
         with suppress(asyncio.CancelledError):  # The traceback would keep gRPC's objects alive.
-            relayed = await self._first_relay(entries)
+            relayed = await self._first_relay(candidates)
             if relayed is None:
                 if self.path.may_relay and await self._may_return():
                     self._switch(DIRECT)
             elif self.path != DIRECT or not await self._has_recovered():
                 self._switch(relayed)
 
-    async def _first_relay(self, entries: list[str]) -> Path | None:
-        timeout_s = max(PROBE_S, SEARCH_S / len(entries))
-        for entry in entries:
-            path = Path(entry, may_relay=True)
+    async def _first_relay(self, candidates: list[str]) -> Path | None:
+        timeout_s = max(PROBE_S, SEARCH_S / len(candidates))
+        for bootstrap in candidates:
+            path = Path(bootstrap, may_relay=True)
             if (refused := await self._network.probe(self.address, path, timeout_s)) is None:
                 return path
-            if entry == entries[0]:
+            if bootstrap == candidates[0]:
                 self.relay_problem = refused.message
         return None
 
@@ -198,14 +201,16 @@ class Route:
         return not self._avoids_direct() and await self._network.answers_directly(self.address)
 
     def _avoids_direct(self) -> bool:
-        return is_loopback_address(self.address) and bool(self._network.identities.entry_of(self.address))
+        return is_loopback_address(self.address) and bool(self._network.identities.bootstrap_of(self.address))
 
     def _switch(self, path: Path) -> None:
         before, self.path, self.relay_problem = self.path, path, ""
         if path == before:
             return
-        log.info("the route to a broker has changed (broker=`%s` through=`%s`)", self.address, path.entry or "direct")
-        if DIRECT in (path, before) and path.entry != self.address:
+        log.info(
+            "the route to a broker has changed (broker=`%s` through=`%s`)", self.address, path.bootstrap or "direct"
+        )
+        if DIRECT in (path, before) and path.bootstrap != self.address:
             self._network.disconnect(self.address)  # The channel leads elsewhere, or keeps trying to connect.
         while path != DIRECT and self._connecting:
             self._connecting.pop().reschedule(self._loop.time())

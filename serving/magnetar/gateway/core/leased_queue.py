@@ -25,7 +25,7 @@ from magnetar.client._tooling.producers import EndOf
 from magnetar.gateway.core.receipts import LEASE_ID_BITS, Receipt, Subscription
 from magnetar.gateway.core.shares import Shares
 from magnetar.gateway.core.sizes import size_of
-from magnetar.gateway.core.turns import Turns, Worker
+from magnetar.gateway.core.worker_lock import Worker, WorkerLock
 from magnetar.gateway.settings import FETCH_S, LINGER_S, LINGERS_MAX, RECEIPTS_MAX, REQUEST_BYTES_MAX
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1.broker_pb2 import LEASE_ACTION_NACK, LEASE_ACTION_RELEASE, LEASE_ACTION_RENEW, LeaseAction
@@ -76,7 +76,7 @@ class LeasedQueue:
         self._topic = topic_consumer_of(consumer)
         self._deliveries_max = deliveries_max
         self._loop = asyncio.get_running_loop()
-        self._turns = Turns()
+        self._worker_lock = WorkerLock()
         self._shares = Shares()
         self._wanting = 0
         self._was_idle = False
@@ -142,13 +142,13 @@ class LeasedQueue:
     async def _collect_in_turn(self, taking: _Taking, pull: _Pull) -> None:
         try:
             async with asyncio.timeout_at(pull.deadline_s):
-                await self._turns.acquire(pull.worker)
+                await self._worker_lock.acquire(pull.worker)
         except TimeoutError:
             return
         try:
             await self._collect(taking, pull)
         finally:
-            self._turns.release()
+            self._worker_lock.release()
 
     async def _collect(self, taking: _Taking, pull: _Pull) -> None:
         """Requests leases. It lingers for the rest of a backlog only if no other caller is pulling."""
@@ -158,7 +158,7 @@ class LeasedQueue:
         for _ in range(1 + LINGERS_MAX):
             if not (messages := await self._consumer.receive_batch(count - len(taking.messages), wait_s)):
                 return
-            if self._turns.is_behind(pull.worker) or (taking.messages and self._shares.waiting > 1):
+            if self._worker_lock.is_behind(pull.worker) or (taking.messages and self._shares.waiting > 1):
                 self._core.receive_queue.take_back(messages)
                 return
             pull.worker.move_to_back()

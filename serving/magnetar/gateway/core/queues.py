@@ -30,7 +30,7 @@ from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.gateway.core.pool import Pool
 from magnetar.gateway.core.pulls import Pulls
 from magnetar.gateway.core.receipts import Receipt, Subscription, parse_receipts
-from magnetar.gateway.core.turns import Worker
+from magnetar.gateway.core.worker_lock import Worker
 from magnetar.gateway.settings import DEAD_LETTERS_MAX, DELIVERIES_MAX, FETCH_S, Limits
 from magnetar.runtime.bounded import bounded_map
 from magnetar.runtime.tasks import TaskSet

@@ -22,7 +22,7 @@ class Worker:
         self.place = next(_numbers)
 
 
-class Turns:
+class WorkerLock:
     """A lock that passes to the waiting worker with the lowest place."""
 
     def __init__(self) -> None:
@@ -57,7 +57,7 @@ class Turns:
             heappop(self._heap)[3].set_result(None)
 
     def is_behind(self, worker: Worker) -> bool:
-        """Returns whether the worker that has the turn should leave it to one that has waited longer."""
+        """Returns whether the worker that holds the lock should leave it to one that has waited longer."""
         return (first := self._first()) is not None and first.place < worker.place
 
     def _first(self) -> Worker | None:
