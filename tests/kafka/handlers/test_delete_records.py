@@ -56,6 +56,13 @@ async def test_the_partition_begins_where_the_client_says(broker, bootstrap):
     assert await asyncio.to_thread(delete, bootstrap, -1) == 10
 
 
+async def test_a_topic_whose_messages_never_expire_can_delete_them_on_request(broker, bootstrap):
+    assert await asyncio.to_thread(delete, bootstrap, 0, **{"cleanup.policy": ""}) == 0
+    await asyncio.to_thread(publish, bootstrap)
+    assert await asyncio.to_thread(delete, bootstrap, 7) == 7
+    assert await asyncio.to_thread(read, bootstrap) == (7, [7, 8, 9])
+
+
 async def test_a_compacted_topic_keeps_its_messages(broker, bootstrap):
     with pytest.raises(PolicyViolationError):
         await asyncio.to_thread(delete, bootstrap, 0, **{"cleanup.policy": "compact"})

@@ -55,6 +55,17 @@ def test_clients_see_what_they_have_set_letter_for_letter(settings):
     assert values(checked(settings.items())) == settings
 
 
+def test_the_newest_settings_of_kafka_are_shown_once_they_are_set():
+    settings = {
+        "errors.deadletterqueue.group.enable": "true",
+        "max.decompressed.message.bytes": "1000000",
+        "remote.copy.lag.bytes": "-1",
+        "remote.copy.lag.ms": "60000",
+    }
+    shown = shown_topic(checked(settings.items()), RetentionPolicy(), 5_000_000)
+    assert {one.name: one.value for one in shown if one.name not in OF_KAFKA.split()} == settings
+
+
 @pytest.mark.parametrize(
     ("name", "value", "why"),
     [

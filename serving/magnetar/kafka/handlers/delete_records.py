@@ -10,7 +10,7 @@ import asyncio
 from typing import NamedTuple
 
 from magnetar.broker_api.api import BrokerApi
-from magnetar.kafka.partitions.configs import forbids_deletion
+from magnetar.catalog.compaction import requested_cleanup
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -95,5 +95,6 @@ class RecordDeletions:
 
 
 def _forbids_deletion(topic: TopicRecord) -> bool:
+    """As in Kafka 4.4, a topic with an empty cleanup policy permits the request, although its messages never expire."""
     cleanup = topic.policy.keeping.cleanup
-    return forbids_deletion(dict(topic.kafka_settings)) if cleanup is None else cleanup is Cleanup.COMPACT
+    return (requested_cleanup(dict(topic.kafka_settings)) if cleanup is None else cleanup) is Cleanup.COMPACT

@@ -127,11 +127,15 @@ NEWER_SETTINGS: Mapping[str, TopicSetting] = {
     "compression.gzip.level": TopicSetting("-1", _INT, (-1, 9)),
     "compression.lz4.level": TopicSetting("9", _INT, (1, 17)),
     "compression.zstd.level": TopicSetting("3", _INT, (-131072, 22)),
+    "errors.deadletterqueue.group.enable": TopicSetting("false", *_BOOLEAN),
     "internal.segment.bytes": TopicSetting("1073741824", _INT, (-INT_MAX - 1, INT_MAX)),
     "local.retention.bytes": TopicSetting("-2", _LONG, (-2, LONG_MAX)),
     "local.retention.ms": TopicSetting("-2", _LONG, (-2, LONG_MAX)),
+    "max.decompressed.message.bytes": TopicSetting(str(INT_MAX - 8), _INT, (1, INT_MAX - 8)),
     "message.timestamp.after.max.ms": TopicSetting(str(LONG_MAX), _LONG, (0, LONG_MAX)),
     "message.timestamp.before.max.ms": TopicSetting(str(LONG_MAX), _LONG, (0, LONG_MAX)),
+    "remote.copy.lag.bytes": TopicSetting(UNLIMITED, _LONG, (-1, LONG_MAX)),
+    "remote.copy.lag.ms": TopicSetting("0", _LONG, (-1, LONG_MAX)),
     "remote.log.copy.disable": TopicSetting("false", *_BOOLEAN),
     "remote.log.delete.on.disable": TopicSetting("false", *_BOOLEAN),
     "remote.storage.enable": TopicSetting("false", *_BOOLEAN),
@@ -271,7 +275,7 @@ def batch_rules(settings: Mapping[str, str]) -> BatchRules:
 
 
 def forbids_deletion(settings: Mapping[str, str]) -> bool:
-    """Returns whether the cleanup policy is `compact` or empty, so that no message is deleted by age or on request."""
+    """Returns whether the cleanup policy is `compact` or empty, so that no message is deleted by age or by size."""
     return "delete" not in _words(settings.get(CLEANUP, "delete"))
 
 
