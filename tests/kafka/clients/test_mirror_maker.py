@@ -25,7 +25,7 @@ TOOLS = ("org.apache.kafka:kafka-tools:4.4.0", "org.slf4j:slf4j-nop:1.7.36")
 PROGRAMS = {
     "connect-mirror-maker": (MIRROR, "org.apache.kafka.connect.mirror.MirrorMaker"),
     "kafka-topics": (TOOLS, "org.apache.kafka.tools.TopicCommand"),
-    "kafka-configs": (fetching.KAFKA, "kafka.admin.ConfigCommand"),
+    "kafka-configs": (TOOLS, "org.apache.kafka.tools.ConfigCommand"),
     "kafka-consumer-groups": (TOOLS, "org.apache.kafka.tools.consumer.group.ConsumerGroupCommand"),
 }
 FASTER = """

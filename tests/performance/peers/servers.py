@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import http.client
 import os
 import signal
 import socket
@@ -9,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import fetching
@@ -26,6 +27,32 @@ NODES = 3
 HEAP = "-Xmx1g"
 QUICK_CLEANER = {"log.cleaner.backoff.ms": 1000, "log.cleaner.dedupe.buffer.size": 8 << 20}
 """Settings with which Kafka compacts within seconds."""
+PULSAR_JVM = (
+    "-XX:+UseZGC", "-XX:+PerfDisableSharedMem", "-XX:+AlwaysPreTouch", "-Djava.net.preferIPv4Stack=true",
+    "-Dio.netty.tryReflectionSetAccessible=true", "-Dio.netty.recycler.maxCapacityPerThread=4096",
+    "--sun-misc-unsafe-memory-access=allow", "--enable-native-access=ALL-UNNAMED",
+    *(f"--add-opens={package}=ALL-UNNAMED" for package in (
+        "java.base/java.io", "java.base/java.nio", "java.base/java.util.zip", "java.base/jdk.internal.misc",
+        "java.base/jdk.internal.platform", "java.management/sun.management",
+        "jdk.management/com.sun.management.internal",
+    )),
+)  # fmt: skip
+"""The options that Pulsar's start script gives to Java."""
+PULSAR_STANDALONE = {
+    "clusterName": "standalone",
+    "loadBalancerEnabled": "false",
+    "loadManagerClassName": "org.apache.pulsar.broker.loadbalance.NoopLoadManager",
+    "managedLedgerDefaultMarkDeleteRateLimit": 0.1,
+    "nettyMaxFrameSizeBytes": 5_253_120,
+    "ledgerStorageClass": "org.apache.bookkeeper.bookie.storage.ldb.DbLedgerStorage",
+    "dbStorage_readAheadCacheBatchSize": 1000,
+    "flushInterval": 60_000,
+    "journalMaxGroupWaitMSec": 1,
+    "diskUsageThreshold": 0.99,
+    "diskUsageWarnThreshold": 0.99,
+    "allowLoopback": "true",
+}
+"""The jars have no `standalone.conf`. These are its settings for a single server and for storing messages."""
 
 
 class NotStarted(Exception):
@@ -111,13 +138,14 @@ def magnetar_for_pulsar(folder: Path, *, fsync: bool) -> Iterator[str]:
 
 @contextmanager
 def pulsar(folder: Path, *, fsync: bool, nodes: int = NODES, settings: Mapping[str, object] = {}) -> Iterator[str]:
-    """Runs `pulsar standalone` with `nodes` bookies.
+    """Runs Pulsar's standalone server from its jars, with `nodes` bookies.
 
     It keeps its metadata in RocksDB, which is its default. Its embedded ZooKeeper would listen on every interface.
     """
-    home = fetching.pulsar()
+    java = [str(fetching.java_of_pulsar()), HEAP, *PULSAR_JVM, "-cp", f"{fetching.jars(*fetching.PULSAR)}/*"]
     broker, web, *bookies = free_ports(2 + nodes)
     settings = {
+        **PULSAR_STANDALONE,
         "brokerServicePort": broker,
         "webServicePort": web,
         "bindAddress": "127.0.0.1",
@@ -130,19 +158,18 @@ def pulsar(folder: Path, *, fsync: bool, nodes: int = NODES, settings: Mapping[s
         "journalSyncData": str(fsync).lower(),
         **settings,
     }
-    lines = (home / "conf/standalone.conf").read_text().splitlines()
-    kept = [line for line in lines if line.partition("=")[0].strip() not in settings]
     file = folder / "standalone.conf"
-    file.write_text("\n".join([*kept, *(f"{name}={value}" for name, value in settings.items())]) + "\n")
+    file.write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
     command = [
-        str(home / "bin/pulsar"), "standalone", "--config", str(file), "--no-functions-worker", "--no-stream-storage",
+        *java, "org.apache.pulsar.PulsarStandaloneStarter", "--config", str(file),
+        "--no-functions-worker", "--no-stream-storage",
         "--num-bookies", str(nodes), "--bookkeeper-port", str(min(bookies)),
         "--metadata-dir", str(folder / "metadata"), "--bookkeeper-dir", str(folder / "bookkeeper"),
         "--advertised-address", "127.0.0.1",
     ]  # fmt: skip
-    environment = {"PULSAR_LOG_DIR": str(folder), "PULSAR_MEM": HEAP}
-    with process(command, folder, **environment):
+    with process(command, folder):
         wait_for_port(broker)
+        wait_for_default_namespace(web)
         yield f"pulsar://127.0.0.1:{broker}"
 
 
@@ -180,3 +207,15 @@ def wait_for_port(port: int) -> None:
             if time.monotonic() > deadline:
                 raise NotStarted(f"nothing listens within {START_S:g} s port=`{port}`") from None
             time.sleep(0.02)
+
+
+def wait_for_default_namespace(http_port: int) -> None:
+    """Pulsar opens its ports before it creates this namespace, and its clients do not retry without it."""
+    deadline = time.monotonic() + START_S
+    while time.monotonic() < deadline:
+        with suppress(OSError), closing(http.client.HTTPConnection("127.0.0.1", http_port, timeout=10)) as connection:
+            connection.request("GET", "/admin/v2/namespaces/public/default")
+            if connection.getresponse().status == http.HTTPStatus.OK:
+                return
+        time.sleep(0.02)
+    raise NotStarted(f"Pulsar has no default namespace after {START_S:g} s")

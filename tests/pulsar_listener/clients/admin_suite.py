@@ -68,7 +68,8 @@ async def test_the_java_admin_client_understands_the_responses() -> None:
 @pytest.mark.timeout(fetching.FETCH_S_MAX + RUN_S)
 async def test_pulsar_admin_runs_a_set_up_script(tmp_path: Path) -> None:
     """`pulsar-shell` runs the commands of `pulsar-admin` in one JVM. Its exit code does not show failures."""
-    home, schema, script, settings = fetching.pulsar(), *(tmp_path / name for name in ("schema", "script", "conf"))
+    home = fetching.pulsar_tools()
+    schema, script, settings = (tmp_path / name for name in ("schema", "script", "conf"))
     schema.write_text('{"type": "STRING", "schema": "", "properties": {}}')
     script.write_text("".join(f"{command.replace('SCHEMA', str(schema))}\n" for command, _ in SCRIPT))
     with StandaloneServer(pulsar=True) as server:
