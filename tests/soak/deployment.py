@@ -12,7 +12,7 @@ from cluster.harness import METADATA, Cluster, Process, until
 from magnetar.client.sync import Client, connect
 from magnetar.node.certificates import new_authority
 from testing.certificate_files import write_certificate
-from testing.ports import free_ports
+from testing.ports import free_port, free_ports
 
 HOST = "127.0.0.1"
 TIMEOUT_S = 120.0
@@ -92,6 +92,13 @@ class Deployment(Cluster):
             head = f'from magnetar.pipelines import Pipeline\npipeline = Pipeline("{name}")\n'
             (self.folder / f"{name}.py").write_text(head + steps)
         self.restart(*PIPELINES)
+
+    def add_bookie(self, name: str) -> None:
+        """Configures a further bookie, which `restart` can then start."""
+        self.ports[name] = free_port()
+        self._settings[name] = self._settings_of(name)
+        self.processes[name] = Process(name, self.folder / "logs")
+        self.bookies.append(name)
 
     def issue_certificates(self) -> None:
         for role in (METADATA, "bookie", "broker", "operator/ann"):

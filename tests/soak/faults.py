@@ -11,6 +11,7 @@ from itertools import chain, cycle, islice, repeat
 from random import Random
 
 from cluster.harness import LEASE_S, METADATA
+from soak.growth import add_bookies, raise_policy
 from soak.trial import Trial
 
 SURVIVORS = (METADATA, "broker0", "bookie0", "gateway", "console", "query", "peer")
@@ -61,7 +62,10 @@ async def renew_certificates_and_restart(trial: Trial, name: str) -> None:
     await restart(trial, name)
 
 
-FIRST: list[Fault] = [(kill, METADATA), (kill, "gateway", "peer", "query"), (drain_and_rebalance, "bookie2")]
+FIRST: list[Fault] = [
+    (kill, METADATA), (kill, "gateway", "peer", "query"), (add_bookies,), (raise_policy,),
+    (drain_and_rebalance, "bookie2"),
+]  # fmt: skip
 REPEATED: list[Fault] = [
     (kill, "broker1"), (kill, "broker2", "function"), (kill, "bookie1"), (kill, "broker1", "bookie2"),
     (pause, "broker0"), (pause, "broker2"), (pause, "bookie0"), (pause, METADATA), (pause, "peer"),

@@ -10,7 +10,8 @@ pipelines. Topics and clients come and go, and each fault kills, pauses, restart
 least 45 minutes checks that memory, tasks, threads, file descriptors, metadata and disk use level off. The run does not
 cover etcd, network partitions, failovers to the peer, table sinks or PostgreSQL mirrors.
 
-Some clients are blocking (`blocking.py`) or relayed (`relayed.py`), and deletions are undone (`mistakes.py`).
+Some clients are blocking (`blocking.py`) or relayed (`relayed.py`), deletions are undone (`mistakes.py`), and
+subscriptions are paused (`pauses.py`). The cluster gains bookies, and a replication policy is raised (`growth.py`).
 
 `TOPICS=500` sets the number of additional topics that native, Kafka and Pulsar clients keep active (`many_topics.py`).
 `FILL_GB=3` sets the data that is stored first (`filling.py`). Its three copies need 9 GB of disk.
@@ -34,12 +35,13 @@ from pathlib import Path
 from statistics import median
 
 import structlog
-from soak import churn, faults, filling, levelling, many_topics, native, protocols, sampling
+from soak import churn, faults, filling, growth, levelling, many_topics, native, protocols, sampling
 from soak.accounting import Account
 from soak.blocking import blocking
 from soak.deployment import TIMEOUT_S, Deployment
 from soak.ledger_ages import LATE_S_MAX, LedgerAges
 from soak.mistakes import mistakes
+from soak.pauses import pauses
 from soak.probe import WITHOUT_TRIMMING, probe_every_loop
 from soak.relayed import relayed
 from soak.trial import Trial
@@ -85,6 +87,7 @@ async def run(trial: Trial, options: argparse.Namespace) -> None:
         blocking,
         relayed,
         mistakes,
+        pauses,
     ):
         with trial.recording(application.__name__):
             await application(trial)
@@ -101,6 +104,8 @@ async def run(trial: Trial, options: argparse.Namespace) -> None:
     await finish(trial)
     with trial.recording("reading the filled topics"):
         await filling.verify(trial, options.fill_gb)
+    with trial.recording("the check of added bookies and copies"):
+        await growth.verify(trial)
     with trial.recording("the last health check"):
         await wait_until_healthy(trial)
     for name, process in trial.cluster.processes.items():
