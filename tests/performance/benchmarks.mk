@@ -9,6 +9,9 @@ transactions takeover tls-cost hand-off cuts repair rebalance tiering geo-link c
 bench-goals: $(VENV)/.dev ## Run all benchmarks that have a performance goal; takes hours, or minutes with QUICK=1; ONLY=words selects benchmarks, DATA_DIR=path selects the disk
 	$(BIN)/python tests/performance/bench.py $(if $(QUICK),--quick) $(if $(ONLY),--only '$(ONLY)') --data-dir $(or $(DATA_DIR),.)
 
+bench-figures: ## Measure all figures of the manual's performance page, or continue that; takes two hours; FIGURES='replay kafka' selects some
+	$(MAKE) --keep-going -j 1 $(FIGURES:%=$(FIGURES_DIR)/%.txt)
+
 bench-gateway: $(VENV)/.dev ## Compare batched publishing through the gateway with the Python client; SIZE=1024 sets the bytes per message
 	$(BIN)/python tests/performance/gateway_rate.py --size $(or $(SIZE),1024)
 
