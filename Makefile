@@ -16,7 +16,7 @@ PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/api/v1/*.prot
 # Prints the documented targets of file $(3) that begin with $(1), and replaces that prefix with $(2).
 LIST = sed -nE 's/^$(1)([a-z-]+):.*\#\# /\1 /p' $(3) | while read -r name text; do printf '  $(2)%-18s %s\n' "$$name" "$$text"; done
 
-include tests/performance/benchmarks.mk tests/suites.mk
+include tests/performance/benchmarks.mk tests/performance/figures.mk tests/suites.mk
 .PHONY: $(shell sed -nE 's/^([a-z][a-z -]*):.*/\1/p' $(MAKEFILE_LIST))
 
 help: ## List the targets
@@ -43,15 +43,20 @@ test-integration: $(VENV)/.dev etcd ## Run the tests that are slow or start serv
 test-system: $(VENV)/.dev etcd helm minio postgresql ## Run the tests that need root or other programs
 	$(PYTEST) --tier system -m "not long"
 
+# With SELECT, which has options for pytest, the release check leaves out the tests that another check runs.
 test-all: $(VENV)/.dev etcd helm minio postgresql ## Run all three tiers of tests, with their long variations
-	$(PYTEST)
+	$(PYTEST) $(SELECT)
 	$(PYTEST) -n 2 -p testing.traced -m "not slow and not process" tests/client
 
 test-full: ## Run what CI runs, the long tests and the released programs, but no other suite; takes hours
 	$(MAKE) --keep-going -j 1 check docs dist demo test-all test-other-python test-lowest sim suite-released bench-check cluster-test
 
-release-check: $(VENV)/.dev ## Run test-full and every suite, or continue that; ONLY=checks, SINCE=commit, DRY_RUN=1
-	$(BIN)/python tests/release_check.py $(addprefix --only=,$(ONLY)) $(addprefix --since=,$(SINCE)) $(if $(DRY_RUN),--dry-run)
+release-check: ## Run test-full and every suite, or continue that; DRY_RUN=1, WITHIN=minutes, RESULTS=folder, ONLY=checks, SINCE=commit
+	@PYTHONPATH=tests $(PYTHON) -m release.run $(addprefix --only=,$(ONLY)) $(addprefix --since=,$(SINCE)) \
+		$(addprefix --within=,$(WITHIN)) $(if $(RESULTS),--results='$(RESULTS)') $(if $(DRY_RUN),--dry-run)
+
+# The release check installs these first, because checks that run at the same time share them.
+shared-tools: $(VENV)/.dev $(VENV)/.fuzz etcd helm minio postgresql
 
 test-fast: test
 
@@ -69,7 +74,7 @@ test-lowest: $(LOWEST_VENV)/.ready ## Test with the lowest version of each libra
 		broker/with_clients/test_periodic.py broker/with_clients/test_tracing.py end_to_end/test_taskiq.py gateway/test_http.py gateway/test_grpc.py))
 
 cluster-test: $(VENV)/.dev etcd ## Test real processes with kills, partitions and full disks; ONLY=tests
-	$(BIN)/python -m pytest -s --durations 20 $(or $(ONLY),tests/cluster)
+	$(BIN)/python -m pytest -s --durations 20 $(or $(ONLY),tests/cluster) $(SELECT)
 
 sim: $(VENV)/.dev ## Simulate clusters with faults; SEEDS=n, WITH=geo,tiers, or SEED=x to repeat one
 	$(BIN)/python tests/simulation/run.py --with '$(WITH)' $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
@@ -145,6 +150,10 @@ $(VENV)/.test: pyproject.toml | $(VENV)/bin/python
 $(VENV)/.dev: pyproject.toml | $(VENV)/bin/python
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[server,dev]'
 	@touch $@ $(VENV)/.server $(VENV)/.test
+
+$(VENV)/.fuzz: $(VENV)/.dev
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check 'atheris>=3,<4'
+	@touch $@
 
 # Builds etcd and etcdctl from their Go modules, because Debian and conda-forge have only versions that are too old.
 ETCD_VERSION := 3.5.36

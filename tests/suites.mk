@@ -1,5 +1,6 @@
 # The test suites that take long or download programs. `make suite NAME=x` runs the target suite-x.
-# Each suite needs an entry in .github/workflows/suites.yaml, which runs it every week.
+# Each suite needs an entry in .github/workflows/suites.yaml, which runs it every week, and one in
+# tests/release/checks.py.
 
 suite-list:
 	@$(call LIST,suite-,,tests/suites.mk)
@@ -63,7 +64,7 @@ suite-random-queries: $(VENV)/.dev ## Compare random subqueries, and random quer
 	EXAMPLES_FACTOR=$(or $(FACTOR),20) $(BIN)/python -m pytest tests/pipelines/sql/test_messy_columns.py tests/pipelines/sql/test_subqueries.py tests/compat/test_running_queries_of_93672703.py
 
 suite-full-size: $(VENV)/.dev etcd ## Run the full-size tests: Kafka clients with 1,000 lost responses and 500 shard moves, ten consumers reading 4 GB concurrently, an hour of splits and kills, an upgrade of filled bookies, and a million scheduled messages; needs 15 GB of disk
-	FULL_SIZE=1 $(BIN)/python -m pytest -s -m full_size $(or $(ONLY),tests/broker/tier tests/kafka/test_faults.py tests/kafka/transactions tests/cluster)
+	FULL_SIZE=1 $(BIN)/python -m pytest -s -m full_size $(or $(ONLY),tests/broker/tier tests/kafka/test_faults.py tests/kafka/transactions tests/cluster) $(SELECT)
 
 suite-soak: $(VENV)/.dev ## Run one cluster with a fault every minute, and check every message and that its use of resources levels off; MINUTES=60, TOPICS=9, FILL_GB=3, SEED=x
 	PYTHONPATH=tests $(BIN)/python -m soak.run --minutes $(or $(MINUTES),60) --topics $(or $(TOPICS),9) --fill-gb $(or $(FILL_GB),3) $(if $(SEED),--seed $(SEED))
@@ -75,8 +76,7 @@ suite-planted: $(VENV)/.dev ## Check that the simulator finds every planted bug
 	$(BIN)/python tests/simulation/run.py --plant all --seeds 500
 	$(BIN)/python tests/simulation/run.py --with pipelines --plant all --seeds 500
 
-suite-fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests, Kafka records and Pulsar frames with atheris; FUZZ_S=300 sets the seconds per decoder
-	$(BIN)/python -m pip install -q 'atheris>=3,<4'
+suite-fuzz: $(VENV)/.fuzz ## Fuzz the decoders of batches, Kafka requests, Kafka records and Pulsar frames with atheris; FUZZ_S=300 sets the seconds per decoder
 	for target in $(or $(ONLY),batch requests records pulsar); do $(BIN)/python tests/fuzz/run.py $$target $(or $(FUZZ_S),300) || exit; done
 
 suite-mirror: $(VENV)/.dev ## Mirror PostgreSQL under pgbench with 20 kills, and compare the copies in DuckDB and Delta with it; KILLS=n, SEED=x

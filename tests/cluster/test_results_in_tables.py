@@ -59,6 +59,7 @@ def flights() -> list[bytes]:
 
 
 @pytest.mark.long
+@pytest.mark.together
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("kind", [*FILES, "postgres"])
 def test_each_row_is_there_once_after_kills_within_writes_and_a_second_writer(server, tmp_path, monkeypatch, kind):

@@ -68,6 +68,7 @@ async def split(server, topic):
 
 
 @pytest.mark.long
+@pytest.mark.together
 @pytest.mark.timeout(1200)
 def test_each_flight_counts_once_in_its_day_after_kills_at_random_moments(tmp_path):
     with files() as connection:
@@ -75,6 +76,7 @@ def test_each_flight_counts_once_in_its_day_after_kills_at_random_moments(tmp_pa
 
 
 @pytest.mark.long
+@pytest.mark.together
 @pytest.mark.timeout(3600)
 def test_each_flight_of_a_year_counts_once_in_its_day_after_kills_at_random_moments(tmp_path):
     with files(source=year()) as connection:
