@@ -20,7 +20,7 @@ from magnetar.client._transport.rpc import GrpcStream
 from magnetar.client.message import unpickled
 from magnetar.metadata.cluster.feature_level import raise_level
 from magnetar.metadata.model.levels import NEWEST_LEVEL
-from magnetar.native.parts import Part, PartCutter
+from magnetar.native.parts import BatchSlicer, Part
 from magnetar.shard.dispatch.dispatcher import Deliver, LoadedBatch
 from magnetar.wire import replicated, selection
 from magnetar.wire.batch import TOMBSTONES, Codec, Columns, MalformedBatch, encode_batch, wrap_kafka_records
@@ -57,11 +57,11 @@ def generated_batch(rng, count):
     return replicated.with_source(data, source) if source else data
 
 
-def narrowed(data, count, indices, cutter=None):
+def narrowed(data, count, indices, slicer=None):
     whole = Deliver(
         1, 1, LoadedBatch(100, count, memoryview(data)), selection.from_indices(count, indices), len(indices)
     )
-    return (cutter or PartCutter()).narrow(1, whole).batch
+    return (slicer or BatchSlicer()).narrow(1, whole).batch
 
 
 def contents(batch):
@@ -71,12 +71,12 @@ def contents(batch):
 
 
 def test_a_part_has_the_same_messages_as_the_whole_batch_with_a_selection():
-    rng, cutter = Random(1), PartCutter()  # All batches have the same offset, as if compaction had replaced them.
+    rng, slicer = Random(1), BatchSlicer()  # All batches have the same offset, as if compaction had replaced them.
     for _ in range(60):
         data = generated_batch(rng, count := rng.randrange(30, 70))
         for size in (1, 10):
             indices = sorted(rng.sample(range(count), size))
-            cut = narrowed(data, count, indices, cutter)
+            cut = narrowed(data, count, indices, slicer)
             rest = 100, 5, selection.from_indices(count, indices), {indices[-1]: 2}
             whole, part = unpickled("t", 1, data, *rest), unpickled("t", 1, cut.data, *rest, _sent_part(cut.runs, size))
             assert contents(part) == contents(whole)

@@ -20,7 +20,7 @@ from magnetar.client._consumer.core import ConsumerCore, SingleTopic
 from magnetar.client._consumer.multi_topic import consumer_of_topics
 from magnetar.client._consumer.publish_order_task import OrderedTopic
 from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
-from magnetar.client._consumer.runs import READER_RUN_S
+from magnetar.client._consumer.runs import READER_BURST_S
 from magnetar.client._consumer.start_offsets import check_message, check_offsets, first_in_each
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.topic_consumer import FIRST_EPOCH, TopicConsumer, TopicSettings
@@ -154,7 +154,7 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
         """
         if self._lifetime.is_open:
             self._lifetime.check_loop()
-            self._core.runs.inbox.drain()  # Acknowledgements may be waiting for the end of a run.
+            self._core.bursts.inbox.drain()  # Acknowledgements may be waiting for the end of a burst.
         if not self._lifetime.close():
             return
         self._core.changed.set()
@@ -852,7 +852,7 @@ def queue_consumer(
         by_priority=by_priority,
         letters_for=letters_for,
         # A message's ack timeout starts when the message is taken from the receive queue. With an ack timeout, messages
-        # are therefore taken one at a time, just as the application asks for them, or for the length of a run.
+        # are therefore taken one at a time, just as the application asks for them, or for the length of a burst.
         chunk_messages=1 if adapts or ack_timeout is not None else chunk_for(prefetch),
         adapts=adapts,
         subscription=subscription,
@@ -862,7 +862,7 @@ def queue_consumer(
         releases_old=adapts and not key_ordered,
     )
     if not adapts:
-        core.runs.messages_max = min(core.runs.messages_max, prefetch // 4)
+        core.bursts.messages_max = min(core.bursts.messages_max, prefetch // 4)
     _set_filter(core, cluster, where)
     return QueueConsumer(lifetime, core, cluster.timeout_s, start)
 
@@ -894,7 +894,7 @@ def reader(
         core = OrderedTopic(lifetime, full_topic(topic), settings, stop_at_end=stop is not None)
     else:
         core = SingleTopic(lifetime, full_topic(topic), ReceiveQueue(), settings, stop_at_end=stop is not None)
-    core.runs.length_s = READER_RUN_S
+    core.bursts.length_s = READER_BURST_S
     return Reader(lifetime, core, cluster.timeout_s, start)
 
 

@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any
 
 from magnetar.client import DeadLetter
-from magnetar.client._tooling.consumers import RUN_S, AckTimeoutFetcher
+from magnetar.client._tooling.consumers import BURST_S, AckTimeoutFetcher
 from magnetar.client._tooling.values import Duration
 from magnetar.client.client import FROM_ENVIRONMENT, Client, connect
 from magnetar.client.consumer import QueueConsumer
@@ -40,6 +40,8 @@ __all__ = ["MagnetarBroker"]
 FAILED_REQUEUES_MAX = 10_000
 """Limit on remembered failures. Those of tasks that were acknowledged before they ran are never looked up."""
 
+RUN_S = BURST_S
+"""A task that runs for less than this time is quick, and its acknowledgement may wait as long."""
 ACK_GAP_S = 0.001
 """Collected acknowledgements leave when no other has followed for this long, as happens when all tasks wait for one."""
 

@@ -37,7 +37,7 @@ from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LARGE_MESSAGES, LEASES, LIMITS
 from magnetar.native.handshake import handshake, violation
 from magnetar.native.outbox import Outbox
-from magnetar.native.parts import PARTS, PartCutter
+from magnetar.native.parts import PARTS, BatchSlicer
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
 from magnetar.rpc.message_sizes import is_oversized
@@ -155,9 +155,9 @@ class OpenConsumer:
                     self.deliver(one)
                 return
         if self.source is not None:
-            if delivery.selection and (cutter := self._session.cutter) is not None:
+            if delivery.selection and (slicer := self._session.slicer) is not None:
                 stored_bytes = delivery.batch.size_bytes
-                delivery = cutter.narrow(self.source.shard.shard_id, delivery)
+                delivery = slicer.narrow(self.source.shard.shard_id, delivery)
                 self.source.refund(stored_bytes - delivery.batch.size_bytes)
             self.source.shard.count_delivered(delivery.messages, delivery.batch.size_bytes)
         self._session.deliver(self.handle, delivery)
@@ -308,8 +308,8 @@ class OpenConsumer:
 class ConsumeSession:
     """The broker's side of one Consume stream. Implements the rules in the module docstring."""
 
-    def __init__(self, stream: ServerStream, broker: BrokerApi, cutter: PartCutter | None = None) -> None:
-        self.cutter = cutter
+    def __init__(self, stream: ServerStream, broker: BrokerApi, slicer: BatchSlicer | None = None) -> None:
+        self.slicer = slicer
         """None if the client accepts only whole batches."""
         self.outbox = Outbox(self._wake_writer, self._capacity_changed)
         self.metrics = broker.metrics
@@ -357,7 +357,7 @@ class ConsumeSession:
         self.reads_kafka_records = KAFKA in frame.hello.features
         self.reads_large_batches = LARGE_MESSAGES in frame.hello.features
         if PARTS not in frame.hello.features:
-            self.cutter = None
+            self.slicer = None
         self._client = f"{frame.hello.name[:NAME_CHARACTERS_MAX]} {self._stream.peer}".strip()
         reply = broker_pb2.ConsumeResponse(hello=handshake(frame.hello, self._stream, self._broker))
         self._cluster = reply.hello.cluster

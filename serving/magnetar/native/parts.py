@@ -1,4 +1,4 @@
-"""Cuts the selected messages out of a stored batch, so that each message crosses the network once.
+"""Slices the selected messages out of a stored batch, so that each message crosses the network once.
 
 The result is a *part*: an uncompressed batch that has only those messages, and is never stored. Its header is that of
 the stored batch, apart from the codec, the count and the sizes. Of the extensions it keeps those that consumers read:
@@ -6,7 +6,7 @@ TOMBSTONES for its own messages, and ORIGIN, which still describes the stored ba
 as bytes.
 
 The stored checksum is verified first, because the checksum of a part must not hide damage. A batch that is damaged, or
-cannot be cut for another reason, is delivered whole, and the consumer reports what is wrong with it.
+cannot be sliced for another reason, is delivered whole, and the consumer reports what is wrong with it.
 
 Pure: this module does no I/O.
 """
@@ -31,12 +31,12 @@ PARTS = "parts"
 """The feature that a client names in its handshake if it accepts parts."""
 
 CACHE_BYTES_MAX = 32 << 20
-"""How much memory a broker uses for the unpacked batches from which it has cut parts recently."""
+"""How much memory a broker uses for the unpacked batches from which it has sliced parts recently."""
 
 UNPACKED_BYTES_MAX = 16 << 20
 EXPANSION_MAX = 200
 MESSAGES_MAX = 100_000
-"""Limits on a batch that is cut, because all clients wait while the broker unpacks it."""
+"""Limits on a batch that is sliced, because all clients wait while the broker unpacks it."""
 
 _INDEX_BYTES = 36
 """The memory that an unpacked batch needs for each message, in addition to its values."""
@@ -54,12 +54,12 @@ class Part(LoadedBatch):
         self.runs = selection.to_runs(stored.count, ranges)
 
 
-class PartCutter:
-    """Cuts parts for all consumers of a broker."""
+class BatchSlicer:
+    """Slices batches for all consumers of a broker."""
 
     def __init__(self) -> None:
-        self._unpacked = SizedCache[tuple[int, int, bytes], _Native | _Kafka | _Uncut](CACHE_BYTES_MAX)
-        self._large: dict[tuple[int, int, bytes], _Native | _Kafka | _Uncut] = {}
+        self._unpacked = SizedCache[tuple[int, int, bytes], _Native | _Kafka | _Whole](CACHE_BYTES_MAX)
+        self._large: dict[tuple[int, int, bytes], _Native | _Kafka | _Whole] = {}
         """The last batch that is too large for the cache."""
 
     def narrow(self, shard_id: int, delivery: Deliver) -> Deliver:
@@ -73,29 +73,29 @@ class PartCutter:
                 self._large = {key: unpacked}
             else:
                 self._unpacked.put(key, unpacked, unpacked.size_bytes)
-        if isinstance(unpacked, _Uncut):
+        if isinstance(unpacked, _Whole):
             return delivery
         ranges = selection.ranges(delivery.selection, stored.count)
-        data = unpacked.cut(ranges, delivery.messages)
+        data = unpacked.slice(ranges, delivery.messages)
         if len(data) + 2 * len(ranges) >= stored.size_bytes:
             return delivery
         return delivery._replace(batch=Part(stored, data, ranges), selection=selection.ALL)
 
 
-def _unpack(stored: LoadedBatch) -> _Native | _Kafka | _Uncut:
+def _unpack(stored: LoadedBatch) -> _Native | _Kafka | _Whole:
     size_bytes_max = max(stored.size_bytes, min(UNPACKED_BYTES_MAX, EXPANSION_MAX * stored.size_bytes))
     try:
         header = batches.parse_header(stored.data)
         if header.count != stored.count or header.count > MESSAGES_MAX:
-            return _Uncut()
+            return _Whole()
         if (records := batches.kafka_records_of(stored.data)) is not None:
             return _Kafka(stored.data, records, header, size_bytes_max)
         return _Native(bytes(stored.data), header, size_bytes_max)
     except MalformedBatch:
-        return _Uncut()
+        return _Whole()
 
 
-class _Uncut:
+class _Whole:
     """Marks a batch that is always delivered whole."""
 
     size_bytes = 0
@@ -114,7 +114,7 @@ class _Native:
         self._columns = BlockSlicer(block)
         self.size_bytes = header.body_offset + len(block.source) + _INDEX_BYTES * header.count
 
-    def cut(self, ranges: Ranges, count: int) -> bytes:
+    def slice(self, ranges: Ranges, count: int) -> bytes:
         slots, extensions = self._slots, self._extensions
         if self._deleted is not None and 1 in (deleted := b"".join([self._deleted[a:b] for a, b in ranges])):
             extensions = [*extensions, (batches.TOMBSTONES, selection.pack(deleted))]
@@ -138,7 +138,7 @@ class _Kafka:
         self._starts = array("I", accumulate(sizes, initial=0))
         self.size_bytes = len(self._records) + _INDEX_BYTES * header.count
 
-    def cut(self, ranges: Ranges, count: int) -> bytes:
+    def slice(self, ranges: Ranges, count: int) -> bytes:
         kafka, records, starts = self._kafka, self._records, self._starts
         sealed = seal_records(
             [b"".join([records[starts[start] : starts[end]] for start, end in ranges])],

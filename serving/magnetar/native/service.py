@@ -5,7 +5,7 @@ from __future__ import annotations
 from magnetar.broker_api.api import BrokerApi
 from magnetar.metadata.model.levels import DELIVERY
 from magnetar.native.consume import ConsumeSession
-from magnetar.native.parts import PartCutter
+from magnetar.native.parts import BatchSlicer
 from magnetar.native.produce import ProduceSession
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -15,7 +15,7 @@ from magnetar.node.rpc import ServerStream
 class NativeStreams:
     def __init__(self, broker: BrokerApi) -> None:
         self._broker = broker
-        self._cutter = PartCutter()
+        self._slicer = BatchSlicer()
         self._without_delays: set[ServerStream] = set()
         """Consumer streams whose handshake told the client that brokers do not store delays."""
 
@@ -28,7 +28,7 @@ class NativeStreams:
         if DELIVERY not in self._broker.features:
             self._without_delays.add(stream)
         try:
-            await ConsumeSession(stream, self._broker, self._cutter).run()
+            await ConsumeSession(stream, self._broker, self._slicer).run()
         finally:
             self._without_delays.discard(stream)
 

@@ -71,7 +71,7 @@ async def test_a_blocking_consumer_gives_back_what_it_has_fetched(client: Client
             sync.connect(broker.address, timeout=PATIENCE_S) as blocking,
             blocking.queue_consumer("jobs", subscription="s", start=EARLIEST) as consumer,
         ):
-            consumer._runs.length_s = PATIENCE_S  # Otherwise a consumer that waits for each ack may be too slow.
+            consumer._bursts.length_s = PATIENCE_S  # Otherwise a consumer that waits for each ack may be too slow.
             for message in consumer:
                 consumer.ack(message).result()
                 if consumer._queue.fetched:

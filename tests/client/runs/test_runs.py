@@ -42,7 +42,7 @@ class Order:
 @pytest.fixture(autouse=True)
 def run_lasts(monkeypatch):
     def change(seconds):
-        monkeypatch.setattr("magnetar.client._consumer.runs.RUN_S", seconds)
+        monkeypatch.setattr("magnetar.client._consumer.runs.BURST_S", seconds)
 
     change(3600.0)
     monkeypatch.setattr("magnetar.client._consumer.buffer_watch.RETURNED_AFTER_S", 3600.0)
@@ -312,7 +312,7 @@ def test_a_message_that_has_waited_for_its_key_keeps_its_extension(client, topic
 
 
 def test_a_run_does_not_keep_what_a_reader_has_read(client, topic, monkeypatch):
-    monkeypatch.setattr("magnetar.client.consumer.READER_RUN_S", 3600.0)
+    monkeypatch.setattr("magnetar.client.consumer.READER_BURST_S", 3600.0)
     for _ in range(3):
         fill(client, topic, 10)
     with client.reader(topic, stop="latest") as reader:
@@ -372,7 +372,7 @@ def test_ctrl_c_at_any_point_of_receive_loses_no_message(client, topic):
             for in_run in (True, False):
                 received.append(stream.receive(WAIT_S))
                 if not in_run:
-                    stream._runs.current.ends = 0.0
+                    stream._bursts.current.end_early()
                 with interrupted_at(point):
                     received.append(stream.receive(WAIT_S))
     assert 80 < len(received) < 160

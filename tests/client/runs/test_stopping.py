@@ -24,7 +24,7 @@ WAIT_S = 60
 
 @pytest.fixture(autouse=True)
 def endless_runs(monkeypatch):
-    monkeypatch.setattr("magnetar.client._consumer.runs.RUN_S", 3600.0)
+    monkeypatch.setattr("magnetar.client._consumer.runs.BURST_S", 3600.0)
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_the_stop_of_one_consumer_ends_the_runs_of_its_whole_group(client, topic
 
     async def stop():  # The event loop cannot learn of the stop before this coroutine ends.
         first.stop()
-        stopped.append(second._runs.is_stopped)
+        stopped.append(second._bursts.is_stopped)
 
     def handle(message):
         together.wait(WAIT_S)
@@ -147,7 +147,7 @@ def test_a_worker_has_no_more_threads_than_its_concurrency(client, topic):
             queue.stop()
 
     with client.queue_consumer(topic, subscription="s", start="earliest") as queue:
-        queue._runs.length_s = 0.0
+        queue._bursts.length_s = 0.0
         queue.run(handle, concurrency=8, stop_on=())
     assert len(threads) == 8
 

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from magnetar.client._consumer.buffer_watch import BufferWatch
 from magnetar.client._consumer.demand import Demand
 from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
-from magnetar.client._consumer.runs import Runs
+from magnetar.client._consumer.runs import Bursts
 from magnetar.client._consumer.status import ConsumerStatus
 from magnetar.client._consumer.topic_consumer import TopicConsumer, TopicSettings
 from magnetar.client._consumer.worker import TopicSlot
@@ -89,7 +89,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.slot_messages_max = 0
         self.end_block: Callable[[Message, BaseException | None], None] | None = None
         self.receive_queue = receive_queue
-        self.runs = Runs(receive_queue, self, has_acks=bool(subscription), has_deadlines=has_deadlines)
+        self.bursts = Bursts(receive_queue, self, has_acks=bool(subscription), has_deadlines=has_deadlines)
         self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
         """One callback per worker (`QueueConsumer.run`).
 
@@ -315,7 +315,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         """Stops delivering to the application. Messages that it already holds can still be acknowledged."""
         if not self.stopped.is_set():
             self.stopped.set()
-            self.runs.stop()
+            self.bursts.stop()
             for batch in self.receive_queue.drop_all():
                 batch.source.release(batch)
             self._wake_fetchers()
@@ -365,7 +365,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.lifetime.check_loop()
 
     def run_posted_calls(self) -> None:
-        self.runs.inbox.drain()
+        self.bursts.inbox.drain()
 
     def expect(self, messages: int) -> None:
         if not self.has_deadlines:

@@ -1,4 +1,4 @@
-"""Passes a worker's handlers from one message of a run to the next, without the event loop.
+"""Passes a worker's handlers from one message of a burst to the next, without the event loop.
 
 Handler threads and the event loop share the worker's `Workload` under one lock. A thread never waits for that lock,
 because threads that queue up for it would then switch on every message. It waits for the event loop instead.
@@ -15,7 +15,7 @@ from contextvars import Context
 
 from magnetar.client._consumer.core import ConsumerCore
 from magnetar.client._consumer.receive_queue import is_fresh, is_redelivery
-from magnetar.client._consumer.runs import Run
+from magnetar.client._consumer.runs import Burst
 from magnetar.client._consumer.worker import TopicSlot, Workload
 from magnetar.client._core import hooks
 from magnetar.client._core.inbox import CLOSED_WINDOW, Window
@@ -33,7 +33,7 @@ class Job:
 
     Attributes:
         slot: The slot that the job blocks. LEFT_RUNNING if its thread has outlasted the ack timeout.
-        run: The run from which the job takes further messages. While it is set, a thread may change `message`.
+        burst: The burst from which the job takes further messages. While it is set, a thread may change `message`.
         is_finished: Whether the message's acknowledgement is already posted.
         is_in_thread: Whether a thread is calling the handler or is about to.
         has_started: Whether the job's thread or task has begun.
@@ -43,12 +43,12 @@ class Job:
     """
 
     __slots__ = (
+        "burst",
         "context",
         "has_started",
         "is_finished",
         "is_in_thread",
         "message",
-        "run",
         "slot",
         "span",
         "task",
@@ -56,10 +56,10 @@ class Job:
     )
     context: Context
 
-    def __init__(self, message: Message, slot: Hashable, run: Run | None) -> None:
+    def __init__(self, message: Message, slot: Hashable, burst: Burst | None) -> None:
         self.message = message
         self.slot = slot
-        self.run = run
+        self.burst = burst
         self.has_started = self.is_finished = self.is_in_thread = False
         self.span: AbstractContextManager[object] | None = None
         self.task: asyncio.Task[None] | None = None
@@ -119,7 +119,7 @@ class JobFeed:
         """
 
     def advance(self, job: Job, context: Context | None = None) -> bool:
-        """Gives a job whose handler has succeeded its next message. Returns False if its run has none.
+        """Gives a job whose handler has succeeded its next message. Returns False if its burst has none.
 
         Args:
             context: For a plain handler, the context in which the next message's span begins.
@@ -127,20 +127,20 @@ class JobFeed:
         if not self.lock.acquire(False):
             return False
         try:
-            run, inbox = job.run, self._core.runs.inbox
-            if run is None:
+            burst, inbox = job.burst, self._core.bursts.inbox
+            if burst is None:
                 return False
             if not job.is_finished:
                 if self._has_hidden_calls:
-                    inbox.add((inbox.loop.call_soon, (self._finish_and_unblock, job.message, job.slot)), run)
+                    inbox.add((inbox.loop.call_soon, (self._finish_and_unblock, job.message, job.slot)), burst)
                 else:
-                    inbox.add((self.finish, (job.message,)), run)
+                    inbox.add((self.finish, (job.message,)), burst)
                     if job.slot is not None:
                         self._workload.unblock(job.slot)
                 job.slot, job.is_finished = None, True
                 if job.span is not None:
                     job.end_span()
-            if not self._take(job, run):
+            if not self._take(job, burst):
                 return False
             job.is_finished = False
             if context is not None and (hooks.messages is not None or job.context is not context):
@@ -154,7 +154,7 @@ class JobFeed:
         for _ in range(REFILLS_MAX):
             refilled = threading.Lock()
             refilled.acquire()
-            if job.run is None or not self._core.runs.inbox.post(self._refill, job, refilled):
+            if job.burst is None or not self._core.bursts.inbox.post(self._refill, job, refilled):
                 break
             if not refilled.acquire(timeout=REFILL_WAIT_S):
                 break
@@ -162,23 +162,23 @@ class JobFeed:
                 return True
         return False
 
-    def _take(self, job: Job, run: Run) -> bool:
+    def _take(self, job: Job, burst: Burst) -> bool:
         workload = self._workload
-        if self._core.key_ordered and self._core.runs.inbox.clock() >= run.ends:
+        if self._core.key_ordered and self._core.bursts.inbox.clock() >= burst.ends:
             return False
         while self._core.key_ordered and (message := workload.next_unblocked()) is not None:
             if is_fresh(message._batch):
-                self.restart_timeout(message, run)
+                self.restart_timeout(message, burst)
                 job.message, job.slot = message, slot_of(message)
-                job.run = None if is_redelivery(message._batch) else run
+                job.burst = None if is_redelivery(message._batch) else burst
                 return True
             workload.unblock(slot_of(message))
-        while workload.accepts_more and (message := run.take()) is not None:
+        while workload.accepts_more and (message := burst.take()) is not None:
             if (slot := slot_of(message)) is None or workload.admit(message, slot):
                 job.message, job.slot = message, slot
                 return True
             if self._core.has_deadlines:
-                self._post_for(message, AckTimeoutFetcher.pause, run)
+                self._post_for(message, AckTimeoutFetcher.pause, burst)
         return False
 
     def restart_timeout(self, message: Message, window: Window = CLOSED_WINDOW) -> None:
@@ -187,7 +187,7 @@ class JobFeed:
             self._post_for(message, AckTimeoutFetcher.restart, window)
 
     def _post_for(self, message: Message, method: Callable[..., None], window: Window) -> None:
-        self._core.runs.inbox.add((method, (message.batch.source, message.batch, message.index)), window)
+        self._core.bursts.inbox.add((method, (message.batch.source, message.batch, message.index)), window)
 
     # --- called in the event loop ---
 
@@ -195,16 +195,16 @@ class JobFeed:
         core, workload = self._core, self._workload
         is_usable = core.failure is None and core.lifetime.over is None and not core.stopped.is_set()
         with self.lock:
-            run = core.runs.refill() if is_usable and job.run is not None else None
+            burst = core.bursts.refill() if is_usable and job.burst is not None else None
             has_more = workload.has_unblocked or (core.receive_queue.fetched and workload.accepts_more)
-            job.run = run if has_more else None
-        # The connection's writer goes first, because the loop may not get the GIL back before the run ends.
-        core.runs.inbox.loop.call_soon(refilled.release)
+            job.burst = burst if has_more else None
+        # The connection's writer goes first, because the loop may not get the GIL back before the burst ends.
+        core.bursts.inbox.loop.call_soon(refilled.release)
 
     def detach(self, job: Job) -> None:
         """Makes the job's current message its last one."""
         with self.lock:
-            job.run = None
+            job.burst = None
 
     def finish(self, message: Message, error: BaseException | None = None) -> None:
         """Acknowledges or nacks the message, bypassing the consumer's methods, which would raise an earlier failure."""

@@ -23,7 +23,7 @@ CHUNK_MESSAGES = 256
 """The number of `Message` objects that are created at once."""
 
 RUN_BYTES_MAX = 4 << 20
-"""Prefetching for a run ends once the batches of the prefetched messages have this many unpacked bytes."""
+"""Prefetching for a burst ends once the batches of the prefetched messages have this many unpacked bytes."""
 
 TAKE_BYTES_MAX = 32 << 20
 """Like RUN_BYTES_MAX, for the result of one `take`. It equals what a consumer buffers of uncompressed messages."""
@@ -54,8 +54,8 @@ class ReceiveQueue:
     Attributes:
         messages: The next message objects. Callers take from this iterator and call `load` when it is exhausted. It is
             emptied before it is replaced, so an old reference to it never yields a dropped message.
-        fetched: The messages that were prefetched for a run (see `runs.py`). They precede all others. This is the only
-            part of the queue that the application's threads use: they pop from its front, and the event loop takes
+        fetched: The messages that were prefetched for a burst (see `runs.py`). They precede all others. This is the
+            only part of the queue that the application's threads use: they pop from its front, and the event loop takes
             messages back from its end.
         has_schemas: Returns whether the values of a batch can be decoded now. If not, the batch stays queued and
             `is_waiting` is set.

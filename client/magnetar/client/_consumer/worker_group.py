@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 
 from magnetar.client._consumer.core import ConsumerCore
 from magnetar.client._consumer.probes import serving_probes
-from magnetar.client._consumer.runs import Runs
+from magnetar.client._consumer.runs import Bursts
 from magnetar.client._consumer.worker_task import Around, Handler, WorkerTask, check_worker, enclosed
 from magnetar.client.errors import InvalidArgument, RetriableError
 
@@ -57,7 +57,7 @@ class WorkerGroup(Generic[ConsumerT]):
         self._awaits_threads = awaits_threads
         self._workers: dict[WorkerTask, ConsumerCore] = {}
         self._opening: set[asyncio.Task[Any]] = set()
-        self._runs: list[Runs] = []
+        self._bursts: list[Bursts] = []
         self._is_stopping = False
 
     def on_signal(self, post: Callable[[Callable[[], None]], object]) -> None:
@@ -71,8 +71,8 @@ class WorkerGroup(Generic[ConsumerT]):
         post(self.stop)
 
     def _stop_runs(self) -> None:
-        if self._runs:
-            self._runs[0].stop()  # The others are its peers.
+        if self._bursts:
+            self._bursts[0].stop()  # The others are its peers.
 
     def signalled(self) -> None:
         """Handles a termination signal, as `WorkerTask.signalled` does."""
@@ -130,9 +130,9 @@ class WorkerGroup(Generic[ConsumerT]):
     async def _run_worker(self, core: ConsumerCore, handle: Handler, concurrency: int) -> None:
         worker = WorkerTask(core, handle, concurrency, self._grace_s, awaits_threads=self._awaits_threads)
         self._workers[worker] = core
-        core.runs.peers = self._runs
-        self._runs.append(core.runs)
-        if self._is_stopping or self._runs[0].is_stopped:
+        core.bursts.peers = self._bursts
+        self._bursts.append(core.bursts)
+        if self._is_stopping or self._bursts[0].is_stopped:
             self.stop()
         stopped = asyncio.create_task(core.stopped.wait())
         stopped.add_done_callback(lambda _: self.stop())

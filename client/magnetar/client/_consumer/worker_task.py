@@ -2,8 +2,8 @@
 
 `worker.py` decides which messages are handled concurrently. This module takes messages, calls the handler, and then
 acknowledges, nacks or releases them. Each call of an async handler has its own task. A plain handler runs in a thread.
-That thread continues with the messages of its run (see `jobs.py`), and returns to the event loop only with the last of
-them, or with one that has failed or has returned work. Such a job gets a task only if it has something to await,
+That thread continues with the messages of its burst (see `jobs.py`), and returns to the event loop only with the last
+of them, or with one that has failed or has returned work. Such a job gets a task only if it has something to await,
 because a task costs several times as much as the rest of a job.
 """
 
@@ -137,7 +137,7 @@ class WorkerTask:
         self._feed = JobFeed(core, self._workload, self._begin_unblocked, in_threads=not self._is_async)
         self._lock = self._feed.lock
         self._is_quick = False
-        """Whether the handler that ended last was quick enough for a run."""
+        """Whether the handler that ended last was quick enough for a burst."""
         self._jobs: dict[Job, None] = {}
         self._has_no_jobs = asyncio.Event()
         self._returned_at: dict[Job, float] = {}
@@ -163,7 +163,7 @@ class WorkerTask:
 
     def on_signal(self, post: Callable[[Callable[[], None]], object]) -> None:
         """Starts no further handler, and uses `post` to call `signalled` in the event loop. For a signal handler."""
-        self._core.runs.stop()
+        self._core.bursts.stop()
         post(self.signalled)
 
     def signalled(self) -> None:
@@ -201,7 +201,7 @@ class WorkerTask:
                 self._core.limit_slots(0)
 
     async def _run(self) -> None:
-        self._inbox = self._core.runs.inbox
+        self._inbox = self._core.bursts.inbox
         self._loop_thread = get_ident()
         self._call_soon = partial(self._inbox.loop.call_soon, context=self._context)
         self._core.behind.append(self._waiting_behind)
@@ -280,7 +280,7 @@ class WorkerTask:
     def _begin(self, message: Message) -> None:
         """Starts a job for a message that has a place in the workload."""
         has_more = self._is_quick and (self._core.receive_queue or self._workload.has_waiting)
-        self._start(Job(message, slot_of(message), self._core.runs.join(message) if has_more else None))
+        self._start(Job(message, slot_of(message), self._core.bursts.join(message) if has_more else None))
 
     def _begin_waiting(self, message: Message | None) -> None:
         """Like `_begin`, for a message that has waited behind another. The caller holds the lock."""
@@ -328,7 +328,7 @@ class WorkerTask:
         if job.task is None:
             await asyncio.sleep(0)  # An eager task factory runs this code before `_start_task` has recorded the task.
         job.has_started = True
-        if returned is None and self._core.runs.is_stopped:
+        if returned is None and self._core.bursts.is_stopped:
             self._abandon(job)
             return
         try:
@@ -350,7 +350,7 @@ class WorkerTask:
         except BaseException as error:
             self._failed(job, error)
         else:
-            following = Job(job.message, job.slot, job.run)
+            following = Job(job.message, job.slot, job.burst)
             if self._is_quick and self._feed.advance(following):
                 self._start(following)
             else:
@@ -361,7 +361,7 @@ class WorkerTask:
     def _succeeded(self, job: Job) -> None:
         self._finish(job)
         if not self._is_quick:
-            self._core.runs.slow_down()
+            self._core.bursts.slow_down()
         with self._lock:
             if self._core.stopped.is_set():
                 self._core.release(self._workload.failed(job.slot))
@@ -376,7 +376,7 @@ class WorkerTask:
             result = await result
         if result is not None:
             await self._follow_result(job, result)
-        self._is_quick = self._inbox.clock() - began < self._core.runs.length_s
+        self._is_quick = self._inbox.clock() - began < self._core.bursts.length_s
 
     # --- work that a handler has returned ---
 
@@ -469,7 +469,7 @@ class WorkerTask:
     # --- plain handlers ---
 
     def _run_in_thread(self, job: Job) -> None:
-        if self._core.runs.is_stopped or job not in self._jobs:
+        if self._core.bursts.is_stopped or job not in self._jobs:
             self._post(self._abandon, job)
             return
         job.has_started = True
@@ -489,7 +489,7 @@ class WorkerTask:
             if result is not None and not is_plain_value(result):
                 self._is_quick = False
                 return result
-            self._is_quick = is_quick = clock() - began < self._core.runs.length_s
+            self._is_quick = is_quick = clock() - began < self._core.bursts.length_s
             if not (is_quick and (feed.advance(job, self._context) or feed.advance_in_next_run(job, self._context))):
                 return None
 
@@ -508,7 +508,7 @@ class WorkerTask:
             if iscoroutine(result):
                 result.close()
         else:
-            job.is_in_thread, job.run = False, None
+            job.is_in_thread, job.burst = False, None
             if self._awaits_returned and isinstance(result, Future):
                 job.work = result
                 self._note_returned(job)
@@ -561,7 +561,7 @@ class WorkerTask:
                 self._failed(job, error)
 
     def _thread_refused(self, error: RuntimeError) -> None:
-        self._core.runs.stop()
+        self._core.bursts.stop()
         self._post(self._stop_for, error)
 
     def _stop_for(self, error: BaseException) -> None:

@@ -25,8 +25,8 @@ One of those tasks sends the acknowledgements, and each group of acknowledgement
 shorter time slices, a fast queue would double the servers' work.
 """
 
-RUN_S = 0.01
-"""The longest run (see `_consumer/runs.py`). A crash can repeat the work that was finished during this time."""
+BURST_S = 0.01
+"""The longest burst (see `_consumer/runs.py`). A crash can repeat the work that was finished during this time."""
 
 TIMEOUT_S_MAX = 86_400.0
 

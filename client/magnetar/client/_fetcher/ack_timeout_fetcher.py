@@ -14,7 +14,7 @@ from math import inf
 from typing import Any
 
 from magnetar.client._core.completion import Completion
-from magnetar.client._core.lifetime import RUN_S
+from magnetar.client._core.lifetime import BURST_S
 from magnetar.client._fetcher.ack_deadlines import AckDeadlines
 from magnetar.client._fetcher.progress import Void
 from magnetar.client._fetcher.queue_fetcher import QueueFetcher
@@ -33,8 +33,8 @@ class AckTimeoutFetcher(QueueFetcher):
     def __init__(self, *arguments: Any, ack_timeout_s: float, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
         self._timeout_s = ack_timeout_s
-        # The application receives a prefetched message up to RUN_S after the fetcher has started its timeout.
-        self._deadlines: AckDeadlines[tuple[MessageBatch, int]] = AckDeadlines(ack_timeout_s + RUN_S)
+        # The application receives a prefetched message up to BURST_S after the fetcher has started its timeout.
+        self._deadlines: AckDeadlines[tuple[MessageBatch, int]] = AckDeadlines(ack_timeout_s + BURST_S)
         self._late: dict[int, int] = {}
         """The messages that were nacked on timeout: the redelivery count of the last timed-out attempt, by offset.
 
@@ -53,7 +53,7 @@ class AckTimeoutFetcher(QueueFetcher):
                 # counts has started counting from 0 again. Forget the old attempt.
                 del self._late[batch.offsets[index]]
             self._deadlines.begin(batch.offsets[index], (batch, index), now_s)
-        self._check_by(now_s + self._timeout_s + RUN_S)
+        self._check_by(now_s + self._timeout_s + BURST_S)
 
     def untook(self, batch: MessageBatch) -> None:
         super().untook(batch)

@@ -71,7 +71,7 @@ class FetcherCore(Protocol):
     end_block: Callable[[Message, BaseException | None], None] | None
 
     def run_posted_calls(self) -> None:
-        """Runs the calls that are waiting for the end of a run."""
+        """Runs the calls that are waiting for the end of a burst."""
 
     def note_other_filter(self, topic: str, where: Filter) -> None:
         """Is called when the broker reports that the subscription's filter is not the consumer's."""

@@ -8,7 +8,7 @@ from typing import Any
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.topic_consumer import TopicConsumer
 from magnetar.client._consumer.worker_task import Handler, check_worker, enclosed, is_async
-from magnetar.client._core.lifetime import RUN_S
+from magnetar.client._core.lifetime import BURST_S
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.ancestors import ancestors_of
 from magnetar.client._fetcher.dead_letter_producer import EXPIRED
@@ -20,9 +20,9 @@ from magnetar.client.message import Message, MessageBatch
 from magnetar.client.table import LOAD_POLL_S, TableView, table_fetcher_of
 
 __all__ = [
+    "BURST_S",
     "EXPIRED",
     "LOAD_POLL_S",
-    "RUN_S",
     "STOP_SIGNALS",
     "AckTimeoutFetcher",
     "Handler",

@@ -51,15 +51,15 @@ MessageT = TypeVar("MessageT", bound=Message | None)
 
 
 class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
-    """Base class of blocking consumers and readers. Their threads take messages in runs (`_consumer/runs.py`)."""
+    """Base class of blocking consumers and readers. Their threads take messages in bursts (`_consumer/runs.py`)."""
 
     def __init__(self, portal: Callable[[], Portal], inner: ReceiverT) -> None:
         super().__init__(portal, inner)
         self._core = aio_consumer.core_of(inner)
         # An acknowledgement is sent again after an outage, and closing raises an error if it is still unconfirmed.
         self._outcomes.keeps_outages = False
-        self._runs = self._core.runs
-        self._inbox = self._runs.inbox = portal().inbox
+        self._bursts = self._core.bursts
+        self._inbox = self._bursts.inbox = portal().inbox
         self._queue = self._core.receive_queue
         self._quick_until = inf if self._queue.chunk_messages > 1 else 0.0
         """An application that asks for a message before this time is quick.
@@ -67,7 +67,7 @@ class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
         A queue that adapts its prefetch assumes slow jobs at first, so that it keeps none from other consumers.
         """
         self._taken = 0
-        """The current run's number of taken messages when a thread last got a message from the event loop."""
+        """The current burst's number of taken messages when a thread last got a message from the event loop."""
 
     def receive(self, timeout: float | None = None) -> Message[ValueT_co]:
         """Returns the next message.
@@ -80,19 +80,19 @@ class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
         """
         if self._outcomes.failures:
             self._raise_unseen()
-        return self._runs.current.take() or self._first_of_run(partial(self._inner._next_message, timeout))
+        return self._bursts.current.take() or self._first_of_burst(partial(self._inner._next_message, timeout))
 
-    def _first_of_run(self, receive: Callable[[], Coroutine[Any, Any, MessageT]]) -> MessageT:
+    def _first_of_burst(self, receive: Callable[[], Coroutine[Any, Any, MessageT]]) -> MessageT:
         """Gets a message from the event loop, which prefetches the following ones if the application is quick."""
-        is_quick = self._inbox.clock() < self._quick_until or self._runs.current.taken > self._taken
+        is_quick = self._inbox.clock() < self._quick_until or self._bursts.current.taken > self._taken
 
         async def begin() -> MessageT:
             message = await receive()
             if not is_quick:
-                self._runs.slow_down()
+                self._bursts.slow_down()
             elif message is not None and self._queue:
-                self._runs.join(message)
-            self._quick_until, self._taken = self._inbox.clock() + self._runs.length_s, self._runs.current.taken
+                self._bursts.join(message)
+            self._quick_until, self._taken = self._inbox.clock() + self._bursts.length_s, self._bursts.current.taken
             return message
 
         return self._receive(begin)
@@ -119,7 +119,7 @@ class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
         if self._outcomes.failures:
             self._raise_unseen()
         core = self._core
-        message = self._runs.current.take() or self._first_of_run(partial(core.through_outages, core.next_message))
+        message = self._bursts.current.take() or self._first_of_burst(partial(core.through_outages, core.next_message))
         if message is None:
             raise StopIteration
         return message
@@ -153,7 +153,7 @@ class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
                 if self._core.stopped.is_set():
                     self._core.release(messages)
                 else:
-                    self._runs.current.end_early()
+                    self._bursts.current.end_early()
                     self._queue.fetched.extendleft(reversed(messages))
                     self._core.changed.set()
 
@@ -182,13 +182,13 @@ class _Consumer(_Receiver[ConsumerT, ValueT_co]):
         if self._outcomes.failures:
             self._raise_unseen()
         future: LazyFuture[None] = LazyFuture(self._outcomes)
-        run = self._runs.current
+        burst = self._bursts.current
         call: Call = _Consumer._ack, (self, future, messages)
         if isinstance(messages, Message):
-            window = run if messages in run.messages else CLOSED_WINDOW
+            window = burst if messages in burst.messages else CLOSED_WINDOW
         elif isinstance(messages, MessageId | str):
             # The application may receive the fetched messages before the loop handles this call.
-            call, window = (self._ack_id, (future, messages, self._first_unreceived(messages))), run
+            call, window = (self._ack_id, (future, messages, self._first_unreceived(messages))), burst
         else:
             window = CLOSED_WINDOW
         if not self._inbox.add(call, window):
@@ -219,7 +219,7 @@ class _Consumer(_Receiver[ConsumerT, ValueT_co]):
     def stop(self) -> None:
         """Stops delivery. Safe to call from a signal handler. See `magnetar.client.StreamConsumer.stop`."""
         if self._core.lifetime.is_open:
-            self._runs.stop()
+            self._bursts.stop()
         self._inbox.post(self._inner.stop)
 
     def pause_subscription(self, duration: Duration) -> None:
@@ -249,8 +249,8 @@ class StreamConsumer(_Consumer[aio_consumer.StreamConsumer, ValueT_co]):
             return super().ack(messages)
         future: LazyFuture[None] = LazyFuture(self._outcomes)
         if not self._series.extend(future, messages):
-            run = self._runs.current
-            if not self._series.begin(future, messages, run if messages in run.messages else CLOSED_WINDOW):
+            burst = self._bursts.current
+            if not self._series.begin(future, messages, burst if messages in burst.messages else CLOSED_WINDOW):
                 self._portal().check()
         return future
 
@@ -277,10 +277,10 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
 
     def _end_block(self, message: Message, error: BaseException | None) -> None:
         """Acknowledges or nacks the message of a `with` block."""
-        run = self._runs.current
+        burst = self._bursts.current
         if error is not None:
-            run.end_early()  # The nack has to withdraw the key's later messages before this thread takes one.
-        self._inbox.add((Message._finish, (message, error)), run if message in run.messages else CLOSED_WINDOW)
+            burst.end_early()  # The nack has to withdraw the key's later messages before this thread takes one.
+        self._inbox.add((Message._finish, (message, error)), burst if message in burst.messages else CLOSED_WINDOW)
 
     def run(
         self,
