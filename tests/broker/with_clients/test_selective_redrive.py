@@ -11,6 +11,7 @@ import pytest
 
 from magnetar.client import EARLIEST, LATEST, InvalidArgument, OrderRefused, RetriableError, connect
 from magnetar.client._admin import redrive
+from magnetar.client.consumer import StreamConsumer, core_of
 from testing.broker_world import PATIENCE_S, eventually
 
 DEAD = "jobs.q.dead"
@@ -152,3 +153,20 @@ async def test_each_of_many_is_republished_once_across_splits_and_restarts(clust
         assert (await again.admin.topics.redrive(DEAD, reason="Error0")).messages == count // 3 - 5
         assert (await again.admin.topics.redrive(DEAD)).messages == count // 3
         assert (sorted(await republished(again)), await waiting(again)) == (list(range(count)), 0)
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+async def test_dead_letters_that_arrive_just_after_a_wait_has_ended_are_not_missed(client, monkeypatch, dry_run):
+    await store(client, range(30))
+    receive_batch, calls = StreamConsumer.receive_batch, []
+
+    async def late(consumer, *arguments):
+        calls.append(consumer)
+        if len(calls) > 1:
+            return await receive_batch(consumer, *arguments)
+        await eventually(lambda: all(one.is_caught_up for one in core_of(consumer).all_fetchers))
+        return []
+
+    monkeypatch.setattr(StreamConsumer, "receive_batch", late)
+    selection = {} if dry_run else {"reason": "Error0"}
+    assert (await client.admin.topics.redrive(DEAD, dry_run=dry_run, **selection)).messages == (30 if dry_run else 10)

@@ -206,6 +206,8 @@ class Redriving:
     def _has_read_all(self, consumer: StreamConsumer, shard: int) -> bool:
         """Returns whether the shard's backlog consists of dead letters that this call has read and leaves waiting."""
         shards = topic_consumer_of(consumer)
+        if shards.core.receive_queue:  # Messages have arrived while the subscription was being described.
+            return False
         if self._selection.is_all:
             return self._dry_run and shards.is_caught_up(shard)
         return shards.is_caught_up(shard) and (shard not in shards.fetchers or shards.fetchers[shard].is_active)
