@@ -142,9 +142,11 @@ async def test_a_flood_of_bad_tokens_takes_no_memory_and_keeps_no_one_out(
         for number in numbers:
             reasons[await refusal(view, kinds[number % 4].format(number), flooding)] += 1
         gc.collect()
-        return tracemalloc.get_traced_memory()[0]
+        # Threads that earlier tests have left behind allocate memory too.
+        own = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, __file__, all_frames=True)])
+        return sum(trace.size for trace in own.traces)
 
-    tracemalloc.start()
+    tracemalloc.start(20)
     before = await flood(range(100))
     assert await flood(range(100, 900)) - before < 10_000  # 200 of each kind, with more than 100 bytes each.
     tracemalloc.stop()
