@@ -110,9 +110,7 @@ def test_frozen_workers_and_a_crash_of_the_broker_with_the_bucket_cause_no_burst
     pass_time(12)
     last = [at for at in fleet.starts() if at > time.monotonic() - 3]
     print(f"\nat most {fleet.counts(1)[1]} starts in a second, and {len(last)} in the last three")
-    assert (
-        fleet.counts(1)[1] <= 50 * 1.5
-    )  # The next owner starts with a full bucket, while the shards use their shares.
+    assert fleet.counts(1)[1] <= 50 * 1.5  # The next owner starts with a full bucket.
     assert fleet.counts(10)[1] <= 500 * 1.1
     assert len(last) >= 0.9 * 150
 

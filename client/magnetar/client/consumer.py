@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from magnetar.client._consumer.core import ConsumerCore, SingleTopic
+from magnetar.client._consumer.demand import FETCH_S
 from magnetar.client._consumer.multi_topic import consumer_of_topics
 from magnetar.client._consumer.publish_order_task import OrderedTopic
 from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
@@ -215,7 +216,7 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
         return await self._next_message(timeout)
 
     async def _next_message(self, timeout: float | None) -> Message[ValueT_co]:
-        following = await _within(timeout, self._core.next_message())
+        following = await _within(timeout, self._core)
         if following is None and self._core.stopped.is_set():
             raise ConsumerStopped(f"this consumer was stopped (topic=`{self.topic}`)")
         if following is None:
@@ -245,7 +246,7 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):
         if (assignment is None or not assignment.is_due) and (taken := self._receive_queue.take(max_messages)):
             return taken
         try:
-            first = await _within(timeout, self._core.next_message())
+            first = await _within(timeout, self._core)
         except TimeoutError:
             return []
         if first is None:
@@ -908,11 +909,11 @@ async def _all_sought(seeks: Sequence[Seek]) -> None:
         raise failure.again()
 
 
-async def _within(timeout: float | None, work: Coroutine[Any, Any, Message | None]) -> Message | None:
+async def _within(timeout: float | None, core: ConsumerCore) -> Message | None:
     if timeout is None:
-        return await work
-    async with asyncio.timeout(max(0.0, timeout)):
-        return await work
+        return await core.next_message()
+    async with asyncio.timeout(max(FETCH_S if core.demand is not None and core.demand.is_busy else 0.0, timeout)):
+        return await core.next_message()
 
 
 class _Batches:

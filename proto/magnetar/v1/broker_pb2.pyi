@@ -659,12 +659,14 @@ class SubscriptionOpened(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., active: bool = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., is_new: bool = ..., start_offset: _Optional[int] = ..., compacted_to: _Optional[int] = ..., merged_at: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ..., uncertain_below: _Optional[int] = ..., uncompared_us: _Optional[int] = ..., key_ordered: bool = ..., other_filter: _Optional[_Union[OtherFilter, _Mapping]] = ..., mode: _Optional[_Union[DeliveryMode, _Mapping]] = ...) -> None: ...
 
 class DeliveryMode(_message.Message):
-    __slots__ = ("is_paused", "is_limited")
+    __slots__ = ("is_paused", "is_limited", "has_rate")
     IS_PAUSED_FIELD_NUMBER: _ClassVar[int]
     IS_LIMITED_FIELD_NUMBER: _ClassVar[int]
+    HAS_RATE_FIELD_NUMBER: _ClassVar[int]
     is_paused: bool
     is_limited: bool
-    def __init__(self, is_paused: bool = ..., is_limited: bool = ...) -> None: ...
+    has_rate: bool
+    def __init__(self, is_paused: bool = ..., is_limited: bool = ..., has_rate: bool = ...) -> None: ...
 
 class OtherFilter(_message.Message):
     __slots__ = ("where",)

@@ -577,7 +577,7 @@ class Broker:
         self.reshard: Reshard = reshards.execute
         reports = BrokerReports(self.settings.id, self.view, self.peers)
         self._rate_shares = RateShares(self.accounts, reports)
-        self._subscription_rates = SubscriptionRates(self.topics, self._owners)
+        self._subscription_rates = SubscriptionRates(self._owners)
         self.group_reports = GroupReports(self.topics, self._owners, reports, self._groups)
         self._admin = admin_parts(
             self,

@@ -37,7 +37,10 @@ async def test_a_split_counts_the_parent_and_sealed_shards_only_with_a_backlog(c
     await refused(topics.split, "t", match="--concurrency 4` \\(")
     async with client.producer("t") as producer:
         await producer.send_many([b"1"] * 30, keys=list(map(str, range(30))))
-    await topics.merge("t", [one.shard for one in (await topics.describe("t")).shards if one.state == "OPEN"])
+    shards = [one.shard for one in (await topics.describe("t")).shards if one.state == "OPEN"]
+    await refused(topics.merge, "t", shards, match="after the merge.* among 4 shards")
+    await subscriptions.seek("t", "q", LATEST)
+    await topics.merge("t", shards)
 
 
 async def test_partitions_are_added_only_up_to_the_concurrency(client):

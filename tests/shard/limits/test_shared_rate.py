@@ -99,6 +99,10 @@ def test_a_rate_is_printed_as_it_was_typed(text):
     assert message_rate_text(parse_message_rate(text)) == text
 
 
-@pytest.mark.parametrize("text", ["", "fast", "-1/s", "20/", "20/d", "1e3/s", "nan", "1,5/s"])
+def test_a_rate_may_name_several_units_of_time():
+    assert message_rate_text(parse_message_rate("100/15min")) == "400/h"
+
+
+@pytest.mark.parametrize("text", ["", "fast", "1/0s", "-1/s", "20/", "20/d", "1e3/s", "nan", "1,5/s"])
 def test_other_texts_are_not_rates(text):
     assert parse_message_rate(text) is None

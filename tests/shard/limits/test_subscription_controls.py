@@ -292,16 +292,44 @@ async def test_an_application_that_polls_without_waiting_gets_its_messages(clien
     assert [message.payload for message in received] == [b"0", b"1", b"2"]
 
 
-async def test_shards_keep_to_their_share_while_the_bucket_is_unreachable(client, monkeypatch):
+async def test_a_poll_after_a_slow_job_finds_the_next_message(client, monkeypatch):
+    monkeypatch.setattr("magnetar.client.consumer.FETCH_S", PATIENCE_S)
+    await fill(client, 3, concurrency=1)
+    async with client.queue_consumer("jobs", subscription="workers") as queue:
+        for payload in (b"0", b"1", b"2"):
+            await eventually(lambda: core_of(queue).demand.is_busy)
+            message = await queue.receive(timeout=0)
+            assert message.payload == payload
+            await eventually(lambda: core_of(queue).demand.is_busy)
+            await queue.ack(message)
+
+
+async def test_a_batch_fills_under_a_rate_while_the_application_works_on_the_last_one(client):
+    await fill(client, 300, rate=200)
+    async with client.queue_consumer("jobs", subscription="workers") as queue:
+        taken = len(await queue.receive_batch(50))
+        await eventually(lambda: core_of(queue).receive_queue.count() >= 30)
+        assert int((batch := await queue.receive_batch(50))[0].payload) == taken
+        assert len(batch) >= 30
+
+
+async def test_a_shard_that_cannot_reach_the_bucket_waits_and_needs_no_metadata_for_it(client, broker, monkeypatch):
     def refuse(*_):
+        refused.append(monotonic())
         raise unavailable("no response")
 
-    monkeypatch.setattr(SubscriptionRates, "_keeper", refuse)
     await fill(client, 20, shards=2, keys=20, rate=100)
-    jobs = Jobs()
-    async with working(client, jobs):
+    jobs, refused = Jobs(), []
+    async with AsyncExitStack() as stack:
+        with monkeypatch.context() as patch:
+            patch.setattr(SubscriptionRates, "_keeper", refuse)
+            await stack.enter_async_context(working(client, jobs))
+            await eventually(lambda: len(refused) >= 6)
+            assert not jobs.started
+            monkeypatch.setattr(broker.topics, "known_layout", lambda topic: None)
+            monkeypatch.setattr(broker.topics, "get", refuse)
         await jobs.until(20)
-    jobs.check_rate(100, slack_s=0.2)
+    jobs.check_rate(100)
 
 
 # --- concurrency ---

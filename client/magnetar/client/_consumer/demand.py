@@ -8,6 +8,7 @@ worker could use, or would start in a burst with the others after a stall. Relea
 2. An application that keeps taking messages, but more slowly than they arrive, loses those of the limited topics every
    BUFFERED_S.
 3. An application that polls has left without a message, so what arrives is kept for its next call, up to POLLED_S.
+   The same applies to one that takes batches under a rate limit, which would otherwise get only a few at a time.
 4. If the event loop was blocked, the messages that were delivered meanwhile are released as they arrive.
 5. Of the shards whose messages were released, those that have waited longest get their credit first. Otherwise the
    nearest shard would always win.
@@ -26,6 +27,9 @@ BUSY_S = 0.02
 BUFFERED_S = 0.25
 POLLED_S = 5.0
 HEAD_START_S = 0.02
+FETCH_S = 0.1
+"""The shortest timeout of a call that finds the credit withdrawn, because its messages have to be fetched first."""
+
 CHECK_S = 0.1
 """The interval of the checks for rules 2 to 4. After a stall, arriving messages are released for as long."""
 
@@ -107,11 +111,15 @@ class Demand:
             fetcher.wake()
 
     def _end_head_start(self) -> None:
-        if self._favoured and (self._waiting or not self._has_taken):
+        if self._favoured and (self._waiting or self._may_buffer):
             self._favour(set())
 
+    @property
+    def _may_buffer(self) -> bool:
+        return not self._has_taken or any(fetcher.fills_batches for fetcher in self._fetchers())
+
     def _check_busy(self) -> None:
-        if self._waiting or not self._has_taken:
+        if self._waiting or self._may_buffer:
             return
         if (left_s := self._taken_s + BUSY_S - self._loop.time()) > 0.001:
             self._after(left_s, self._check_busy)
@@ -129,10 +137,10 @@ class Demand:
             self.is_stalled = True
             self._become_busy()
             self._after(CHECK_S, self._end_stall)
-        elif unasked_s > POLLED_S and not self._has_taken:
+        elif min(unasked_s, now_s - self._taken_s) > POLLED_S:
             self._become_busy()
         else:
-            if unasked_s > BUFFERED_S and self._has_taken:
+            if unasked_s > BUFFERED_S and not self._may_buffer:
                 self._asked_s = now_s
                 self._favour(set())
                 for fetcher in self._fetchers():

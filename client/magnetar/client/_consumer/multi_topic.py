@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from magnetar.client._consumer.core import ConsumerCore, SingleTopic
+from magnetar.client._consumer.demand import HEAD_START_S
 from magnetar.client._consumer.multi_topic_queue import MultiTopicQueue
 from magnetar.client._consumer.priority_wait import UrgentWait
 from magnetar.client._consumer.receive_queue import CHUNK_MESSAGES, ReceiveQueue
@@ -23,6 +24,7 @@ from magnetar.client._consumer.topic_watch import TopicWatch
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import full_topic
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
+from magnetar.client._fetcher.queue_fetcher import QueueFetcher
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.lookup import Layout
 from magnetar.client.errors import InvalidArgument, MagnetarError, RetriableError, TopicNotFound
@@ -413,7 +415,10 @@ class SeveralTopics(ConsumerCore):
             if self._ranks[topic] >= rank:
                 continue
             if any(fetcher.is_open and not fetcher.is_caught_up for fetcher in part.fetchers.values()):
-                until = max(until, self._waits.setdefault(topic, UrgentWait(URGENT_S)).until(now))
+                # A limited topic is rarely caught up, so a full wait after each of its messages would idle the worker.
+                is_limited = any(isinstance(one, QueueFetcher) and one.is_limited for one in part.fetchers.values())
+                wait = self._waits.setdefault(topic, UrgentWait(HEAD_START_S if is_limited else URGENT_S))
+                until = max(until, wait.until(now))
             else:
                 self._waits.pop(topic, None)
         if self._wait_timer is not None:

@@ -81,6 +81,15 @@ class QueueFetcher(SubscriptionFetcher):
         return self._mode.is_limited
 
     @property
+    def fills_batches(self) -> bool:
+        """Whether the application takes batches under a rate limit. Without a buffer, they would be nearly empty."""
+        return self._mode.has_rate and self._core.taken_at_once > 1
+
+    @property
+    def _expects_deliveries(self) -> bool:
+        return super()._expects_deliveries and not (self._mode.is_paused or self._mode.is_limited)
+
+    @property
     def _slot_limit(self) -> int:
         # Messages that wait in a worker behind others of their key would hold places, and later start in a burst.
         return min(self._core.slot_messages_max, 1) if self._mode.is_limited else self._core.slot_messages_max

@@ -560,10 +560,13 @@ class ShardFetcher(ShardLink[ConsumeStream]):
 
     def ended(self, refused: BrokerError, sequence: int = -1) -> None:
         stream = self._stream
-        is_expecting = self._is_open and not self.is_caught_up and not self._core.wants_nothing
-        if stream is not None and not stream.is_ready and is_expecting and self._credits.all_taken:
+        if stream is not None and not stream.is_ready and self._expects_deliveries and self._credits.all_taken:
             self._note_broken_delivery(self._loop.time() - stream.received_at, refused)
         super().ended(refused, sequence)
+
+    @property
+    def _expects_deliveries(self) -> bool:
+        return self._is_open and not self.is_caught_up and not self._core.wants_nothing
 
     def _note_broken_delivery(self, silence_s: float, refused: BrokerError) -> None:
         """Explains why a consumer gets nothing although it reconnects at once, so that no timeout ever expires."""

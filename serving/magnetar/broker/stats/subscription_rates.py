@@ -12,9 +12,8 @@ from contextlib import suppress
 
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import topic_name
-from magnetar.catalog.topics import TopicCatalog
-from magnetar.metadata.model.controls import controls_from_message, controls_to_message
-from magnetar.metadata.model.records import ShardState, SubscriptionRecord, TopicRecord
+from magnetar.metadata.model.controls import controls_from_message
+from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError
@@ -63,8 +62,7 @@ class _Keeper:
 
 
 class SubscriptionRates(ShardFeature):
-    def __init__(self, topics: TopicCatalog, owners: ShardOwners) -> None:
-        self._topics = topics
+    def __init__(self, owners: ShardOwners) -> None:
         self._owners = owners
         self._keepers: dict[int, _Keeper] = {}
         self._swept_s = -math.inf
@@ -79,26 +77,15 @@ class SubscriptionRates(ShardFeature):
         await self._owners.find_here(topic_name(request.topic), request.shard_id)
         return pb.TakeTokensResponse(granted=await self._keeper(request.subscription_id).take(request))
 
-    async def _take(self, record: SubscriptionRecord, shard_id: int, wanted: int, unused: int) -> int:
+    async def _take(self, request: pb.TakeTokensRequest) -> int:
         """Implements `controls_task.TakeTokens`."""
         async with asyncio.timeout(CALL_S):
-            layout = self._topics.known_layout(record.topic) or await self._topics.get(record.topic)
-            first = min((one.shard_id for one in layout.shards if one.state is not ShardState.SEALED), default=shard_id)
-            request = pb.TakeTokensRequest(
-                topic=record.topic,
-                shard_id=first,
-                subscription_id=record.subscription_id,
-                controls=controls_to_message(record.controls),
-                for_shard=shard_id,
-                wanted=wanted,
-                unused=unused,
-            )
-            if (address := self._addresses.get(first)) is not None:
+            if (address := self._addresses.get(request.shard_id)) is not None:
                 with suppress(RpcError):
                     return await self._ask(address, request)
-            owner = await self._owners.find(record.topic, first)
+            owner = await self._owners.find(request.topic, request.shard_id)
             if isinstance(owner, ServedShard):
-                return await self._keeper(record.subscription_id).take(request)
+                return await self._keeper(request.subscription_id).take(request)
             return await self._ask(owner, request)
 
     async def _ask(self, address: str, request: pb.TakeTokensRequest) -> int:

@@ -304,12 +304,12 @@ class ReshardTask:
 
     async def _checked_limit(self, order: ReshardRequest, record: TopicRecord, plan: ReshardPlan) -> int:
         """Returns the topic's limit of open shards for this reshard. Raises CannotReshard or MetadataUnavailable."""
+        if order.check is not None:
+            await order.check(record, plan)
         if len(plan.ranges) < len(plan.parents):
             return layout.OPEN_SHARDS_MAX
         max_shards = policy_of(record, await self._topics.policies.over(record.topic)).scaling.max_shards
         layout.check_limit(record, plan, max_shards)
-        if order.check is not None:
-            await order.check(record, plan)
         return max_shards
 
     async def _open(self, shard_id: int) -> ServedShard:

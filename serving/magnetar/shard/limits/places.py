@@ -16,8 +16,8 @@ CONCURRENCY_MAX = 100_000
 def divide(concurrency: int, open_shards: Collection[int], sealed_with_backlog: Collection[int]) -> dict[int, int]:
     """Returns the places of each shard.
 
-    Requests that would leave a shard without a place are refused, but a merge or a seek can still add sealed shards
-    with a backlog. The newest shards then wait until older ones are consumed. Open shards are never consumed, so if
+    Requests that would leave a shard without a place are refused, but a seek can still give sealed shards a
+    backlog again. The newest shards then wait until older ones are consumed. Open shards are never consumed, so if
     there are more of them than places, each gets one.
     """
     shards = [*sorted(sealed_with_backlog), *sorted(open_shards)]

@@ -1,4 +1,4 @@
-"""Decides how many places of a queue's concurrency limit one shard has.
+"""Decides how many places of a queue's concurrency limit one shard has, and where its token bucket is.
 
 Pure: this module does no I/O.
 """
@@ -9,6 +9,11 @@ from collections.abc import Mapping
 
 from magnetar.metadata.model.records import Drained, ShardState, SubscriptionRecord, TopicRecord
 from magnetar.shard.limits.places import divide
+
+
+def first_open_shard(layout: TopicRecord) -> int:
+    """Returns the shard whose owner keeps the token buckets of the topic's subscriptions."""
+    return min(shard.shard_id for shard in layout.shards if shard.state is not ShardState.SEALED)
 
 
 def unfinished(layout: TopicRecord, record: SubscriptionRecord, drained: Mapping[int, Drained]) -> list[int]:

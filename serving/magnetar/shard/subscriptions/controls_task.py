@@ -6,7 +6,8 @@ A subscription that is neither paused nor limited has no gate and no task. Other
 2. With a concurrency limit, the shard's places follow the topic's layout, and the records of sealed shards that the
    subscription has consumed.
 3. With a rate limit, a task gets the tokens that the gate asks for, and returns those that stay unused. While the
-   broker that has the bucket does not respond, the shard earns an equal share of the rate by itself.
+   broker that has the bucket does not respond, the shard delivers nothing. A share of its own would exceed the rate,
+   because other shards may still reach the bucket and take all its tokens.
 """
 
 from __future__ import annotations
@@ -15,16 +16,20 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+import structlog
+
 from magnetar.catalog.drained_records import FollowedSubscription
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.log import ManagedLog
+from magnetar.metadata.model.controls import controls_to_message
 from magnetar.metadata.model.records import Drained, SubscriptionRecord, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.shard.dispatch.gate import Gate
 from magnetar.shard.limits.shared_rate import portion_of
-from magnetar.shard.subscriptions.controls import places_of, unfinished
+from magnetar.shard.subscriptions.controls import first_open_shard, places_of, unfinished
 from magnetar.shard.subscriptions.subscription import Subscription
+from magnetar.v1 import controls_pb2
 
 KEPT_S = 0.1
 """How long a shard keeps tokens that it does not use."""
@@ -36,15 +41,16 @@ REREAD_S = 10.0
 CLOCK_CHECKED_S = 10.0
 """The longest interval between checks of a timed pause. A single long timer would not notice if the clock jumped."""
 
-TakeTokens = Callable[[SubscriptionRecord, int, int, int], Awaitable[int]]
+TakeTokens = Callable[[controls_pb2.TakeTokensRequest], Awaitable[int]]
 """Returns the tokens that a shard may use now, which may be none, after waiting briefly for them.
 
-The arguments are the subscription, the shard, the number of tokens that it wants, and the number that it returns.
 Raises RpcError, MetadataError or TimeoutError.
 """
 
+log = structlog.get_logger("magnetar.dispatch")
 
-async def _no_bucket(record: SubscriptionRecord, shard_id: int, wanted: int, unused: int) -> int:
+
+async def _no_bucket(request: controls_pb2.TakeTokensRequest) -> int:
     raise unavailable("the shard is not served")
 
 
@@ -108,7 +114,7 @@ class ControlsTask:
         self._pause_timer: asyncio.TimerHandle | None = None
         self._pacing: asyncio.Task[None] | None = None
         self._reading: asyncio.Task[None] | None = None
-        self._own_tokens = 0.0
+        self._has_failed = False
 
     def follow(self, record: SubscriptionRecord) -> None:
         self._record = record
@@ -209,15 +215,30 @@ class ControlsTask:
                     await self._take(0, unused)
 
     async def _take(self, wanted: int, unused: int) -> int:
-        began_s = self._loop.time()
+        record = self._record
         try:
-            tokens = await self._take_tokens(self._record, self._log.shard_id, wanted, unused)
-        except (RpcError, MetadataError, TimeoutError):
+            # The catalog's cache is empty during an outage of the metadata store, so the task keeps its own layout.
+            self._layout = self._layout or await self._topics.get(record.topic)
+            request = controls_pb2.TakeTokensRequest(
+                topic=record.topic,
+                shard_id=first_open_shard(self._layout),
+                subscription_id=record.subscription_id,
+                controls=controls_to_message(record.controls),
+                for_shard=self._log.shard_id,
+                wanted=wanted,
+                unused=unused,
+            )
+            tokens = await self._take_tokens(request)
+        except (RpcError, MetadataError, TimeoutError) as error:
+            if not self._has_failed:
+                log.info(
+                    "a rate-limited subscription is waiting for the broker that has its token bucket",
+                    shard=self._log.shard_id,
+                    subscription=record.name,
+                    reason=str(error) or "no response",
+                )
+            self._has_failed = True
             await asyncio.sleep(RETRY_S)
-            share = self._record.controls.rate_per_s / (1 if self._layout is None else len(self._layout.shards))
-            self._own_tokens = min(self._own_tokens + share * (self._loop.time() - began_s), wanted + 1)
-            tokens = min(wanted, int(self._own_tokens))
-            self._own_tokens -= tokens
-        else:
-            self._own_tokens = 0.0
+            return 0
+        self._has_failed = False
         return tokens

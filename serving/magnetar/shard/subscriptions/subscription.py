@@ -72,6 +72,7 @@ class DeliveryMode(NamedTuple):
 
     is_paused: bool = False
     is_limited: bool = False
+    has_rate: bool = False
 
 
 UNCONTROLLED = DeliveryMode()
@@ -338,7 +339,9 @@ class Subscription(ABC):
         """Subjects the deliveries to a pause or to limits. Call this again after each change of the gate."""
         self._core.gate = gate
         mode = (
-            UNCONTROLLED if gate is None else DeliveryMode(gate.is_paused, gate.places is not None or gate.portion > 0)
+            UNCONTROLLED
+            if gate is None
+            else DeliveryMode(gate.is_paused, gate.places is not None or gate.portion > 0, gate.portion > 0)
         )
         if mode != self.mode:
             self.mode = mode

@@ -6,6 +6,7 @@ from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import replace
 
+from magnetar.broker.admin.subscriptions.places import with_backlog
 from magnetar.broker.stats.control_texts import pause_warnings
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
@@ -140,15 +141,9 @@ class ControlAdmin:
 
     async def _places(self, record: SubscriptionRecord, concurrency: int) -> dict[int, int]:
         """Returns the places of each shard. A sealed shard whose owner does not respond may have a backlog."""
-
-        async def has_backlog(shard_id: int) -> bool:
-            request = admin_pb2.DescribeShardRequest(topic=record.topic, shard_id=shard_id, subscriptions=[record.name])
-            found = await self._owners.describe(request)
-            return found is None or any(cursor.backlog_messages for cursor in found.subscriptions[0].shards)
-
         shards = (await self._topics.get(record.topic)).shards
         sealed = [shard.shard_id for shard in shards if shard.state is ShardState.SEALED]
-        unfinished = [one for one, has in zip(sealed, await bounded_map(has_backlog, sealed), strict=True) if has]
+        unfinished = await with_backlog(self._owners, record, sealed)
         return divide(concurrency, [shard.shard_id for shard in shards if shard.shard_id not in sealed], unfinished)
 
     async def _store(self, record: SubscriptionRecord, change: Change, *, dry_run: bool) -> SubscriptionRecord:

@@ -293,6 +293,9 @@ class SubscriptionAdmin:
             )
             for record in records
         ]
+        for description in described:
+            if description.controls.paused_us:
+                description.waiting_for.append("the subscription is paused")
         for shard, known in zip(layout.shards, shards, strict=True):
             for number, description in enumerate(described):
                 if known is None:
