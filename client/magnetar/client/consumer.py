@@ -16,12 +16,12 @@ from threading import get_ident
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
+from magnetar.client._consumer.bursts import READER_BURST_S
 from magnetar.client._consumer.core import ConsumerCore, SingleTopic
 from magnetar.client._consumer.demand import FETCH_S
 from magnetar.client._consumer.multi_topic import consumer_of_topics
 from magnetar.client._consumer.publish_order_task import OrderedTopic
 from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
-from magnetar.client._consumer.runs import READER_BURST_S
 from magnetar.client._consumer.start_offsets import check_message, check_offsets, first_in_each
 from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.topic_consumer import FIRST_EPOCH, TopicConsumer, TopicSettings

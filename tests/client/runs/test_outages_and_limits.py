@@ -296,7 +296,7 @@ def test_a_worker_unpacks_a_limited_size_of_messages_that_wait_for_their_key(cli
 
 @pytest.mark.parametrize("method", ["nack", "postpone"])
 async def test_giving_a_message_back_does_not_overtake_the_acks_of_its_key(server, topic, monkeypatch, method):
-    monkeypatch.setattr("magnetar.client._consumer.runs.BURST_S", 3600.0)
+    monkeypatch.setattr("magnetar.client._consumer.bursts.BURST_S", 3600.0)
     held, return_released = [], QueueFetcher._return_released
 
     def noting_held(fetcher, *arguments, **options):

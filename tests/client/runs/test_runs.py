@@ -42,7 +42,7 @@ class Order:
 @pytest.fixture(autouse=True)
 def run_lasts(monkeypatch):
     def change(seconds):
-        monkeypatch.setattr("magnetar.client._consumer.runs.BURST_S", seconds)
+        monkeypatch.setattr("magnetar.client._consumer.bursts.BURST_S", seconds)
 
     change(3600.0)
     monkeypatch.setattr("magnetar.client._consumer.buffer_watch.RETURNED_AFTER_S", 3600.0)

@@ -24,7 +24,7 @@ WAIT_S = 60
 
 @pytest.fixture(autouse=True)
 def endless_runs(monkeypatch):
-    monkeypatch.setattr("magnetar.client._consumer.runs.BURST_S", 3600.0)
+    monkeypatch.setattr("magnetar.client._consumer.bursts.BURST_S", 3600.0)
 
 
 @pytest.fixture

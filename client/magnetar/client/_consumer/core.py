@@ -14,9 +14,9 @@ from operator import length_hint
 from typing import Any, TypeVar
 
 from magnetar.client._consumer.buffer_watch import BufferWatch
+from magnetar.client._consumer.bursts import Bursts
 from magnetar.client._consumer.demand import Demand
 from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
-from magnetar.client._consumer.runs import Bursts
 from magnetar.client._consumer.status import ConsumerStatus
 from magnetar.client._consumer.topic_consumer import TopicConsumer, TopicSettings
 from magnetar.client._consumer.worker import TopicSlot

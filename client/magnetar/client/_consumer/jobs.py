@@ -13,9 +13,9 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from contextvars import Context
 
+from magnetar.client._consumer.bursts import Burst
 from magnetar.client._consumer.core import ConsumerCore
 from magnetar.client._consumer.receive_queue import is_fresh, is_redelivery
-from magnetar.client._consumer.runs import Burst
 from magnetar.client._consumer.worker import TopicSlot, Workload
 from magnetar.client._core import hooks
 from magnetar.client._core.inbox import CLOSED_WINDOW, Window

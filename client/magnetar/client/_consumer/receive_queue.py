@@ -54,7 +54,7 @@ class ReceiveQueue:
     Attributes:
         messages: The next message objects. Callers take from this iterator and call `load` when it is exhausted. It is
             emptied before it is replaced, so an old reference to it never yields a dropped message.
-        fetched: The messages that were prefetched for a burst (see `runs.py`). They precede all others. This is the
+        fetched: The messages that were prefetched for a burst (see `bursts.py`). They precede all others. This is the
             only part of the queue that the application's threads use: they pop from its front, and the event loop takes
             messages back from its end.
         has_schemas: Returns whether the values of a batch can be decoded now. If not, the batch stays queued and

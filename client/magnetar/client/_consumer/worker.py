@@ -13,7 +13,7 @@ to return it to the broker for redelivery.
 4. The worker asks the brokers for at most `slot_messages_max` messages of each slot, so that a few busy keys cannot use
    up WAITING_MAX while handlers that could process other keys are idle.
 5. Once the worker stops, no new handler starts, and the waiting messages are released.
-6. During a burst (see `runs.py`), a handler's place passes from one message to the next. The slot of each finished
+6. During a burst (see `bursts.py`), a handler's place passes from one message to the next. The slot of each finished
    message is *unblocked*, and its next message goes to the first handler that asks for one.
 
 Pure: this module does no I/O.

@@ -14,9 +14,9 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import Any, Generic, TypeVar
 
+from magnetar.client._consumer.bursts import Bursts
 from magnetar.client._consumer.core import ConsumerCore
 from magnetar.client._consumer.probes import serving_probes
-from magnetar.client._consumer.runs import Bursts
 from magnetar.client._consumer.worker_task import Around, Handler, WorkerTask, check_worker, enclosed
 from magnetar.client.errors import InvalidArgument, RetriableError
 

@@ -26,7 +26,7 @@ shorter time slices, a fast queue would double the servers' work.
 """
 
 BURST_S = 0.01
-"""The longest burst (see `_consumer/runs.py`). A crash can repeat the work that was finished during this time."""
+"""The longest burst (see `_consumer/bursts.py`). A crash can repeat the work that was finished during this time."""
 
 TIMEOUT_S_MAX = 86_400.0
 

@@ -51,7 +51,7 @@ MessageT = TypeVar("MessageT", bound=Message | None)
 
 
 class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
-    """Base class of blocking consumers and readers. Their threads take messages in bursts (`_consumer/runs.py`)."""
+    """Base class of blocking consumers and readers. Their threads take messages in bursts (`_consumer/bursts.py`)."""
 
     def __init__(self, portal: Callable[[], Portal], inner: ReceiverT) -> None:
         super().__init__(portal, inner)
