@@ -54,6 +54,8 @@ class Bucket:
         self.rng = random.Random(f"bucket{world.suffix} {world.seed}")
         self.objects: dict[str, tuple[bytes, int]] = {}
         self.hidden: set[str] = set()
+        # A restore copies the archive of a deleted topic, and fails if the sweep gets there first.
+        self.keep_deleted_s = 60 if world.shape.keeps_deleted else SETTINGS.keep_deleted_s
         self.store_id = ""
         self.fault_rate = self.latency_s = 0.0
         self.is_frozen = self.is_restored = False
@@ -75,7 +77,8 @@ class Bucket:
     def settings(self, process: Process) -> TierSettings:
         """Each process has its own part size, so that a new owner finds objects that end somewhere else."""
         store = SimulatedBucket(self, process)
-        return replace(SETTINGS, part_bytes=self.rng.choice([2_000, 20_000, 1 << 20]), open_store=lambda _: store)
+        settings = replace(SETTINGS, keep_deleted_s=self.keep_deleted_s, open_store=lambda _: store)
+        return replace(settings, part_bytes=self.rng.choice([2_000, 20_000, 1 << 20]))
 
     async def disturb(self, continues: Callable[[], bool]) -> None:
         while continues():
