@@ -6,7 +6,7 @@ import random
 import pytest
 from prometheus_client import CollectorRegistry
 
-from magnetar.ledger.ensembles.conditions import SLOW_AFTER_S
+from magnetar.ledger.ensembles.conditions import HOLD_S, SLOW_AFTER_S
 from magnetar.ledger.ensembles.current import MOVES_MAX
 from magnetar.ledger.ensembles.current_task import IDLE_ROUNDS, CurrentEnsemblesTask
 from magnetar.ledger.ensembles.metrics import EnsembleMetrics
@@ -91,6 +91,19 @@ async def test_a_cordon_reviews_idle_ledgers_again_only_when_they_could_leave():
     reviews, [planned_earlier] = writers[0].reviews, broker.open([1000])
     await broker.rounds(10)
     assert (writers[0].reviews, planned_earlier.reason) == (reviews, "cordoned")
+
+
+async def test_a_ledger_stays_on_a_cordoned_bookie_until_the_only_other_one_is_no_longer_slow():
+    broker = Broker("abcd")
+    broker.bookies["a"], broker.loads["d"] = Bookie("a", cordoned=True), LATE
+    assert await broker.rounds(2 * IDLE_ROUNDS) == {"d"}
+    [writer] = broker.open([1])
+    await broker.rounds(10)
+    assert writer.reason == ""
+
+    del broker.loads["d"]
+    await broker.rounds(2 * IDLE_ROUNDS + HOLD_S)
+    assert writer.reason == "cordoned"
 
 
 @pytest.mark.parametrize("recovers", [True, False])

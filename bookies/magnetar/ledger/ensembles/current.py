@@ -243,7 +243,11 @@ class CurrentEnsembles:
         self._usual_bytes_per_s = sum(rates) / len(rates) if rates else 1.0
 
     def _leave_avoided(self, ledgers: Iterable[OpenLedger]) -> list[Move]:
-        """Moves the ledgers whose successors would have fewer cordoned members, or else fewer slow ones."""
+        """Moves the ledgers whose successors would have fewer cordoned members, or else fewer slow ones.
+
+        No ledger moves to more slow members. If the disk of one hangs, the writer would replace it with the cordoned
+        bookie again, and the shard would begin a new segment after every timeout.
+        """
         cordoned, slow = {name for name, one in self._registered.items() if one.cordoned}, self.conditions.slow
         reasons: dict[tuple[frozenset[str], Replication], MoveReason | None] = {}
         moves: list[Move] = []
@@ -254,7 +258,8 @@ class CurrentEnsembles:
             if (key := (members, ledger.replication)) not in reasons:
                 target = set(self._draw(ledger, self.preference()))
                 gains = len(members & cordoned) - len(target & cordoned), len(members & slow) - len(target & slow)
-                reasons[key] = None if gains <= (0, 0) else MoveReason.CORDONED if gains[0] else MoveReason.SLOW
+                is_better = any(gains) and min(gains) >= 0
+                reasons[key] = None if not is_better else MoveReason.CORDONED if gains[0] else MoveReason.SLOW
             if (reason := reasons[key]) is not None and len(moves) < MOVES_MAX:
                 moves.append(Move(ledger, reason))
         return moves

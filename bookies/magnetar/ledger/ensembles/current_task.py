@@ -144,8 +144,8 @@ class CurrentEnsemblesTask:
         if not any(bookie.cordoned for bookie in registered):
             self._idle_reviewed_for = None
             return self._rates
-        silent = self.core.conditions.silent
-        state = {(one.bookie_id, one.state, one.rack, one.cordoned, one.bookie_id in silent) for one in registered}
+        silent, slow = frozenset(self.core.conditions.silent), frozenset(self.core.conditions.slow)
+        state = {(one.bookie_id, one.state, one.rack, one.cordoned) for one in registered}, silent, slow
         if state == self._idle_reviewed_for:
             return {**self._rates, **opened}
         self._idle_reviewed_for = None if number % CORDON_ROUNDS else state
