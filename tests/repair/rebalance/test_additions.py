@@ -135,6 +135,15 @@ def test_a_round_adds_copies_to_pinned_and_expiring_segments_within_its_disk_lim
     assert found.reason.startswith("the missing copies of 1 segment would make a disk more than 75% full")
 
 
+def test_a_disk_that_is_filling_up_does_not_hide_that_missing_copies_fit_nowhere() -> None:
+    free = {"a": DISK // 4, "b": DISK // 4, "c": DISK // 10}
+    bookies = [replace(bookie(name, free=size), disk_stored_bytes=0) for name, size in free.items()]
+    found = plan_round(snapshot(bookies, [ledger(1, "a")], promises=PROMISED), RoundInput(0, 0, 1 << 50))
+    assert (found.moves, found.is_filling) == ((), True)
+    assert found.reason.startswith("the disk of c is 90% full")
+    assert "; the missing copies of 1 segment would make a disk more than 75% full" in found.reason
+
+
 def test_a_drain_counts_the_segments_that_have_more_copies_than_bookies_remain() -> None:
     given = cluster("abc", ledger(1, "abc"), ledger(2, "bc"), replace(ledger(3, "abc"), write_quorum=2))
     assert drain_space(given, {"c"}).too_wide == 2

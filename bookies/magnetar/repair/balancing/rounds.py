@@ -124,7 +124,7 @@ def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
         reason = f"{_how_full(snapshot, full[0])}, and moving segments does not help: add a bookie or free disk space"
         if spare := [name for name, one in sorted(snapshot.bookies.items()) if one.cordoned and name not in full]:
             reason += f", or uncordon {spare[0]}"
-        return replace(found, reason=reason, is_filling=True)
+        return replace(found, reason=f"{reason}; {adding.reason}" if adding else reason, is_filling=True)
     return adding or found
 
 
