@@ -32,6 +32,7 @@ from magnetar.wire.batch import (
     decode_single,
     encode_batch,
     kafka_records_of,
+    only_subscription,
     parse_header,
     slots,
 )
@@ -591,6 +592,11 @@ class MessageBatch(Generic[ValueT_co]):
     def _first_published_us(self) -> int:
         """When a broker first accepted the batch, in this cluster or in the one from which it was copied."""
         return self._header.previous if is_replicated(self._data) else self.publish_time_us
+
+    @property
+    def _is_republished(self) -> bool:
+        """Whether the messages are dead letters that were republished for one subscription."""
+        return bool(only_subscription(self._data, self._header.count))
 
     @cached_property
     def _originals(self) -> tuple[int, Sequence[int]] | None:

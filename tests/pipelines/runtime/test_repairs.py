@@ -13,11 +13,12 @@ from itertools import count
 import duckdb
 import pytest
 
-from magnetar.client import InvalidArgument, connect
+from magnetar.client import EARLIEST, LATEST, DeadLetter, InvalidArgument, connect
 from magnetar.pipelines import Delta, DuckDB, Iceberg, Parquet, Pipeline
 from magnetar.pipelines._runtime import instance, runner
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import PipelineLog
+from magnetar.pipelines._tools.admin import describe_pipeline
 from magnetar.pipelines._tools.preview import preview_pipeline
 from testing.forked_standalone import standalone
 
@@ -296,6 +297,57 @@ async def test_closed_windows_are_rebuilt_and_open_ones_continue(shop, key):
     await shop.order(("a", 1))
     await shop.run(pipeline(10), close_windows=True)
     assert table.rows()[3:] == [(6, 60)]
+
+
+async def redrive(shop, id):
+    """Makes an order a dead letter of a new subscription, and republishes it for that subscription."""
+    name = f"worker{next(_numbers)}"
+    options = {"subscription": name, "start": EARLIEST, "dead_letter": DeadLetter(after=3)}
+    async with shop.client.queue_consumer(shop.name, **options) as queue:
+        async for message in queue:
+            if json.loads(message.payload)["id"] == id:
+                await queue.dead_letter(message, "failed")
+                break
+    await shop.client.admin.topics.redrive(f"{shop.name}.{name}.dead")
+
+
+@pytest.mark.parametrize("has_windows", [False, True])
+async def test_the_republished_dead_letters_of_another_subscription_are_not_missing(shop, has_windows):
+    table = shop.table()
+    pipeline = shop.pipeline("SELECT id FROM orders", table.sink(), **{"every": "1 hour"} if has_windows else {})
+    await shop.run(pipeline)
+    for id in (0, 1):
+        await redrive(shop, id)
+        await shop.order(("a", 1))
+    await shop.run(pipeline, close_windows=True)
+    assert (shop.said("rows were deleted"), (await describe_pipeline(shop.client, shop.name)).missing_rows) == (0, 0)
+    assert table.rows() == [(id,) for id in range(5)]
+
+
+async def test_a_skipped_row_is_missing_although_a_republished_dead_letter_precedes_it(shop):
+    table, subscriptions = shop.table(), shop.client.admin.subscriptions
+    pipeline = shop.pipeline("SELECT id FROM orders", table.sink())
+    await shop.run(pipeline)
+    [name] = (await shop.client.admin.topics.describe(shop.name)).subscriptions
+    await redrive(shop, 0)
+    await shop.order(("a", 1))
+    await subscriptions.seek(shop.name, name, LATEST)
+    await shop.order(("a", 1))
+    await shop.run(pipeline)
+    assert (shop.said("still has the rows"), len(table.rows())) == (1, 4)
+    await subscriptions.seek(shop.name, name, EARLIEST)
+    await shop.run(pipeline)
+    assert (await describe_pipeline(shop.client, shop.name)).missing_rows == 0
+    assert table.rows() == [(id,) for id in range(5)]
+
+
+async def test_a_rebuild_leaves_out_the_republished_dead_letters_of_another_subscription(shop):
+    table = shop.table()
+    await redrive(shop, 0)
+    await shop.order(("b", 1))
+    await shop.run(shop.pipeline(TOTALS, table.sink("shop")))
+    await shop.run(shop.pipeline(TOTALS, table.sink("shop")), rebuild=["step"])
+    assert table.rows() == [("a", 4), ("b", 8)]
 
 
 async def test_a_function_is_called_again_only_on_request(shop):

@@ -40,6 +40,7 @@ __all__ = [
     "first_published_us",
     "has_caught_up",
     "is_async",
+    "is_republished",
     "subscription_of",
     "table_fetcher_of",
     "table_reader",
@@ -61,6 +62,11 @@ def subscription_of(message: Message[Any]) -> str | None:
 def first_published_us(batch: MessageBatch[Any]) -> int:
     """Returns when a broker first accepted a batch, in this cluster or in the one from which it was copied."""
     return batch._first_published_us
+
+
+def is_republished(batch: MessageBatch[Any]) -> bool:
+    """Returns whether a batch has dead letters that were republished for one subscription. Readers receive them too."""
+    return batch._is_republished
 
 
 def table_reader(view: TableView[Any]) -> Reader[Any]:

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import AsyncExitStack
 
 from magnetar.client import EARLIEST, LATEST, Client, Schema, TopicNotFound
+from magnetar.client._tooling.consumers import is_republished
 from magnetar.pipelines._runtime.debezium_rows import is_notice
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.rows import ReceivedRows, by_batch
@@ -19,7 +20,10 @@ Groups = AsyncGenerator[ReceivedRows, None]
 
 
 class StoredInput:
-    """Yields groups of rows in the order of their shards. A topic that does not exist has no rows."""
+    """Yields groups of rows in the order of their shards. A topic that does not exist has no rows.
+
+    Republished dead letters are left out, because they repeat earlier rows for another subscription.
+    """
 
     def __init__(self, client: Client, state: PipelineState, waiting: OutageMonitor) -> None:
         self._client, self._state, self._waiting = client, state, waiting
@@ -67,7 +71,7 @@ class StoredInput:
                     shard, first = some[0].batch.shard, some[0].index
                     found, limits = some[0].batch.offsets[first : first + len(some)], wanted.get(shard, range(0))
                     kept = some[bisect_left(found, limits.start) : bisect_left(found, limits.stop)]
-                    if kept and not is_notice(kept[0]):
+                    if kept and not is_notice(kept[0]) and not is_republished(kept[0].batch):
                         rows.add(kept, 0)
                     if found[-1] + 1 >= ends.get(shard, 0):
                         unread.discard(shard)

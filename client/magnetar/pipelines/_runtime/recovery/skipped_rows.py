@@ -6,14 +6,18 @@ the messages that the topic still stores below the floor.
 
 The pipeline counts the rows, continues without them, and remembers their offsets. If the subscription is moved back, it
 processes them and no others (see `_state/progress.py`).
+
+The subscription also passes the dead letters that were republished for another subscription. They repeat earlier rows,
+so they are no loss.
 """
 
 from __future__ import annotations
 
 import json
+from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -28,6 +32,7 @@ from magnetar.client import (
     TopicNotFound,
 )
 from magnetar.client._tooling.admin import describe_former_shards
+from magnetar.client._tooling.consumers import is_republished
 from magnetar.pipelines._runtime.recovery.repairs import (
     InputChanged,
     advice_on_windows,
@@ -53,6 +58,7 @@ class Skipped(NamedTuple):
     Attributes:
         unread: The first offset that it has not processed.
         floor: The offset at which the subscription continues.
+        rows: Their number, which is 0 if the offsets hold only republished dead letters.
         remedy: What the operator can do.
     """
 
@@ -121,10 +127,13 @@ class SkippedRows:
             if following[place] - unread > len(some):
                 await self._look_up_gaps(place[0])
             at += len(some)
-        floors, found = {topic: await self._floors(topic) for topic in {topic for topic, _ in gaps}}, {}
+        floors = {topic: await self._floors(topic) for topic in {topic for topic, _ in gaps}}
+        found: dict[int, Skipped | None] = {}
         for (topic, shard), all_gaps in gaps.items():
             floor = floors[topic].get(shard, 0)
-            passed = [one for one in all_gaps if one[1] < floor]
+            copies = await self._republished(topic, shard, [range(unread, end) for _, unread, end in all_gaps])
+            found |= {at: copies[unread] for at, unread, _ in all_gaps if unread in copies}
+            passed = [one for one in all_gaps if one[1] < floor and one[1] not in copies]
             for at, unread, end in passed[-1 if self._steps.is_sparse(topic, shard) else -MISSED_MAX :]:
                 found[at] = await self._examine(topic, shard, unread, unread, min(end, floor))
         return {at: found[at] for at in sorted(found) if found[at] is not None}  # type: ignore[misc]
@@ -136,6 +145,9 @@ class SkippedRows:
         self._steps.save()
         for topic, shard, unread, floor, rows, _ in losses:
             progress = progress_in(self._state, topic).get(shard, Progress(unread, unread))
+            if not rows:
+                self._store(topic, shard, progress.at(max(floor, progress.next)))
+                continue
             closed = closed_windows(self._pipeline, self._state, topic)
             self._store(topic, shard, progress.at(max(unread, progress.next)).after_loss(floor, rows, closed))
             self._steps.count_missing(rows)
@@ -143,8 +155,9 @@ class SkippedRows:
                 if refills_windows and offset < floor:  # The next start must not count the rows again.
                     _, watermark = json.loads(self._state.rows(WINDOWS + step)[str(shard)].value)
                     self._state.put(WINDOWS + step, str(shard), StateRow(json.dumps([floor, watermark]).encode()))
-        self._report(SKIPPED.format(sum(one.rows for one in losses)))
-        for remedy in dict.fromkeys(one.remedy for one in losses):
+        if missing := sum(one.rows for one in losses):
+            self._report(SKIPPED.format(missing))
+        for remedy in dict.fromkeys(one.remedy for one in losses if one.rows):
             self._report(remedy)
 
     async def _look_up_gaps(self, topic: str) -> None:
@@ -196,7 +209,7 @@ class SkippedRows:
         return bool(await self._stored(description, shard, range(progress.next, progress.done[-1][1]), limit=1))
 
     async def _examine(self, topic: str, shard: int, needed: int, unread: int, floor: int) -> Skipped | None:
-        """Returns None unless the offsets from `needed` up to the floor had messages for the pipeline."""
+        """Returns None unless the offsets from `needed` up to the floor had rows or republished dead letters."""
         if floor <= needed:
             return None
         with suppress(NotAuthorized, TopicNotFound):
@@ -218,7 +231,26 @@ class SkippedRows:
                 position = f"{shard}:{needed}" if len(shards) == 1 and not is_trimmed else "earliest"
                 remedy = self._remedy(topic, position, has_ttl=has_ttl, is_trimmed=is_trimmed)
                 return Skipped(topic, shard, unread, floor, rows if is_sparse else floor - needed, remedy)
+            return (await self._republished(topic, shard, [range(unread, floor)])).get(unread)
         return None
+
+    async def _republished(self, topic: str, shard: int, gaps: Sequence[range]) -> dict[int, Skipped]:
+        """Returns the gaps that hold only republished dead letters, by their first offset.
+
+        The gaps are in ascending order. The search ends at the first missed row, because many more may follow.
+        """
+        if not (gaps := [gap for gap in gaps if gap]) or topic in self._steps.compacted:
+            return {}
+        starts, copies = [gap.start for gap in gaps], Counter[range]()
+        with suppress(NotAuthorized, TopicNotFound):
+            description = await self._client.admin.topics.describe(topic)
+            async with aclosing(self._read(description, shard, range(starts[0], gaps[-1].stop))) as stored:
+                async for offset, is_copy in stored:
+                    if offset in (gap := gaps[bisect_right(starts, offset) - 1]):
+                        if not is_copy:
+                            break
+                        copies[gap] += 1
+        return {gap.start: Skipped(topic, shard, gap.start, gap.stop, 0, "") for gap in gaps if copies[gap] == len(gap)}
 
     async def _drop_rules(self, topic: str) -> tuple[bool, bool]:
         """Returns whether the topic has a TTL, and whether that or its quota drops messages."""
@@ -240,15 +272,28 @@ class SkippedRows:
         )
 
     async def _stored(self, description: TopicDescription, shard: int, offsets: range, *, limit: int) -> int:
-        """Counts the messages that a shard stores at these offsets, up to about `limit`."""
-        own, count = next(one for one in description.shards if one.shard == shard), 0
-        if (first := max(offsets.start, own.start_offset)) >= offsets.stop:
-            return 0
-        start = {one.shard: one.end_offset for one in description.shards} | {shard: first}
-        async with self._client.reader(description.topic, start=start, stop=LATEST, create=False) as reader:
-            while count < limit and (messages := await reader.receive_batch()):
-                found = [one.batch.offsets[one.index] for one in messages if one.batch.shard == shard]
-                count += sum(offset in offsets for offset in found)
-                if found and found[-1] + 1 >= offsets.stop:
+        """Counts the rows that a shard stores at these offsets, up to `limit`."""
+        count = 0
+        async with aclosing(self._read(description, shard, offsets)) as stored:
+            async for _, is_copy in stored:
+                if (count := count + (not is_copy)) >= limit:
                     break
         return count
+
+    async def _read(
+        self, description: TopicDescription, shard: int, offsets: range
+    ) -> AsyncGenerator[tuple[int, bool], None]:
+        """Yields each of these offsets that has a message, and whether that is a republished dead letter."""
+        own = next((one for one in description.shards if one.shard == shard), None)
+        if own is None or (first := max(offsets.start, own.start_offset)) >= offsets.stop:
+            return
+        start = {one.shard: one.end_offset for one in description.shards} | {shard: first}
+        async with self._client.reader(description.topic, start=start, stop=LATEST, create=False) as reader:
+            while messages := await reader.receive_batch():
+                for some in (some for some in by_batch(messages) if some[0].batch.shard == shard):
+                    is_copy = is_republished(some[0].batch)
+                    for offset in (one.batch.offsets[one.index] for one in some):
+                        if offset in offsets:
+                            yield offset, is_copy
+                        if offset + 1 >= offsets.stop:
+                            return
