@@ -299,6 +299,23 @@ async def test_closed_windows_are_rebuilt_and_open_ones_continue(shop, key):
     assert table.rows()[3:] == [(6, 60)]
 
 
+async def test_a_rebuild_reports_the_late_rows_that_a_larger_lateness_then_includes(shop):
+    async def rebuild(late):
+        table.drop()
+        pipeline = Pipeline(shop.name)
+        pipeline.stream(shop.name, name="orders", time="at", late=late)
+        pipeline.sql(query, to=table.sink(), name="step", every="1 minute")
+        await shop.run(pipeline, rebuild=["step"])
+        return shop.said("lack 1 stored rows"), table.rows()
+
+    table, query = shop.table(), "SELECT minute(window_start) AS minute, count(*) AS n FROM orders GROUP BY ALL"
+    async with shop.client.producer(shop.name) as producer:
+        await producer.send(b'{"at": "2025-01-01T00:00:00Z"}')
+    await shop.run(shop.pipeline(query, table.sink(), every="1 minute"), close_windows=True)
+    assert await rebuild("10 seconds") == (1, [(0, 1), (1, 1), (2, 1)])
+    assert await rebuild("1 hour") == (0, [(0, 2), (1, 1), (2, 1)])
+
+
 async def redrive(shop, id):
     """Makes an order a dead letter of a new subscription, and republishes it for that subscription."""
     name = f"worker{next(_numbers)}"

@@ -93,6 +93,7 @@ class Rebuild:
         new = {target for target in written if target and not last_number(state, target)}
         self.targets = new.union(self._plan.keyed, self._plan.refilled)
         self._numbers, self._rows, self._reported_at = count(), 0, time.monotonic()
+        self._late = 0
         self._loaded: set[str] = set()
 
     @property
@@ -117,6 +118,11 @@ class Rebuild:
             self._report_skipped(await self._run(ready, self.built, results, self._stage))
         for function in self._plan.functions:
             self._report_skipped(await self._call(function, results))
+        if self._late:
+            self._options.report(
+                f"the rebuilt windows lack {self._late:,} stored rows that are late in the order of their shards: to "
+                "include them, rebuild the step again with a larger late="
+            )
 
     def _report_skipped(self, count: int) -> None:
         if count:
@@ -222,6 +228,7 @@ class Rebuild:
             nonlocal skipped
             found = queries.handle(topic, rows if is_former else self._remaining(topic, rows))
             skipped += len(found.dead) - found.late
+            self._late += found.late
             for target, some in found.results:
                 receive(target, some)
             close_windows()
