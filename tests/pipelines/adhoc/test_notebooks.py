@@ -103,8 +103,68 @@ def test_the_format_of_an_existing_topic_is_kept(client, topic):
         assert [message.payload for message in reader][1] == b'{"n":2}'
     assert read_table(topic, client=client)["n"].to_pylist() == [1, 2]
     write_table(f"{topic}2", pa.table({"n": [2]}), client=client)
+    with pytest.raises(MagnetarError, match="does not fit the type"):
+        write_table(f"{topic}2", pa.table({"n": ["two"]}), client=client)
+    client.admin.topics.delete(f"{topic}2")
     with pytest.raises(MagnetarError, match="cannot become the schema"):
         write_table(f"{topic}2", pa.table({"n": ["two"]}), client=client)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (pa.array(["x"]), pa.nulls(1, pa.float64())),
+        (pa.array([1]), pa.nulls(1)),
+        (pa.array([1.5]), pa.array([2])),
+        (pa.array([2]), pa.array([1.5])),
+        (pa.array([2**60 + 1]), pa.array([2.0, None])),
+        (pa.array([Decimal("123.45")]), pa.array([Decimal("1.5")])),
+        (pa.array([Decimal("123.4")]), pa.array([Decimal("1.567")])),
+        (pa.array([1], pa.duration("s")), pa.array([2_000_000], pa.duration("us"))),
+        (pa.array([1], pa.duration("us")), pa.array([2], pa.duration("s"))),
+        (pa.array([[1.5]]), pa.array([[2]])),
+        (pa.array([[1]]), pa.array([[]])),
+    ],
+)
+def test_a_table_with_other_inferred_types_changes_no_value(client, topic, first, second):
+    for column in (first, second):
+        write_table(topic, pa.table({"x": column}), client=client)
+    assert read_table(topic, client=client)["x"].to_pylist() == first.to_pylist() + second.to_pylist()
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (pa.array(["x"]), pa.array([1.5])),
+        (pa.array([["x"]]), pa.array([[1.5]])),
+        (pa.array([Decimal("1.5")]), pa.array([0.25])),
+        (pa.array([1], pa.duration("s")), pa.array([1], pa.duration("us"))),
+        (pa.array([1]), pa.array([1], pa.duration("us"))),
+        (pa.array([NOON]), pa.array([NOON], pa.timestamp("us", "Europe/Berlin"))),
+    ],
+)
+def test_a_table_whose_types_would_change_earlier_rows_is_refused(client, topic, first, second):
+    write_table(topic, pa.table({"x": first}), client=client)
+    with pytest.raises(InvalidArgument, match="does not fit the type"):
+        write_table(topic, pa.table({"x": second}), client=client)
+    assert read_table(topic, client=client).equals(pa.table({"x": first}))
+
+
+def test_a_key_stays_the_same_as_a_float_and_a_column_that_is_left_out_keeps_its_type(client, topic):
+    write_table(topic, pa.table({"k": [1, 2], "at": [NOON, NOON]}), key="k", client=client)
+    write_table(topic, pa.table({"k": [1.0]}), key="k", client=client)
+    found = read_table(topic, by_key=True, client=client).sort_by("k")
+    assert found.to_pydict() == {"k": [1, 2], "at": [None, NOON]}
+
+
+def test_ordered_categories_keep_their_order_and_a_former_category_stays_as_text(client, topic):
+    def sizes(*order):
+        return pa.table({"size": pa.DictionaryArray.from_arrays([2, None, 0], list(order), ordered=True)})
+
+    write_table(topic, sizes("small", "medium", "large"), client=client)
+    assert read_table(topic, client=client).equals(sizes("small", "medium", "large"), check_metadata=True)
+    write_table(topic, sizes("s", "m", "l"), client=client)
+    assert read_table(topic, client=client).equals(pa.table({"size": ["large", None, "small", "l", None, "s"]}))
 
 
 def test_a_polars_frame_is_read_back_equal(client, topic):

@@ -16,7 +16,8 @@ frame = pd.DataFrame({
     "id": [1, 2, 3],
     "delay": [1.5, float("nan"), 3.0],
     "seats": pd.array([2**60 + 1, None, 3], "Int64"),
-    "carrier": pd.Categorical(["AA", None, "UA"]),
+    "carrier": pd.Categorical(["UA", None, "AA"]),
+    "size": pd.Categorical(["large", "small", None], ["small", "medium", "large"], ordered=True),
     "name": ["a", None, ""],
     "left": pd.to_datetime(["2025-05-01 12:00:00.000001", None, "1970-01-01 00:00:00.0"]).as_unit("ns"),
     "landed": pd.to_datetime(["2025-05-01 12:00", "2025-12-01 12:00", None]).tz_localize("America/New_York"),
@@ -25,6 +26,9 @@ frame = pd.DataFrame({
 for topic, one in {"plain": frame, "indexed": frame.set_index("id")}.items():
     write_table(topic, one, key="id")
     pd.testing.assert_frame_equal(read_table(topic).to_pandas(), one)
+write_table("plain", frame.assign(delay=pd.array([1, 2, None], "Int64"), name=float("nan")))
+found = read_table("plain").to_pandas()
+assert (list(found["delay"].dropna()), list(found["name"].dropna())) == ([1.5, 3, 1, 2], ["a", ""]), found
 """
 
 

@@ -2,6 +2,9 @@
 
 Queries know fewer types than Arrow does, so each column is published in the *plain* type that holds its values, such as
 BIGINT for all integers. The schema also has the original Arrow schema, in a keyword that other programs ignore.
+
+Readers apply the newest schema to all rows, whereas pandas infers the types of each frame from its values. A table that
+follows earlier ones therefore takes their types where it can, and is refused if its types would change their values.
 """
 
 from __future__ import annotations
@@ -10,18 +13,21 @@ import base64
 import json
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
 import pyarrow as pa
+from pyarrow import compute
 from pyarrow import types as kinds
 
 from magnetar.client import InvalidArgument, Schema
 from magnetar.pipelines._model import value_types as plain
 
 ARROW_SCHEMA = "arrowSchema"
+_ORDER = b"magnetar.order"
+"""The key, in the metadata of a field with ordered categories, of these categories as a serialized record batch."""
 
 _SCALARS = (
     (kinds.is_boolean, plain.BOOLEAN),
@@ -119,8 +125,94 @@ def _plain_type(type: pa.DataType, depth: int) -> pa.DataType:
     return found
 
 
-def json_schema(columns: pa.Schema, original: pa.Schema) -> dict[str, Any]:
-    properties = {field.name: _json_type(field.type) for field in columns}
+def original_schema(table: pa.Table) -> pa.Schema:
+    """Returns the schema of a table, with the order of its ordered categories. `plain_table` must accept the table."""
+    schema = table.schema
+    for at, field in enumerate(schema):
+        if kinds.is_dictionary(field.type) and field.type.ordered:
+            order = table[at].cast(_with_plain_values(field.type)).combine_chunks().dictionary
+            stored = pa.record_batch([order], ["order"]).serialize().to_pybytes()
+            schema = schema.set(at, field.with_metadata({**(field.metadata or {}), _ORDER: stored}))
+    return schema
+
+
+def stored_schema(schema: Schema) -> pa.Schema | None:
+    """Returns the original schema in a topic's schema, or None unless `write_table` has registered that."""
+    try:
+        return pa.ipc.read_schema(pa.py_buffer(base64.b64decode(json.loads(schema.text)[ARROW_SCHEMA])))
+    except (KeyError, TypeError, ValueError, OSError):
+        return None
+
+
+def appended(table: pa.Table, original: pa.Schema, former: pa.Schema) -> tuple[pa.Table, pa.Schema]:
+    """Returns a plain table and its original schema in types that also hold the rows of a former original schema.
+
+    The schema keeps the former columns that the table lacks. Raises InvalidArgument.
+    """
+    earlier, retyped = {field.name.lower(): field for field in former}, set[str]()
+    for at, field in enumerate(original):
+        if (before := earlier.pop(field.name.lower(), None)) is None:
+            continue
+        try:
+            common, column = _common(before.with_name(field.name), field, table[at])
+        except _CAST_ERRORS:
+            raise InvalidArgument(
+                f"the column {field.name} does not fit the type that it has in the topic's earlier rows: cast it to "
+                f"that type, or write to a new topic (type=`{field.type}` earlier=`{before.type}`)"
+            ) from None
+        table, original = table.set_column(at, field.name, column), original.set(at, common)
+        retyped |= {field.name} if common.type != field.type else set()
+    fields = [*original, *(field.with_nullable(True) for field in earlier.values())]
+    return table, pa.schema(fields, _metadata(original, retyped, former))
+
+
+def _common(before: pa.Field, field: pa.Field, column: pa.ChunkedArray) -> tuple[pa.Field, pa.ChunkedArray]:
+    """Returns the field for the former and the new values, and the new values in its plain type."""
+    known = _plain_type(before.type, 0)
+    if kinds.is_null(before.type) or before.type == field.type:
+        return field, column
+    if column.null_count == len(column):
+        return before.with_nullable(True), pa.chunked_array([pa.nulls(len(column), known)])
+    if _units(before.type) != _units(field.type):  # The integers of a duration mean nothing without their unit.
+        if not (kinds.is_duration(before.type) and kinds.is_duration(field.type)):
+            raise pa.ArrowInvalid("the unit has changed")
+        return before.with_nullable(True), column.cast(field.type).cast(before.type).cast(known)
+    if known == column.type:
+        return field, column
+    wider = plain.merged(known, column.type)
+    holds_both = plain.JSON not in _scalars(wider) and not kinds.is_timestamp(known)
+    if holds_both or pa.null() in _scalars(field.type):  # Empty lists have items of the type null.
+        with suppress(*_CAST_ERRORS):
+            if (narrowed := column.cast(known)).cast(column.type).equals(column):
+                return before.with_nullable(True), narrowed
+    if not holds_both:
+        raise pa.ArrowInvalid("no type holds both")
+    return (field, column) if wider == column.type else (pa.field(field.name, wider), column.cast(wider))
+
+
+def _units(type: pa.DataType) -> set[str]:
+    return {one.unit for one in _scalars(type) if kinds.is_duration(one)}
+
+
+def _scalars(type: pa.DataType) -> list[pa.DataType]:
+    """Returns the types of the innermost values of a type."""
+    return [one for at in range(type.num_fields) for one in _scalars(type.field(at).type)] or [type]
+
+
+def _metadata(schema: pa.Schema, retyped: Collection[str], former: pa.Schema | None = None) -> dict[bytes, bytes]:
+    """Returns a schema's metadata without pandas' own types for these columns, unless the former schema has them."""
+    if not retyped or (found := schema.pandas_metadata) is None:
+        return schema.metadata or {}
+    described = None if former is None else former.pandas_metadata
+    known = {one["field_name"]: one for one in (described["columns"] if described else ())}
+    for one in (one for one in found["columns"] if one["field_name"] in retyped):
+        before = known.get(one["field_name"], {"pandas_type": "object", "numpy_type": "object", "metadata": None})
+        one.update({name: before[name] for name in ("pandas_type", "numpy_type", "metadata")})
+    return {**schema.metadata, b"pandas": json.dumps(found).encode()}
+
+
+def json_schema(original: pa.Schema) -> dict[str, Any]:
+    properties = {field.name: _json_type(_plain_type(field.type, 0)) for field in original}
     return {"type": "object", "properties": properties, ARROW_SCHEMA: base64.b64encode(original.serialize()).decode()}
 
 
@@ -156,28 +248,48 @@ def _json_value(value: Any) -> Any:
 
 def with_original_types(table: pa.Table, schema: Schema) -> pa.Table:
     """Casts the columns that `write_table` has published back. A column whose values no longer fit stays as it is."""
-    try:
-        stored = base64.b64decode(json.loads(schema.text)[ARROW_SCHEMA])
-        original = pa.ipc.read_schema(pa.py_buffer(stored))
-    except (KeyError, TypeError, ValueError, OSError):
+    if (original := stored_schema(schema)) is None:
         return table
+    unfit, is_pandas = set(), original.pandas_metadata is not None
     for field in original:
         if (at := table.schema.get_field_index(field.name)) >= 0:
-            with suppress(*_CAST_ERRORS):
-                table = table.set_column(at, field, _cast_back(table[at], field))
-    return table.replace_schema_metadata(original.metadata)
+            own = {key: value for key, value in (field.metadata or {}).items() if key != _ORDER}
+            try:
+                column = _cast_back(table[at], field, sorts_categories=is_pandas)
+                table = table.set_column(at, field.with_metadata(own) if own else field.remove_metadata(), column)
+            except _CAST_ERRORS:
+                unfit.add(field.name)
+    return table.replace_schema_metadata(_metadata(original, unfit) or None)
 
 
-def _cast_back(column: pa.ChunkedArray, field: pa.Field) -> pa.ChunkedArray:
+def _cast_back(column: pa.ChunkedArray, field: pa.Field, *, sorts_categories: bool) -> pa.ChunkedArray:
     type = field.type
     if column.type != (own := _plain_type(type, 0)) or (column.null_count and not field.nullable):
         raise pa.ArrowInvalid("the column has changed")
     if kinds.is_null(type) and column.null_count == len(column):
         return pa.chunked_array([pa.nulls(len(column))])
-    found = column.combine_chunks().dictionary_encode().cast(type) if kinds.is_dictionary(type) else column.cast(type)
+    if kinds.is_dictionary(type):
+        return pa.chunked_array([_with_categories(column.combine_chunks(), field, sorts=sorts_categories)])
+    found = column.cast(type)
     if kinds.is_floating(type) and _values(found.cast(own)) != _values(column):
         raise pa.ArrowInvalid("the values need more precision")
     return found
+
+
+def _with_categories(values: pa.Array, field: pa.Field, *, sorts: bool) -> pa.Array:
+    """Encodes values with their stored order, or else with the categories that occur, which pandas keeps sorted."""
+    if (stored := (field.metadata or {}).get(_ORDER)) is not None:
+        categories = pa.ipc.read_record_batch(pa.py_buffer(stored), pa.schema([("order", values.type)]))[0]
+    else:
+        categories = values.drop_null().unique()
+        categories = categories.sort() if sorts else categories
+    indices = compute.index_in(values, value_set=categories, skip_nulls=True)
+    if indices.null_count > values.null_count:
+        raise pa.ArrowInvalid("a value is not among the categories")
+    type = field.type
+    return pa.DictionaryArray.from_arrays(
+        indices.cast(type.index_type), categories.cast(type.value_type), ordered=type.ordered
+    )
 
 
 def _values(column: pa.ChunkedArray) -> pa.Array:

@@ -12,10 +12,20 @@ from magnetar.client._tooling.schemas import VALUE_SUFFIX, newest_schema
 from magnetar.client._tooling.values import full_topic
 from magnetar.client.schema import prefix_of
 from magnetar.pipelines._adhoc.clients import blocking_client
-from magnetar.pipelines._adhoc.frames import arrow_table, json_rows, json_schema, plain_table
+from magnetar.pipelines._adhoc.frames import (
+    appended,
+    arrow_table,
+    json_rows,
+    json_schema,
+    original_schema,
+    plain_table,
+    stored_schema,
+)
 from magnetar.pipelines._model.json_values import json_text, key_text
 
 if TYPE_CHECKING:
+    import pyarrow as pa
+
     from magnetar.client import sync
     from magnetar.client.app import SharedClient
 
@@ -28,7 +38,8 @@ def write_table(
     """Publishes each row of a table as a message, so that `read_table` returns an equal table.
 
     The types of the columns are registered as the topic's schema. A topic that already has messages without a schema
-    gets plain JSON instead, whose types are inferred. Rows keep their order within each shard.
+    gets plain JSON instead, whose types are inferred. Rows keep their order within each shard. A table that follows
+    earlier ones takes their types where its values allow that.
 
     Example:
         write_table("flights", frame, key="flight")
@@ -44,7 +55,8 @@ def write_table(
         The number of rows, all of which are stored.
 
     Raises:
-        InvalidArgument: A column cannot be published without changing a value, or a key is null. Nothing was sent.
+        InvalidArgument: A column cannot be published without changing one of its values or those of earlier rows, or a
+            key is null. Nothing was sent.
         MagnetarError: The columns do not fit the topic's schema, or a row was not stored. Earlier rows may be stored.
     """
     topic, original = full_topic(topic), arrow_table(table)
@@ -53,9 +65,9 @@ def write_table(
         raise InvalidArgument(f"key must name a column: use one of {', '.join(plain.column_names)} (key=`{key}`)")
     if key is not None and plain[key].null_count:
         raise InvalidArgument(f"the key column has nulls: fill them, or leave out key= (key=`{key}`)")
-    schema = json.dumps(json_schema(plain.schema, original.schema))
     with blocking_client(client) as opened:
-        prefix = portal_of(opened).run(_prefix(asyncio_client_of(opened), topic, schema))
+        schema = original_schema(original)
+        prefix, plain = portal_of(opened).run(_register(asyncio_client_of(opened), topic, plain, schema))
         with opened.producer(topic) as producer:
             for batch in plain.to_batches(BATCH_ROWS):
                 for row in json_rows(batch):
@@ -69,14 +81,27 @@ def write_table(
     return len(plain)
 
 
-async def _prefix(client: Client, topic: str, schema: str) -> bytes:
-    """Registers the schema, unless that would change how the stored messages are read."""
-    if await newest_schema(client, topic) is None:
-        with suppress(TopicNotFound):
-            if any(shard.end_offset for shard in (await client.admin.topics.describe(topic)).shards):
-                return b""
+async def _register(client: Client, topic: str, table: pa.Table, original: pa.Schema) -> tuple[bytes, pa.Table]:
+    """Registers the schema, unless that would change how the stored messages are read.
+
+    Returns:
+        The prefix of the payloads, and the plain table in the registered types.
+    """
+    newest = await newest_schema(client, topic)
+    former = None if newest is None else stored_schema(newest[0])
+    if (newest is None or former is not None) and await _has_messages(client, topic):
+        if former is None:
+            return b"", table
+        table, original = appended(table, original, former)
     try:
-        return prefix_of((await client.admin.schemas.register(topic + VALUE_SUFFIX, Schema.json(schema))).id)
+        schema = Schema.json(json.dumps(json_schema(original)))
+        return prefix_of((await client.admin.schemas.register(topic + VALUE_SUFFIX, schema)).id), table
     except MagnetarError as error:
         error.args = (f"the columns of the table cannot become the schema of {topic}: {error}",)
         raise
+
+
+async def _has_messages(client: Client, topic: str) -> bool:
+    with suppress(TopicNotFound):
+        return any(shard.end_offset for shard in (await client.admin.topics.describe(topic)).shards)
+    return False
