@@ -484,7 +484,7 @@ class PipelineInstance:
             )
             at, failure = await self._in_thread(self._steps.handle, before_loss, at)
             if missing := self._statistics.counts[MISSING_ROWS] - missing:
-                self._options.report(SKIPPED.format(missing))
+                self._options.report(f"{SKIPPED.format(missing)}, unless they belong to an aborted transaction")
             if self._state.has_changed or failure is not None or time.monotonic() - self._committed_at >= IDLE_S:
                 await self._commit_and_publish()
             if failure is not None:
