@@ -36,6 +36,9 @@ MARK_BYTES_MAX = 64
 LAYOUTS_MAX = 3
 """Maximum attempts at a seek's dry run. It is repeated if shards are split or merged meanwhile."""
 
+_PAUSED = "the subscription is paused"
+"""A description gives this reason once, although each shard with a backlog reports it too."""
+
 
 class SubscriptionAdmin:
     """Handles admin requests for subscriptions.
@@ -295,7 +298,7 @@ class SubscriptionAdmin:
         ]
         for description in described:
             if description.controls.paused_us:
-                description.waiting_for.append("the subscription is paused")
+                description.waiting_for.append(_PAUSED)
         for shard, known in zip(layout.shards, shards, strict=True):
             for number, description in enumerate(described):
                 if known is None:
@@ -323,7 +326,8 @@ def _merge(description: pb.SubscriptionDescription, known: pb.SubscriptionDescri
     description.oldest_age_s = max(description.oldest_age_s, known.oldest_age_s)
     description.shards.extend(known.shards)
     description.consumers.extend(known.consumers)
-    description.waiting_for.extend(known.waiting_for)
+    is_paused = bool(description.controls.paused_us)
+    description.waiting_for.extend(one for one in known.waiting_for if not (is_paused and one.endswith(_PAUSED)))
     description.uncounted_shards += known.uncounted_shards
 
 
