@@ -126,10 +126,12 @@ def _exiting_on_signals() -> Iterator[None]:
 
 def _note_compacted(client: sync.Client, session: QuerySession) -> None:
     from magnetar.client import MagnetarError
+    from magnetar.client._tooling.admin import is_compacted
+    from magnetar.client._tooling.connections import asyncio_client_of, portal_of
 
     for of in (scan.rows.of for scan in session.scans if not scan.rows.of.by_key):
-        with suppress(MagnetarError):  # Reading a policy needs more permissions than reading the topic.
-            if "compact" in client.admin.topics.policy(of.topic).cleanup:
+        with suppress(MagnetarError):
+            if portal_of(client).run(is_compacted(asyncio_client_of(client), of.topic)):
                 note(f"{of.name} is compacted, and may still have replaced rows: --table {of.name} leaves them out")
 
 

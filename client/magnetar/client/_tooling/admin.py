@@ -20,6 +20,7 @@ from magnetar.client._admin.undo.topics import (
     describe_former_shards,
     undo_point_if_known,
 )
+from magnetar.client._core.names import full_topic
 from magnetar.client.client import Client
 from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
@@ -43,6 +44,7 @@ __all__ = [
     "drops_once_subscribed",
     "first_unacknowledged",
     "has_messages",
+    "is_compacted",
     "keys_to_warn_of",
     "location_of",
     "policy_values",
@@ -54,6 +56,11 @@ __all__ = [
 async def create_on_first_use(client: Client, topic: str) -> None:
     """Creates a topic as its first producer or consumer would, which does not need the permission `admin`."""
     await client._entered().producing.layouts.get(topic, create=True, accepts_stale=False)
+
+
+async def is_compacted(client: Client, topic: str) -> bool:
+    """Asks for the topic's layout, which any permission on the topic allows. Reading its policy needs `admin`."""
+    return (await client._entered().producing.layouts.get(full_topic(topic), create=False)).requires_keys
 
 
 async def create_local_subscription(client: Client, topic: str, subscription: str, start: Position) -> None:

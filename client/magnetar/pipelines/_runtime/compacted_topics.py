@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from magnetar.client import AlreadyExists, Client, NotAuthorized, OrderRefused, TopicNotFound
+from magnetar.client._tooling.admin import is_compacted
 from magnetar.pipelines._state.outbox import is_sink, last_number
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.pipeline import Pipeline
@@ -55,6 +56,13 @@ async def compacted(client: Client, topics: Sequence[str]) -> set[str]:
     found = set()
     for topic in topics:
         with suppress(NotAuthorized, OrderRefused, TopicNotFound):
-            if "compact" in (await client.admin.topics.policy(topic)).cleanup:
+            if await _is_compacted(client, topic):
                 found.add(topic)
     return found
+
+
+async def _is_compacted(client: Client, topic: str) -> bool:
+    try:  # The policy comes first, because a broker's layout may not show a change that was just made.
+        return "compact" in (await client.admin.topics.policy(topic)).cleanup
+    except NotAuthorized:
+        return await is_compacted(client, topic)

@@ -6,7 +6,8 @@ import json
 from collections.abc import Mapping
 from enum import Enum
 
-from magnetar.client import Client, ShardDescription, TopicNotFound
+from magnetar.client import Client, NotAuthorized, ShardDescription, TopicNotFound
+from magnetar.client._tooling.admin import is_compacted
 from magnetar.pipelines._state.store import FORGOTTEN_SHARDS, PIPELINE, POSITIONS, PipelineState, generation_in
 
 
@@ -30,7 +31,6 @@ async def find_loss(client: Client, state: PipelineState, topic: str) -> Loss | 
         return None
     try:
         shards = {one.shard: one for one in (await client.admin.topics.describe(topic)).shards}
-        cleanup = (await client.admin.topics.policy(topic)).cleanup
     except TopicNotFound:
         return Loss.DELETED
     firsts = {id: max(offsets.start, _origin(shards, id)) for id, offsets in processed.items() if id in shards}
@@ -40,8 +40,20 @@ async def find_loss(client: Client, state: PipelineState, topic: str) -> Loss | 
         or (forgotten is not None and forgotten.value.endswith(b".%d" % generation_in(state)))
         or any(shards[id].start_offset > first for id, first in firsts.items())
     ):
-        return Loss.COMPACTED if cleanup == "compact" else Loss.DELETED
+        return Loss.COMPACTED if await _is_only_compacted(client, topic) else Loss.DELETED
     return Loss.COMPACTED if any((shards[id].compacted_to or 0) > first for id, first in firsts.items()) else None
+
+
+async def _is_only_compacted(client: Client, topic: str) -> bool:
+    """Raises NotAuthorized if the topic is compacted and the client may not read whether retention applies too."""
+    try:
+        return (await client.admin.topics.policy(topic)).cleanup == "compact"
+    except NotAuthorized:
+        if await is_compacted(client, topic):
+            raise
+        return False
+    except TopicNotFound:
+        return False
 
 
 def _origin(shards: Mapping[int, ShardDescription], id: int) -> int:

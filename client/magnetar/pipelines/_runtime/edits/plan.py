@@ -160,6 +160,12 @@ def new_tables(pipeline: Pipeline, state: PipelineState) -> list[str]:
     return [one for one in pipeline.tables if one not in topics_in(state, "tables") and state.rows(POSITIONS + one)]
 
 
+def topics_to_examine(pipeline: Pipeline, state: PipelineState) -> list[str]:
+    """Returns the topics whose losses can affect a plan. The state has a copy of the other ones."""
+    needed = {topic for step in pipeline.steps for topic in _streams(step)} | {*new_tables(pipeline, state)}
+    return [topic for topic in pipeline.topics if topic in needed]
+
+
 def plan_edit(
     pipeline: Pipeline, state: PipelineState, facts: Facts, drop: Collection[str], no_rebuild: Collection[str]
 ) -> EditPlan:

@@ -11,7 +11,15 @@ from typing import TYPE_CHECKING, NamedTuple
 from magnetar.client import Client, InvalidArgument
 from magnetar.pipelines._model.topic_schema import TopicSchema
 from magnetar.pipelines._runtime.compacted_topics import compacted
-from magnetar.pipelines._runtime.edits.plan import OTHER_CASTS, EditPlan, Facts, edited_steps, new_tables, plan_edit
+from magnetar.pipelines._runtime.edits.plan import (
+    OTHER_CASTS,
+    EditPlan,
+    Facts,
+    edited_steps,
+    new_tables,
+    plan_edit,
+    topics_to_examine,
+)
 from magnetar.pipelines._runtime.edits.stored_input import StoredInput
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.run_state import RunOptions
@@ -111,7 +119,8 @@ class Surveyor:
         running, unseen = {step.name for step in self._running}, ("its function", OTHER_CASTS)
         changes = {name: why for name, why in changes.items() if name not in running or why.startswith(unseen)}
         with self._waiting.on("the stored rows of the topics are checked"):
-            losses = {topic: loss for topic in pipeline.topics if (loss := await find_loss(client, self._state, topic))}
+            topics = topics_to_examine(pipeline, self._state)
+            losses = {topic: loss for topic in topics if (loss := await find_loss(client, self._state, topic))}
             targets = [step.target for step in pipeline.queries if not is_sink(step.target)]
             plan = self._plan(
                 Facts(changes | unfit, losses, await compacted(client, [*pipeline.topics, *targets]), unfit)
