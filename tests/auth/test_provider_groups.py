@@ -112,6 +112,13 @@ async def test_the_audit_log_and_the_check_name_the_group_that_allowed_a_call(ss
     assert await client.admin.topics.list() == [f"public/default/{name}" for name in ("own", "shop-1", "shop-2")]
 
 
+async def test_the_audit_log_names_the_group_that_allowed_a_pulsar_client_to_unsubscribe(sso):
+    pulsar = await sso.pulsar(signed(groups=["shop"]))
+    await pulsar.ask("subscribe", topic="shop-1", subscription="s", consumer_id=0)
+    await pulsar.ask("unsubscribe", consumer_id=0)
+    assert [one.get("allowed_by") for one in sso.audited(method="Unsubscribe")] == ["group:shop"]
+
+
 async def test_a_user_who_has_left_the_group_loses_its_rights_with_the_next_token(sso, tmp_path):
     await sso.admin.access.grant("user:ann", "own", "produce")
     before, after, file = signed(groups=["shop"]), signed(groups=[]), tmp_path / "token"

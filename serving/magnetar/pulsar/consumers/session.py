@@ -292,13 +292,15 @@ class ConsumerSession:
                 f"the subscription has other consumers: close them first (subscription=`{subscription.name}`)",
                 ErrorCode.CONSUMER_BUSY,
             )
+        context = self._client.context("Unsubscribe")
+        context.check(Rule.CONSUME, port.reads)  # This tells the audit log which group of the user allows the deletion.
         self._remove(port)  # If the deletion closed the consumer, its client would subscribe again.
         if subscription is not None:
             try:
                 audited = admin_pb2.DeleteSubscriptionRequest(
                     topic=consumer.shard.topic, subscription=subscription.name
                 )
-                with self._client.context("Unsubscribe").auditing(audited):
+                with context.auditing(audited):
                     await consumer.shard.unsubscribe_alone(subscription)
             except Exception:
                 self._tell_closed(port)
