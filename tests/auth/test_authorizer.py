@@ -127,9 +127,11 @@ def signed(**claims: object) -> str:
 
 @pytest.mark.slow
 async def test_a_flood_of_bad_tokens_takes_no_memory_and_keeps_no_one_out(
-    store: MemoryStore, view: AccessView, provider: JwtTokens
+    store: MemoryStore, view: AccessView, provider: JwtTokens, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Of one client, of all kinds, and no two are equal."""
+    # The audit log tracks rejected token ids up to this limit, which the first hundred tokens have to reach.
+    monkeypatch.setattr("magnetar.node.audit.OF_PRINCIPAL_MAX", 10)
     view.identity_provider = provider.identified
     known, _ = await create(store, "bob")
     flooding, other = replace(CALLER, peer="ipv4:10.0.0.1:1"), replace(CALLER, peer="ipv4:10.0.0.1:2")
