@@ -115,7 +115,8 @@ async def test_a_ceiling_that_would_have_no_effect_is_refused(world):
         await world.admin.limits.namespace(NAMESPACE, max_message_bytes="8MiB")
 
 
-async def test_a_policy_above_the_ceiling_is_refused(world):
+async def test_a_policy_cannot_be_raised_above_the_ceiling(world):
+    await world.policy(max_message_bytes="9MiB")
     await world.admin.limits.namespace(NAMESPACE, max_message_bytes="10MiB")
     for change in (world.policy, partial(world.admin.namespaces.policy, NAMESPACE)):
         with pytest.raises(OrderRefused, match="ask an operator"):
