@@ -585,7 +585,7 @@ from magnetar.client.sync import connect
 with connect(sys.argv[1]) as client, client.producer("clicks") as producer:
     for _ in range(5):
         producer.send(b"x")
-        subprocess.run(["true"], preexec_fn=lambda: None, check=True)
+        subprocess.run(["true"], preexec_fn=lambda: None, close_fds="close" in sys.argv, check=True)
 """
 
 
@@ -595,6 +595,15 @@ async def test_a_fork_beside_an_open_client_prints_nothing(broker: ScriptedBroke
         sys.executable, "-c", FORKS_BESIDE_A_CLIENT, broker.address, env=without_grpc_settings(), stderr=subprocess.PIPE
     )
     assert ((await process.communicate())[1], process.returncode) == (b"", 0)
+
+
+@pytest.mark.process
+async def test_a_child_that_closes_the_descriptors_of_grpc_is_not_aborted(broker: ScriptedBroker) -> None:
+    """If one of gRPC's threads wakes up between the closing and the exec, it reports its descriptor."""
+    program = sys.executable, "-c", FORKS_BESIDE_A_CLIENT, broker.address, "close"
+    process = await asyncio.create_subprocess_exec(*program, env=without_grpc_settings(), stderr=subprocess.PIPE)
+    lines = (await process.communicate())[1].splitlines()
+    assert ([line for line in lines if b"Bad file descriptor" not in line], process.returncode) == ([], 0)
 
 
 FORK_BESIDE_A_THREAD = """
