@@ -138,6 +138,13 @@ async def test_each_request_has_the_permissions_of_its_token(secure, topic):
         assert last["data"]["error"]["code"] == "not_authenticated"
 
 
+async def test_a_token_with_too_many_groups_is_called_too_long(secure, topic):
+    addresses, context = secure
+    async with calling(addresses, topic, (context.parent / "ca.crt").read_bytes(), "x" * 13_000) as caller:
+        response = await caller.post(b"x")
+    assert (response.status_code, "the token is too long" in response.text) == (401, True)
+
+
 async def test_managing_a_queue_needs_the_permissions_of_the_reference(secure, topic):
     addresses, context = secure
     ca = (context.parent / "ca.crt").read_bytes()

@@ -10,7 +10,10 @@ from magnetar.client import Client, NotAuthenticated, connect
 from magnetar.gateway.core.pool import Pool
 from magnetar.gateway.settings import Settings
 
-_BEARER = re.compile(r"bearer +([\w.~+=-]{1,12288})", re.ASCII | re.IGNORECASE)
+TOKEN_CHARACTERS_MAX = 12 << 10
+"""The size of the largest token that the client passes on to a broker."""
+
+_BEARER = re.compile(r"bearer +([\w.~+=-]+)", re.ASCII | re.IGNORECASE)
 
 
 def client_for(settings: Settings, token: str) -> Client:
@@ -45,6 +48,11 @@ class Callers:
             return ""
         if (found := _BEARER.fullmatch(authorization.strip())) is None:
             raise NotAuthenticated("the Authorization header must have the form `Bearer TOKEN`")
+        if len(found[1]) > TOKEN_CHARACTERS_MAX:
+            raise NotAuthenticated(
+                "the token is too long: let the identity provider put fewer groups into it "
+                f"(characters=`{len(found[1])}` max=`{TOKEN_CHARACTERS_MAX}`)"
+            )
         return found[1]
 
     def client(self, token: str) -> AbstractAsyncContextManager[Client]:
