@@ -41,7 +41,7 @@ PIPELINES = "pipelines"
 ALL_PLANTS = "all"
 STALE_PLANT = ("TypeError", "AttributeError")
 """These errors mean that a planted bug no longer fits the code that it replaces."""
-TOLD_EVERY = 500
+TOLD_EVERY = 100
 SEED_BITS = 40
 SEED_CPU_S_MAX = 180
 """A seed takes a few seconds of processor time, so one that takes this long is in an endless loop."""
