@@ -1,4 +1,5 @@
 from magnetar.v1 import archive_pb2 as _archive_pb2
+from magnetar.v1 import common_pb2 as _common_pb2
 from magnetar.v1 import compaction_pb2 as _compaction_pb2
 from magnetar.v1 import controls_pb2 as _controls_pb2
 from magnetar.v1 import cursor_pb2 as _cursor_pb2
@@ -372,20 +373,32 @@ class SubscriptionSummary(_message.Message):
     def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., consumers: _Optional[int] = ..., uncounted_shards: _Optional[int] = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., controls: _Optional[_Union[_metadata_pb2.DeliveryControls, _Mapping]] = ...) -> None: ...
 
 class DescribeSubscriptionRequest(_message.Message):
-    __slots__ = ("topic", "subscription", "open_only")
+    __slots__ = ("topic", "subscription", "open_only", "aborted_in")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     OPEN_ONLY_FIELD_NUMBER: _ClassVar[int]
+    ABORTED_IN_FIELD_NUMBER: _ClassVar[int]
     topic: str
     subscription: str
     open_only: bool
-    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., open_only: bool = ...) -> None: ...
+    aborted_in: OffsetRange
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., open_only: bool = ..., aborted_in: _Optional[_Union[OffsetRange, _Mapping]] = ...) -> None: ...
 
 class DescribeSubscriptionResponse(_message.Message):
-    __slots__ = ("subscription",)
+    __slots__ = ("subscription", "aborted")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    ABORTED_FIELD_NUMBER: _ClassVar[int]
     subscription: SubscriptionDescription
-    def __init__(self, subscription: _Optional[_Union[SubscriptionDescription, _Mapping]] = ...) -> None: ...
+    aborted: AbortedRanges
+    def __init__(self, subscription: _Optional[_Union[SubscriptionDescription, _Mapping]] = ..., aborted: _Optional[_Union[AbortedRanges, _Mapping]] = ...) -> None: ...
+
+class AbortedRanges(_message.Message):
+    __slots__ = ("ranges", "has_more")
+    RANGES_FIELD_NUMBER: _ClassVar[int]
+    HAS_MORE_FIELD_NUMBER: _ClassVar[int]
+    ranges: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    has_more: bool
+    def __init__(self, ranges: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., has_more: bool = ...) -> None: ...
 
 class SubscriptionDescription(_message.Message):
     __slots__ = ("subscription", "type", "backlog_messages", "backlog_bytes", "oldest_age_s", "shards", "consumers", "waiting_for", "causes", "uncounted_shards", "key_ordered", "where", "controls")
@@ -951,7 +964,7 @@ class RecommendedCommand(_message.Message):
     def __init__(self, arguments: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeShardRequest(_message.Message):
-    __slots__ = ("topic", "shard_id", "segments", "subscriptions", "ages", "causes", "positions", "open_only", "traffic", "last_batch", "batch_at")
+    __slots__ = ("topic", "shard_id", "segments", "subscriptions", "ages", "causes", "positions", "open_only", "traffic", "last_batch", "batch_at", "aborted_in")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     SEGMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -963,6 +976,7 @@ class DescribeShardRequest(_message.Message):
     TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     LAST_BATCH_FIELD_NUMBER: _ClassVar[int]
     BATCH_AT_FIELD_NUMBER: _ClassVar[int]
+    ABORTED_IN_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_id: int
     segments: bool
@@ -974,10 +988,11 @@ class DescribeShardRequest(_message.Message):
     traffic: bool
     last_batch: bool
     batch_at: int
-    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., segments: bool = ..., subscriptions: _Optional[_Iterable[str]] = ..., ages: bool = ..., causes: bool = ..., positions: _Optional[_Iterable[int]] = ..., open_only: bool = ..., traffic: bool = ..., last_batch: bool = ..., batch_at: _Optional[int] = ...) -> None: ...
+    aborted_in: _common_pb2.Range
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., segments: bool = ..., subscriptions: _Optional[_Iterable[str]] = ..., ages: bool = ..., causes: bool = ..., positions: _Optional[_Iterable[int]] = ..., open_only: bool = ..., traffic: bool = ..., last_batch: bool = ..., batch_at: _Optional[int] = ..., aborted_in: _Optional[_Union[_common_pb2.Range, _Mapping]] = ...) -> None: ...
 
 class DescribeShardResponse(_message.Message):
-    __slots__ = ("shard", "subscriptions", "causes", "positions", "ages_s", "idle", "traffic", "last_batch", "batch_at")
+    __slots__ = ("shard", "subscriptions", "causes", "positions", "ages_s", "idle", "traffic", "last_batch", "batch_at", "aborted")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     CAUSES_FIELD_NUMBER: _ClassVar[int]
@@ -987,6 +1002,7 @@ class DescribeShardResponse(_message.Message):
     TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     LAST_BATCH_FIELD_NUMBER: _ClassVar[int]
     BATCH_AT_FIELD_NUMBER: _ClassVar[int]
+    ABORTED_FIELD_NUMBER: _ClassVar[int]
     shard: ShardDescription
     subscriptions: _containers.RepeatedCompositeFieldContainer[SubscriptionDescription]
     causes: _containers.RepeatedCompositeFieldContainer[Cause]
@@ -996,7 +1012,8 @@ class DescribeShardResponse(_message.Message):
     traffic: ShardTraffic
     last_batch: PeekedBatch
     batch_at: PeekedBatch
-    def __init__(self, shard: _Optional[_Union[ShardDescription, _Mapping]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., ages_s: _Optional[_Iterable[float]] = ..., idle: bool = ..., traffic: _Optional[_Union[ShardTraffic, _Mapping]] = ..., last_batch: _Optional[_Union[PeekedBatch, _Mapping]] = ..., batch_at: _Optional[_Union[PeekedBatch, _Mapping]] = ...) -> None: ...
+    aborted: AbortedRanges
+    def __init__(self, shard: _Optional[_Union[ShardDescription, _Mapping]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., ages_s: _Optional[_Iterable[float]] = ..., idle: bool = ..., traffic: _Optional[_Union[ShardTraffic, _Mapping]] = ..., last_batch: _Optional[_Union[PeekedBatch, _Mapping]] = ..., batch_at: _Optional[_Union[PeekedBatch, _Mapping]] = ..., aborted: _Optional[_Union[AbortedRanges, _Mapping]] = ...) -> None: ...
 
 class ShardTraffic(_message.Message):
     __slots__ = ("published", "producers", "subscriptions", "created_us", "lost_ends", "producer_details")

@@ -25,7 +25,13 @@ from magnetar.client.client import Client
 from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import Position
-from magnetar.v1.admin_pb2 import OffsetRange, PeekSubscriptionRequest, PeekSubscriptionResponse
+from magnetar.v1.admin_pb2 import (
+    DescribeSubscriptionRequest,
+    DescribeSubscriptionResponse,
+    OffsetRange,
+    PeekSubscriptionRequest,
+    PeekSubscriptionResponse,
+)
 
 __all__ = [
     "FILE_BYTES_MAX",
@@ -34,6 +40,7 @@ __all__ = [
     "MessageState",
     "PolicyValues",
     "UndoPoint",
+    "aborted_ranges",
     "cause_of_drop",
     "checked_number",
     "collecting_warnings",
@@ -80,6 +87,23 @@ async def skip_messages(
 ) -> tuple[int, Sequence[OffsetRange]]:
     """Like `admin.subscriptions.skip`, but also returns the ranges of offsets that the call selected."""
     return await client.admin.subscriptions._skip(topic, subscription, count, until, id, dry_run=dry_run)
+
+
+async def aborted_ranges(
+    client: Client, topic: str, subscription: str, shard: int, offsets: range, *, only_first: bool = False
+) -> list[range]:
+    """Returns the ascending ranges of these offsets that the shard knows to belong to aborted transactions.
+
+    An older broker names none. With `only_first`, the ranges that do not fit into one response are left out.
+    """
+    found, first = list[range](), offsets.start
+    while first < offsets.stop:
+        among = OffsetRange(shard_id=shard, first_offset=first, end_offset=offsets.stop)
+        request = DescribeSubscriptionRequest(topic=full_topic(topic), subscription=subscription, aborted_in=among)
+        page = await client.admin.subscriptions._ask("DescribeSubscription", request, DescribeSubscriptionResponse)
+        found += (range(one.start, one.end) for one in page.aborted.ranges)
+        first = found[-1].stop if page.aborted.has_more and not only_first else offsets.stop
+    return found
 
 
 async def first_unacknowledged(

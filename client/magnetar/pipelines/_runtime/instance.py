@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import TypeVar
 
-from magnetar.client import EARLIEST, Client, Message, RetriableError
+from magnetar.client import EARLIEST, Client, MagnetarError, Message, RetriableError
 from magnetar.client._tooling.consumers import core_of
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime.compacted_topics import compacted, create_targets
@@ -91,6 +91,9 @@ The stream rows that may need the table row wait in the meantime.
 
 FOLLOWED_S = 0.1
 """How long to wait for stream rows before looking at the tables again, if their changes can produce results."""
+
+LAST_CHECK_S = 2.0
+"""How long the end of a run waits to learn whether aborted messages follow its last rows."""
 
 DEAD_LETTERS_S = 60.0
 """Minimum interval between reports about dead letters."""
@@ -203,6 +206,7 @@ class PipelineInstance:
         self._sources.update_shards()
         await self._read_tables(tables)
         await self._process(tables, streams, edit)
+        await self._pass_last_aborted()
         await self._commit()
         await self._finish()
         if not self._options.stopping:
@@ -247,6 +251,7 @@ class PipelineInstance:
             self._check_inputs(is_idle=not changes and not messages)
             if not changes and not messages:
                 with self._waiting.on("the pipeline's subscriptions are checked"), suppress(RetriableError):
+                    await self._skipped.pass_aborted(self._sources.take_fetched_ends())
                     await self._skipped.check_floors(self._sources.floors)
                 await self._commit_and_publish()
                 if not self._options.wait and self._steps.has_reached(ends) and await self._end_input():
@@ -257,6 +262,12 @@ class PipelineInstance:
                 self._steps.forget_retired(time.time())
                 with self._waiting.on("old commits are deleted from the state topic"):
                     await self._log.trim()
+
+    async def _pass_last_aborted(self) -> None:
+        """The topic may delete aborted messages before the next start, which could then not tell them from rows."""
+        with suppress(MagnetarError, TimeoutError):
+            async with asyncio.timeout(LAST_CHECK_S):
+                await self._skipped.pass_aborted()
 
     async def _check_replaced(self) -> None:
         """Raises ProducerFenced if another instance has taken over while this one had nothing to commit.
@@ -484,7 +495,7 @@ class PipelineInstance:
             )
             at, failure = await self._in_thread(self._steps.handle, before_loss, at)
             if missing := self._statistics.counts[MISSING_ROWS] - missing:
-                self._options.report(f"{SKIPPED.format(missing)}, unless they belong to an aborted transaction")
+                self._options.report(SKIPPED.format(missing))
             if self._state.has_changed or failure is not None or time.monotonic() - self._committed_at >= IDLE_S:
                 await self._commit_and_publish()
             if failure is not None:

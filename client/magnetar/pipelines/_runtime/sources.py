@@ -18,6 +18,7 @@ from magnetar.client import (
     Schema,
     StreamConsumer,
 )
+from magnetar.client._tooling.admin import aborted_ranges
 from magnetar.client._tooling.consumers import (
     LOAD_POLL_S,
     TopicConsumer,
@@ -66,6 +67,7 @@ class PipelineSources:
         self._waiting, self._stack = waiting, stack
         self._known = dict(known)
         self.floors: dict[TopicShard, int] = {}
+        self._fetched_ends: dict[TopicShard, int] = {}
         self.paused: set[str] = set()
         self._reported: set[str] = set()
         self._sources: dict[str, StreamConsumer] = {}
@@ -184,7 +186,14 @@ class PipelineSources:
 
     async def ends(self, topics: Sequence[str]) -> dict[tuple[str, int], int]:
         """Returns the end offset of each shard that has messages to process."""
-        return {(topic, cursor.shard): cursor.end_offset for topic, cursor in await self._cursors(topics)}
+        found = {(topic, cursor.shard): cursor.end_offset for topic, cursor in await self._cursors(topics)}
+        self._fetched_ends |= found
+        return found
+
+    def take_fetched_ends(self) -> dict[TopicShard, int]:
+        """Returns the end offsets that were fetched since the last call."""
+        found, self._fetched_ends = self._fetched_ends, {}
+        return found
 
     async def confirmed_ends(self, topics: Sequence[str]) -> dict[TopicShard, int]:
         """Returns end offsets that follow every message which was confirmed before this call."""
@@ -222,7 +231,16 @@ class PipelineSources:
         """Returns the topics whose first messages were deleted. Requires that no message has been processed yet."""
         # In a compacted topic, the floor also passes the messages that newer ones have superseded.
         topics = [topic for topic in topics if topic not in self._steps.compacted]
-        return list(dict.fromkeys(topic for topic, cursor in await self._cursors(topics) if cursor.floor))
+        found: list[str] = []
+        for topic, cursor in await self._cursors(topics):
+            if topic not in found and (passed := range(cursor.floor)):
+                with self._waiting.on("the pipeline's subscriptions are checked"):
+                    aborted = await aborted_ranges(
+                        self._client, topic, self._subscription, cursor.shard, passed, only_first=True
+                    )
+                if aborted != [passed]:
+                    found.append(topic)
+        return found
 
     def has_several_partitions(self, topic: str) -> bool:
         consumers = core_of(self._sources[topic]).by_topic
@@ -273,7 +291,7 @@ class PipelineSources:
             elif found.rate is not None:
                 limited.add(topic)
             for one in found.shards:
-                floors[topic, one.shard] = one.floor
+                floors[topic, one.shard], self._fetched_ends[topic, one.shard] = one.floor, one.end_offset
                 place = max(one.floor, self._steps.next_in(topic, one.shard))
                 if one.end_offset > place:
                     behind += one.end_offset - place

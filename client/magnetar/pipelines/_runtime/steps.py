@@ -27,7 +27,7 @@ from magnetar.pipelines._runtime.rows import ReceivedRows, of_one_batch, row_of
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.counters import DEAD_LETTERS, LATE_ROWS, MISSING_ROWS, counted
 from magnetar.pipelines._state.outbox import add_results, dead_letter
-from magnetar.pipelines._state.progress import Progress, Ranges
+from magnetar.pipelines._state.progress import Progress, Ranges, count_within
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import (
     COUNTS,
@@ -65,6 +65,7 @@ class StepsOfRun:
     Attributes:
         queries: The SQL steps, or None if the pipeline has only functions.
         compacted: The compacted topics. A gap in their offsets does not mean that rows are missing.
+        aborted: For each shard, the aborted offsets in the gaps among the messages that are being processed.
         merged_to: For the shards among which a restore has divided messages, the end of the gaps that this has left.
         partitioned: The topics that have partitions.
         replaced: The rows that the queries skip, by topic.
@@ -75,6 +76,7 @@ class StepsOfRun:
     ) -> None:
         self.queries: Queries | None = None
         self.compacted: Collection[str] = ()
+        self.aborted: Mapping[tuple[str, int], Sequence[range]] = {}
         self.merged_to: dict[tuple[str, int], int] = {}
         self.partitioned: set[str] = set()
         self.replaced: Mapping[str, ReplacedRows] = {}
@@ -140,6 +142,16 @@ class StepsOfRun:
         """Returns whether a gap in the next offsets of a shard need not mean that rows are missing."""
         end = max(self.progress(topic, shard).sparse_to, self.merged_to.get((topic, shard), 0))
         return topic in self.compacted or self.next_in(topic, shard) < end
+
+    def received_to(self, topic: str, shard: int) -> int | None:
+        """Returns the offset after the last message that this instance has received from a shard, if there is one."""
+        return self._taken[topic, shard] + 1 if (topic, shard) in self._taken else None
+
+    def pass_over(self, topic: str, shard: int, offsets: range) -> None:
+        """Tells windowed steps that these offsets have no rows, so that their deletion is not taken for a loss."""
+        for step in self.queries.windows if self.queries else ():
+            if step.pass_over(topic, shard, offsets) and self.next_in(topic, shard):
+                self._moved.add((topic, shard))
 
     def count_missing(self, rows: int) -> None:
         self._count(MISSING_ROWS, rows)
@@ -314,7 +326,9 @@ class StepsOfRun:
         """Records that these messages were processed. An earlier run processed the first `old` of them."""
         if new := len(offsets) - old:
             following = self.next_in(topic, shard) or self._firsts.setdefault((topic, shard), offsets[old])
-            self._count(MISSING_ROWS, 0 if self.is_sparse(topic, shard) else offsets[-1] + 1 - following - new)
+            if (absent := offsets[-1] + 1 - following - new) and not self.is_sparse(topic, shard):
+                aborted = count_within(self.aborted.get((topic, shard), ()), range(following, offsets[-1]))
+                self._count(MISSING_ROWS, absent - aborted)
             self._next[topic, shard] = offsets[-1] + 1
             self._moved.add((topic, shard))
             self._counts[ROWS] += new

@@ -222,6 +222,14 @@ class StepWatermarks:
             known = self._shards[stream][shard]
             known.next = max(known.next, offset + 1)
 
+    def pass_over(self, stream: str, shard: int, offsets: range) -> bool:
+        """Continues after offsets that have no rows, if the next offset is among them. Returns whether it is."""
+        known = self._shards[stream].get(shard)
+        if known is None or known.next not in offsets:
+            return False
+        known.next = offsets.stop
+        return True
+
     def rows(
         self, stream: str, shard: int, first: int, last: int, times: Sequence[int], published: Sequence[int]
     ) -> list[int | None]:

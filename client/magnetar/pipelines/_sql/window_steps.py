@@ -115,6 +115,10 @@ class WindowStep:
         else:
             self.marks.behind(stream, shard)
 
+    def pass_over(self, topic: str, shard: int, offsets: range) -> bool:
+        """Records that no restart needs these offsets, which have no rows. Returns whether that changes anything."""
+        return topic in self._names and self.marks.pass_over(self._names[topic], shard, offsets)
+
     def input_ended(self, topic: str, shard: int) -> None:
         """Records that the run ends, and that the shard's owner has confirmed that there are no more rows."""
         if topic in self._names:

@@ -9,6 +9,7 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 
@@ -104,6 +105,15 @@ def merged(parts: Sequence[tuple[Progress, int]], floor: int) -> Progress:
     missed = _without((first, end), done)
     whole = Progress(end, first, oldest.time if len(parts) == 1 and not shift else 0, missed=missed)
     return replace(whole, lost=sum(progress.lost for progress, _ in parts), closed=oldest.closed).moved_back(floor)
+
+
+def count_within(ranges: Sequence[range], offsets: range) -> int:
+    """Returns how many of these offsets are in the ranges, which must be ascending."""
+    count, at = 0, bisect_right(ranges, offsets.start, key=lambda one: one.stop)
+    while at < len(ranges) and ranges[at].start < offsets.stop:
+        count += len(range(max(ranges[at].start, offsets.start), min(ranges[at].stop, offsets.stop)))
+        at += 1
+    return count
 
 
 def _without(whole: Sequence[int], others: Iterable[Sequence[int]]) -> Ranges:

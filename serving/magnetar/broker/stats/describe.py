@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import islice
 
 from magnetar.broker.stats.blockers import transaction_blockers
 from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed
@@ -18,9 +19,10 @@ from magnetar.shard.dispatch.dispatcher import WaitReason
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.explain import Blocker, sentence
-from magnetar.v1 import admin_pb2, metadata_pb2
+from magnetar.v1 import admin_pb2, common_pb2, metadata_pb2
 
 COLD_READ_S = 0.5
+ABORTED_RANGES_MAX = 1_000
 
 
 async def describe_shard(metadata: ShardMetadata, served: ServedShard | None) -> admin_pb2.ShardDescription:
@@ -120,6 +122,19 @@ def describe_subscription(description: admin_pb2.SubscriptionDescription, shard:
     description.waiting_for.extend(f"shard {shard.shard_id}: {sentence(blocker)}" for blocker in blockers)
     description.shards.append(shown)
     return blockers
+
+
+def describe_aborted(shard_log: ManagedLog, among: common_pb2.Range) -> admin_pb2.AbortedRanges:
+    """Returns the first ranges of these offsets that the log knows to be aborted."""
+    found = admin_pb2.AbortedRanges()
+    start, end = max(among.start, shard_log.start_offset), min(among.end, shard_log.end_offset)
+    if start < end and shard_log.transactions.aborted:
+        offsets = shard_log.transactions.aborted_between(start, end)
+        edges = iter(offsets ^ offsets.shift(1))
+        for first, stop in islice(zip(edges, edges, strict=True), ABORTED_RANGES_MAX):
+            found.ranges.add(start=first, end=stop)
+        found.has_more = next(edges, None) is not None
+    return found
 
 
 def cursor_at(shard: ServedShard, floor: int) -> admin_pb2.CursorDescription:

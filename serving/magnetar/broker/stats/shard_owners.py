@@ -17,7 +17,13 @@ from google.protobuf.message import Message
 
 from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
 from magnetar.broker.stats.blockers import causes_in_shard, failed_read_in_shard, quota_in_shard, transaction_in_shard
-from magnetar.broker.stats.describe import describe_position, describe_shard, describe_subscription, oldest_age_s
+from magnetar.broker.stats.describe import (
+    describe_aborted,
+    describe_position,
+    describe_shard,
+    describe_subscription,
+    oldest_age_s,
+)
 from magnetar.broker.stats.idle_description import describe_idle
 from magnetar.broker.stats.traffic import batch_at, describe_traffic, last_batch
 from magnetar.catalog.drained_records import AncestorState
@@ -157,6 +163,8 @@ class ShardOwners:
             response.last_batch.CopyFrom(found)
         if request.HasField("batch_at"):
             response.batch_at.CopyFrom(await batch_at(shard, request.batch_at))
+        if request.HasField("aborted_in"):
+            response.aborted.CopyFrom(describe_aborted(shard.log, request.aborted_in))
         return response
 
     def why_blocked(self, metadata: ShardMetadata) -> str:

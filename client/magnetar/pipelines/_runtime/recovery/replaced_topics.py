@@ -201,7 +201,7 @@ def _undo_text(topic: str, fate: DescribeUndoResponse) -> str:
 async def _restored_shards(
     client: Client, topic: str, shards: Sequence[ShardDescription], lasts: dict[str, tuple[int, int]]
 ) -> dict[str, int]:
-    """Returns the new id of each former shard, given the offset and publish time of its last processed message."""
+    """Returns the new id of each former shard, given its last passed offset and the time of its last processed row."""
     found, ends = dict[str, int](), {one.shard: one.end_offset for one in shards}
     newest_us = max(time_us for _, time_us in lasts.values())
     for shard in sorted(shards, key=lambda one: one.shard):
@@ -210,12 +210,31 @@ async def _restored_shards(
             if not shard.start_offset <= offset < shard.end_offset:
                 continue
             stored_us = await _publish_time(client, topic, ends, shard.shard, offset)
-            if stored_us == time_us:
+            if stored_us == time_us or await _time_before_gap(client, topic, ends, shard, offset) == time_us:
                 found[former] = shard.shard
                 break
             if stored_us > newest_us and await _publish_time(client, topic, ends, shard.shard, 0) > newest_us:
                 break  # The shard has only rows that are newer than all processed ones.
     return found
+
+
+async def _time_before_gap(
+    client: Client, topic: str, ends: dict[int, int], shard: ShardDescription, offset: int
+) -> int:
+    """Returns the publish time of a shard's last message up to an offset, or -1 if there is none.
+
+    The offset itself has no message if the pipeline has passed an aborted transaction after its last row.
+    """
+    found_us, first, distance = -1, offset + 1, 1
+    while found_us < 0 and first > shard.start_offset:
+        first, distance = max(shard.start_offset, first - distance), 16 * distance
+        async with client.reader(topic, start=ends | {shard.shard: first}, stop=LATEST, create=False) as reader:
+            async for message in reader:
+                if message.batch.shard == shard.shard:
+                    if message.batch.offsets[message.index] > offset:
+                        break
+                    found_us = message.batch.publish_time_us
+    return found_us
 
 
 async def _publish_time(client: Client, topic: str, ends: dict[int, int], shard: int, offset: int) -> int:

@@ -8,7 +8,9 @@ The pipeline counts the rows, continues without them, and remembers their offset
 processes them and no others (see `_state/progress.py`).
 
 The subscription also passes the dead letters that were republished for another subscription. They repeat earlier rows,
-so they are no loss.
+so they are no loss. Neither are the messages of aborted transactions, which the broker names on request. It forgets
+them when the topic deletes them, so the positions move past them without waiting for a later row. A gap of unknown
+cause counts as a loss.
 """
 
 from __future__ import annotations
@@ -28,10 +30,11 @@ from magnetar.client import (
     Message,
     NotAuthorized,
     OrderRefused,
+    SubscriptionNotFound,
     TopicDescription,
     TopicNotFound,
 )
-from magnetar.client._tooling.admin import describe_former_shards
+from magnetar.client._tooling.admin import aborted_ranges, describe_former_shards
 from magnetar.client._tooling.consumers import is_republished
 from magnetar.pipelines._runtime.recovery.repairs import (
     InputChanged,
@@ -45,11 +48,14 @@ from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines._runtime.steps import StepsOfRun
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.cursors import describe_all_shards
-from magnetar.pipelines._state.progress import MISSED_MAX, Progress, note_seen, progress_in, seen_of
+from magnetar.pipelines._state.progress import MISSED_MAX, Progress, count_within, note_seen, progress_in, seen_of
 from magnetar.pipelines._state.store import POSITIONS, WINDOWS, PipelineState, names_in
 from magnetar.pipelines.pipeline import Pipeline
 
 SKIPPED = "{:,} rows were deleted, or skipped by a seek, before this pipeline read them"
+
+Gaps = dict[tuple[str, int], list[tuple[int, int, int]]]
+"""For each shard's gaps: the index of the message that follows, the first offset, and the end offset."""
 
 
 class Skipped(NamedTuple):
@@ -58,7 +64,7 @@ class Skipped(NamedTuple):
     Attributes:
         unread: The first offset that it has not processed.
         floor: The offset at which the subscription continues.
-        rows: Their number, which is 0 if the offsets hold only republished dead letters.
+        rows: Their number, which is 0 if the offsets hold only republished dead letters and aborted messages.
         remedy: What the operator can do.
     """
 
@@ -80,6 +86,8 @@ class SkippedRows:
         self._subscription = names_in(state, pipeline.name)[1]
         self._checked: dict[tuple[str, int], int] = {}
         """The last floor of each shard that `check_floors` has examined."""
+        self._passed_over: dict[tuple[str, int], range] = {}
+        """The aborted offsets that follow the last received message of each shard, as far as they were passed."""
         self._looked_up: set[str] = set()
         """The topics for which the steps know the gaps of a restore."""
 
@@ -93,7 +101,9 @@ class SkippedRows:
             for shard, floor in floors.items():
                 if shard in known or has_run:
                     unread = known[shard].next if shard in known else 0
-                    needed = needed_by_windows(self._pipeline, self._state, topic, shard).values()
+                    needed = [*needed_by_windows(self._pipeline, self._state, topic, shard).values()]
+                    if shard in known and known[shard].first == unread:
+                        needed = []  # Windows have no row of the shard. They name offset 0 even in a child shard.
                     found.append(await self._examine(topic, shard, min([unread, *needed]), unread, floor))
             self.accept([one for one in found if one is not None], refills_windows=True)
             note_seen(self._state, topic, floors, is_compacted=topic in self._steps.compacted)
@@ -107,13 +117,35 @@ class SkippedRows:
                 if (found := await self._examine(topic, shard, unread, unread, floor)) is not None:
                     self.accept([found])
 
+    async def pass_aborted(self, ends: Mapping[tuple[str, int], int] | None = None) -> None:
+        """Continues after aborted messages that no row has followed. Fetches the end offsets unless they are given."""
+        if ends is None:
+            ends = {
+                (topic, one.shard): one.end_offset
+                for topic in self._pipeline.topics
+                for one in (await describe_all_shards(self._client, topic, self._subscription)).shards
+            }
+        for (topic, shard), end in ends.items():
+            unread, received = self._unread(topic, shard), self._steps.received_to(topic, shard)
+            first = unread if received is None else min(received, unread)  # Windows read their rows again.
+            passed = self._passed_over.get((topic, shard))
+            if passed is not None and passed.start == received and passed.stop >= end:
+                continue
+            for aborted in await self._aborted(topic, shard, range(first, end), only_first=True):
+                if unread in aborted:
+                    self.accept([Skipped(topic, shard, unread, aborted.stop, 0, "")])
+                if aborted.start <= unread:
+                    self._steps.pass_over(topic, shard, aborted)
+                if aborted.start == received:
+                    self._passed_over[topic, shard] = aborted
+
     async def among(self, messages: Sequence[Message]) -> dict[int, Skipped]:
         """Returns the losses before these messages, by the index of the message that follows each.
 
         Raises:
             InputChanged: The subscription delivers rows that the pipeline has missed.
         """
-        gaps: dict[tuple[str, int], list[tuple[int, int, int]]] = {}
+        gaps: Gaps = {}
         following, at = dict[tuple[str, int], int](), 0
         for some in by_batch(messages):
             place, offsets = (some[0].topic, some[0].batch.shard), some[0].batch.offsets
@@ -127,11 +159,13 @@ class SkippedRows:
             if following[place] - unread > len(some):
                 await self._look_up_gaps(place[0])
             at += len(some)
+        gaps = await self._without_aborted(gaps)
         floors = {topic: await self._floors(topic) for topic in {topic for topic, _ in gaps}}
         found: dict[int, Skipped | None] = {}
         for (topic, shard), all_gaps in gaps.items():
             floor = floors[topic].get(shard, 0)
-            copies = await self._republished(topic, shard, [range(unread, end) for _, unread, end in all_gaps])
+            ranges = [range(unread, end) for _, unread, end in all_gaps]
+            copies = await self._republished(topic, shard, ranges, self._steps.aborted[topic, shard])
             found |= {at: copies[unread] for at, unread, _ in all_gaps if unread in copies}
             passed = [one for one in all_gaps if one[1] < floor and one[1] not in copies]
             for at, unread, end in passed[-1 if self._steps.is_sparse(topic, shard) else -MISSED_MAX :]:
@@ -146,19 +180,48 @@ class SkippedRows:
         for topic, shard, unread, floor, rows, _ in losses:
             progress = progress_in(self._state, topic).get(shard, Progress(unread, unread))
             if not rows:
-                self._store(topic, shard, progress.at(max(floor, progress.next)))
+                moved = progress.at(max(floor, progress.next))
+                self._store(topic, shard, moved if progress.first < progress.next else replace(moved, first=moved.next))
+                for step, offset in needed_by_windows(self._pipeline, self._state, topic, shard).items():
+                    if refills_windows and unread <= offset < floor:
+                        self._refill_from(step, shard, floor)
                 continue
             closed = closed_windows(self._pipeline, self._state, topic)
             self._store(topic, shard, progress.at(max(unread, progress.next)).after_loss(floor, rows, closed))
             self._steps.count_missing(rows)
             for step, offset in needed_by_windows(self._pipeline, self._state, topic, shard).items():
                 if refills_windows and offset < floor:  # The next start must not count the rows again.
-                    _, watermark = json.loads(self._state.rows(WINDOWS + step)[str(shard)].value)
-                    self._state.put(WINDOWS + step, str(shard), StateRow(json.dumps([floor, watermark]).encode()))
+                    self._refill_from(step, shard, floor)
         if missing := sum(one.rows for one in losses):
             self._report(SKIPPED.format(missing))
         for remedy in dict.fromkeys(one.remedy for one in losses if one.rows):
             self._report(remedy)
+
+    def _refill_from(self, step: str, shard: int, offset: int) -> None:
+        _, watermark = json.loads(self._state.rows(WINDOWS + step)[str(shard)].value)
+        self._state.put(WINDOWS + step, str(shard), StateRow(json.dumps([offset, watermark]).encode()))
+
+    async def _aborted(self, topic: str, shard: int, offsets: range, *, only_first: bool = False) -> list[range]:
+        """Does not ask about a compacted topic, in which no gap counts as a loss by itself."""
+        if topic not in self._steps.compacted:
+            with suppress(SubscriptionNotFound, TopicNotFound):
+                return await aborted_ranges(
+                    self._client, topic, self._subscription, shard, offsets, only_first=only_first
+                )
+        return []
+
+    async def _without_aborted(self, gaps: Gaps) -> Gaps:
+        """Tells the steps the aborted offsets in these gaps, and returns the gaps that have other offsets too."""
+        self._steps.aborted = aborted = {
+            place: await self._aborted(*place, range(some[0][1], some[-1][2])) for place, some in gaps.items()
+        }
+        others = {
+            place: [
+                (at, low, high) for at, low, high in some if count_within(aborted[place], range(low, high)) < high - low
+            ]
+            for place, some in gaps.items()
+        }
+        return {place: some for place, some in others.items() if some}
 
     async def _look_up_gaps(self, topic: str) -> None:
         """Finds the gaps that a restore has left by dividing the messages of one shard among several."""
@@ -209,7 +272,7 @@ class SkippedRows:
         return bool(await self._stored(description, shard, range(progress.next, progress.done[-1][1]), limit=1))
 
     async def _examine(self, topic: str, shard: int, needed: int, unread: int, floor: int) -> Skipped | None:
-        """Returns None unless the offsets from `needed` up to the floor had rows or republished dead letters."""
+        """Returns None unless the offsets from `needed` up to the floor had rows, or only messages that are no loss."""
         if floor <= needed:
             return None
         with suppress(NotAuthorized, TopicNotFound):
@@ -220,6 +283,7 @@ class SkippedRows:
             if not unread:  # A child shard begins at the end of its parents.
                 ends = (shards[one].end_offset if one in shards else own.start_offset for one in own.parents)
                 needed = unread = min(floor, max(ends, default=0))
+            aborted = await self._aborted(topic, shard, range(needed, floor))
             has_ttl, drops = await self._drop_rules(topic)
             is_sparse, is_trimmed = self._steps.is_sparse(topic, shard), own.start_offset > needed
             rows = await self._stored(description, shard, range(needed, floor), limit=floor if is_sparse else 1)
@@ -230,18 +294,21 @@ class SkippedRows:
             if rows:
                 position = f"{shard}:{needed}" if len(shards) == 1 and not is_trimmed else "earliest"
                 remedy = self._remedy(topic, position, has_ttl=has_ttl, is_trimmed=is_trimmed)
-                return Skipped(topic, shard, unread, floor, rows if is_sparse else floor - needed, remedy)
-            return (await self._republished(topic, shard, [range(unread, floor)])).get(unread)
+                rows = rows if is_sparse else floor - needed - sum(map(len, aborted))
+                return Skipped(topic, shard, unread, floor, rows, remedy)
+            return (await self._republished(topic, shard, [range(unread, floor)], aborted)).get(unread)
         return None
 
-    async def _republished(self, topic: str, shard: int, gaps: Sequence[range]) -> dict[int, Skipped]:
-        """Returns the gaps that hold only republished dead letters, by their first offset.
+    async def _republished(
+        self, topic: str, shard: int, gaps: Sequence[range], aborted: Sequence[range]
+    ) -> dict[int, Skipped]:
+        """Returns the gaps that hold only republished dead letters and aborted messages, by their first offset.
 
         The gaps are in ascending order. The search ends at the first missed row, because many more may follow.
         """
         if not (gaps := [gap for gap in gaps if gap]) or topic in self._steps.compacted:
             return {}
-        starts, copies = [gap.start for gap in gaps], Counter[range]()
+        starts, copies = [gap.start for gap in gaps], Counter({gap: count_within(aborted, gap) for gap in gaps})
         with suppress(NotAuthorized, TopicNotFound):
             description = await self._client.admin.topics.describe(topic)
             async with aclosing(self._read(description, shard, range(starts[0], gaps[-1].stop))) as stored:

@@ -10,7 +10,7 @@ from functools import partial
 from magnetar.broker.stats.describe import cursor_at
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
-from magnetar.catalog.errors import checked_name, operation_refused, topic_name
+from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.subscription_records import requested_filter
 from magnetar.catalog.topics import TopicCatalog
@@ -137,6 +137,9 @@ class SubscriptionAdmin:
         self, request: pb.DescribeSubscriptionRequest, _context: Context
     ) -> pb.DescribeSubscriptionResponse:
         topic, name = topic_name(request.topic), request.subscription
+        if request.HasField("aborted_in"):
+            await self._record(topic, checked_name("subscription", name))
+            return pb.DescribeSubscriptionResponse(aborted=await self._aborted(topic, request.aborted_in))
         described = None
         if name and (not is_name(name) or await self._topics.subscriptions.get(topic, name) is None):
             described = await self._groups.find(topic, name, open_only=request.open_only)
@@ -272,6 +275,21 @@ class SubscriptionAdmin:
         if record is None:
             raise await self._groups.no_subscription(topic, name)
         return record
+
+    async def _aborted(self, topic: str, among: pb.OffsetRange) -> pb.AbortedRanges:
+        """Asks the shard's owner. A shard that the topic no longer has, or an older owner, names no offsets."""
+        if all(shard.shard_id != among.shard_id for shard in (await self._topics.get(topic)).shards):
+            return pb.AbortedRanges()
+        offsets = common_pb2.Range(start=among.first_offset, end=among.end_offset)
+        found = await self._owners.describe(
+            pb.DescribeShardRequest(topic=topic, shard_id=among.shard_id, aborted_in=offsets)
+        )
+        if found is None:
+            raise unavailable(
+                f"the broker that owns a shard is not responding: try again (shard=`{among.shard_id}`)",
+                retry_after_ms=RETRY_AFTER_MS,
+            )
+        return found.aborted
 
     async def _describe(
         self, topic: str, records: Sequence[SubscriptionRecord], *, ages: bool = False, open_only: bool = False
