@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from magnetar.broker.health.checks import Findings
@@ -72,3 +74,36 @@ def test_independent_failures_are_separate_incidents_with_the_widest_first() -> 
         "Bookie c is down.",
         "Bookie a is not responding.",
     ]
+
+
+def restored(running: str, incomplete: str = "", purpose: LedgerPurpose = LedgerPurpose.DATA) -> Findings:
+    """Returns the findings for a restored ledger on the bookies a, b and c, in a cluster that also had d and e."""
+    bookies = {
+        name: BookieRegistration(name, name, "", BookieState.WRITABLE, ledger_floor=9 if name in incomplete else 0)
+        for name in running
+    }
+    found = Findings(bookies, [], topics={1: "t/n/orders"})
+    record = LedgerRecord(1, 1, purpose, LedgerState.IN_RECOVERY, 1, b"t", 3, 2, (Fragment(0, tuple("abc")),))
+    found.ledger(replace(record, possible_bookies=tuple("abcde")))
+    return found
+
+
+@pytest.mark.parametrize(("running", "incomplete", "awaited"), [("abe", "", "cd"), ("abdef", "f", "c")])
+def test_a_restored_ledger_also_waits_for_bookies_outside_its_record(
+    running: str, incomplete: str, awaited: str
+) -> None:
+    found = restored(running, incomplete)
+    [incident], others = grouped(found)
+    assert (incident.effect, found.unavailable_shards, others) == ("1 topic is unavailable.", 1, [])
+    assert found.unrecoverable == {1: set(awaited)}
+    assert not any("wait for repair" in detail for detail in incident.details)
+
+
+def test_a_restored_ledger_does_not_wait_if_its_recovery_can_finish() -> None:
+    assert restored("abde").unavailable_shards == 0
+    assert restored("abe", purpose=LedgerPurpose.CURSOR).unavailable_shards == 0
+
+
+def test_a_restored_ledger_whose_own_bookies_run_is_reported_once() -> None:
+    found = restored("abc")
+    assert (found.unrecoverable, found.recovering) == ({}, {1: {1}})
