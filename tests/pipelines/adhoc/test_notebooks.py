@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from importlib.util import find_spec
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import pyarrow as pa
 import pytest
 
 from magnetar.client import LATEST, InvalidArgument, MagnetarError
+from magnetar.client._schema.registry import Schemas
 from magnetar.client.sync import connect
 from magnetar.pipelines import read_table, write_table
 from testing.forked_standalone import standalone
@@ -148,6 +150,51 @@ def test_a_table_whose_types_would_change_earlier_rows_is_refused(client, topic,
     with pytest.raises(InvalidArgument, match="does not fit the type"):
         write_table(topic, pa.table({"x": second}), client=client)
     assert read_table(topic, client=client).equals(pa.table({"x": first}))
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (pa.array(["x"]), pa.nulls(1, pa.float64())),
+        (pa.array([NOON]), pa.nulls(1)),
+        (pa.array([1.5]), pa.array([2])),
+        (pa.array([2]), pa.array([1.5])),
+    ],
+)
+def test_a_call_that_another_overtakes_changes_none_of_its_values(client, topic, monkeypatch, is_new, first, second):
+    async def overtaken(*arguments):
+        monkeypatch.undo()
+        await asyncio.to_thread(write_table, topic, pa.table({"x": first}), client=client)
+        return await Schemas.register(*arguments)
+
+    if not is_new:
+        write_table(topic, pa.table({"n": [0]}), client=client)
+    monkeypatch.setattr(Schemas, "register", overtaken)
+    write_table(topic, pa.table({"x": second}), client=client)
+    assert read_table(topic, client=client)["x"].to_pylist()[-2:] == first.to_pylist() + second.to_pylist()
+
+
+@pytest.mark.parametrize("between", [{"text": pa.nulls(1, pa.float64())}, {"other": [1.5]}])
+def test_a_table_that_replaces_a_deleted_topic_is_read_back_equal(client, topic, between):
+    table = pa.table({"text": ["x"], "at": [NOON], "price": [Decimal("1.50")], "delay": [1.5]})
+    for earlier in (table, table, pa.table(between)):
+        write_table(topic, earlier, client=client)
+        client.admin.topics.delete(topic)
+    write_table(topic, table, client=client)
+    assert read_table(topic, client=client).equals(table)
+
+
+def test_tables_with_the_same_columns_have_one_version_of_the_schema(client, topic):
+    for _ in range(2):
+        write_table(topic, pa.table(COLUMNS), client=client)
+    assert client.admin.schemas.describe(f"{topic}-value").versions == (1,)
+
+
+def test_uuids_are_read_back_as_uuids(client, topic):
+    table = pa.table({"id": pa.array([UUID(int=5).bytes, None], pa.uuid())})
+    write_table(topic, table, client=client)
+    assert read_table(topic, client=client).equals(table)
 
 
 def test_a_key_stays_the_same_as_a_float_and_a_column_that_is_left_out_keeps_its_type(client, topic):

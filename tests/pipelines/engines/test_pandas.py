@@ -9,6 +9,7 @@ import sys
 from testing.forked_standalone import standalone
 
 PROGRAM = """
+import warnings
 import pandas as pd
 from magnetar.pipelines import read_table, write_table
 
@@ -29,6 +30,11 @@ for topic, one in {"plain": frame, "indexed": frame.set_index("id")}.items():
 write_table("plain", frame.assign(delay=pd.array([1, 2, None], "Int64"), name=float("nan")))
 found = read_table("plain").to_pandas()
 assert (list(found["delay"].dropna()), list(found["name"].dropna())) == ([1.5, 3, 1, 2], ["a", ""]), found
+with warnings.catch_warnings(record=True) as caught:
+    warnings.simplefilter("always", UserWarning)
+    write_table("filtered", frame.iloc[[2, 0]])
+    write_table("summary", frame[["delay"]].describe())
+assert [one.filename for one in caught if "index" in str(one.message)] == ["<string>"], caught
 """
 
 

@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 import pyarrow as pa
 from pyarrow import compute
@@ -72,6 +73,15 @@ def arrow_table(frame: Any) -> pa.Table:
         raise InvalidArgument(
             f"the table must be a pandas, Polars or Arrow table with typed columns: {error}"
         ) from None
+
+
+def loses_labels(frame: Any) -> bool:
+    """Returns whether `arrow_table` leaves out an index that has more than the numbers of the rows."""
+    pandas = sys.modules.get("pandas")
+    if pandas is None or not isinstance(frame, pandas.DataFrame):
+        return False
+    is_unnamed = all(name is None for name in frame.index.names)
+    return is_unnamed and frame.index.inferred_type not in ("integer", "empty")
 
 
 def plain_table(table: pa.Table) -> pa.Table:
@@ -163,7 +173,7 @@ def appended(table: pa.Table, original: pa.Schema, former: pa.Schema) -> tuple[p
         table, original = table.set_column(at, field.name, column), original.set(at, common)
         retyped |= {field.name} if common.type != field.type else set()
     fields = [*original, *(field.with_nullable(True) for field in earlier.values())]
-    return table, pa.schema(fields, _metadata(original, retyped, former))
+    return table, pa.schema(fields, _metadata(original, retyped, former) or None)
 
 
 def _common(before: pa.Field, field: pa.Field, column: pa.ChunkedArray) -> tuple[pa.Field, pa.ChunkedArray]:
@@ -211,8 +221,34 @@ def _metadata(schema: pa.Schema, retyped: Collection[str], former: pa.Schema | N
     return {**schema.metadata, b"pandas": json.dumps(found).encode()}
 
 
-def json_schema(original: pa.Schema) -> dict[str, Any]:
+def retyped_columns(original: pa.Schema, former: pa.Schema) -> set[str]:
+    """Returns the names of the columns that have another plain type in a former original schema."""
+    earlier = {field.name: _plain_type(field.type, 0) for field in former}
+    return {field.name for field in original if earlier.get(field.name) not in (None, _plain_type(field.type, 0))}
+
+
+def guarded_columns(original: pa.Schema, newest: Schema) -> set[str]:
+    """Returns the columns that keep their type and their guard, so that a repeated table has the same JSON Schema."""
+    if (former := stored_schema(newest)) is None:
+        return set()
+    properties = json.loads(newest.text)["properties"]
+    earlier = {field.name: field.type for field in former if "pattern" in properties.get(field.name, ())}
+    return {field.name for field in original if earlier.get(field.name) == field.type}
+
+
+def json_schema(original: pa.Schema, guarded: Collection[str]) -> dict[str, Any]:
+    """Returns the JSON Schema of an original schema.
+
+    Args:
+        guarded: The columns to which another call may have given a type meanwhile. Doubles and untyped nulls allow
+            strings, so the registry would let them replace text or times. A pattern makes it refuse that.
+    """
     properties = {field.name: _json_type(_plain_type(field.type, 0)) for field in original}
+    for field in (field for field in original if field.name in guarded):
+        if kinds.is_null(field.type):
+            properties[field.name]["pattern"] = "^$"
+        elif kinds.is_floating(field.type):
+            properties[field.name]["pattern"] = "^(NaN|-?Infinity)$"
     return {"type": "object", "properties": properties, ARROW_SCHEMA: base64.b64encode(original.serialize()).decode()}
 
 
@@ -264,6 +300,9 @@ def with_original_types(table: pa.Table, schema: Schema) -> pa.Table:
 
 def _cast_back(column: pa.ChunkedArray, field: pa.Field, *, sorts_categories: bool) -> pa.ChunkedArray:
     type = field.type
+    if type == plain.UUID and column.type == plain.VARCHAR:  # The results of queries have UUIDs as text.
+        with suppress(ValueError):
+            column = pa.chunked_array([[one and UUID(one).bytes for one in column.to_pylist()]], type)
     if column.type != (own := _plain_type(type, 0)) or (column.null_count and not field.nullable):
         raise pa.ArrowInvalid("the column has changed")
     if kinds.is_null(type) and column.null_count == len(column):

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import json
+import warnings
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from magnetar.client import Client, InvalidArgument, MagnetarError, QueueFull, Schema, TopicNotFound
+from magnetar.client import Client, InvalidArgument, MagnetarError, QueueFull, Schema, SchemaMismatch, TopicNotFound
 from magnetar.client._tooling.connections import asyncio_client_of, portal_of
-from magnetar.client._tooling.schemas import VALUE_SUFFIX, newest_schema
+from magnetar.client._tooling.schemas import VALUE_SUFFIX
 from magnetar.client._tooling.values import full_topic
 from magnetar.client.schema import prefix_of
 from magnetar.pipelines._adhoc.clients import blocking_client
 from magnetar.pipelines._adhoc.frames import (
     appended,
     arrow_table,
+    guarded_columns,
     json_rows,
     json_schema,
+    loses_labels,
     original_schema,
     plain_table,
+    retyped_columns,
     stored_schema,
 )
 from magnetar.pipelines._model.json_values import json_text, key_text
@@ -26,10 +30,11 @@ from magnetar.pipelines._model.json_values import json_text, key_text
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from magnetar.client import sync
+    from magnetar.client import SubjectDescription, sync
     from magnetar.client.app import SharedClient
 
 BATCH_ROWS = 4096
+REGISTRATIONS_MAX = 4
 
 
 def write_table(
@@ -65,6 +70,8 @@ def write_table(
         raise InvalidArgument(f"key must name a column: use one of {', '.join(plain.column_names)} (key=`{key}`)")
     if key is not None and plain[key].null_count:
         raise InvalidArgument(f"the key column has nulls: fill them, or leave out key= (key=`{key}`)")
+    if loses_labels(table):
+        warnings.warn("the index is not published, because it has no name: name it with rename_axis()", stacklevel=2)
     with blocking_client(client) as opened:
         schema = original_schema(original)
         prefix, plain = portal_of(opened).run(_register(asyncio_client_of(opened), topic, plain, schema))
@@ -84,21 +91,58 @@ def write_table(
 async def _register(client: Client, topic: str, table: pa.Table, original: pa.Schema) -> tuple[bytes, pa.Table]:
     """Registers the schema, unless that would change how the stored messages are read.
 
+    If the registry refuses it, another call may have registered a schema meanwhile, so the table takes those types.
+
     Returns:
         The prefix of the payloads, and the plain table in the registered types.
     """
-    newest = await newest_schema(client, topic)
-    former = None if newest is None else stored_schema(newest[0])
-    if (newest is None or former is not None) and await _has_messages(client, topic):
-        if former is None:
+    refusal = None
+    for _ in range(REGISTRATIONS_MAX):
+        has_messages = await _has_messages(client, topic)  # First, because a schema is registered before its messages.
+        newest = await _newest(client, topic)
+        former = None if newest is None else stored_schema(newest.schema)
+        if newest is None and has_messages:
             return b"", table
-        table, original = appended(table, original, former)
-    try:
-        schema = Schema.json(json.dumps(json_schema(original)))
-        return prefix_of((await client.admin.schemas.register(topic + VALUE_SUFFIX, schema)).id), table
-    except MagnetarError as error:
-        error.args = (f"the columns of the table cannot become the schema of {topic}: {error}",)
-        raise
+        typed, schema, guarded = table, original, set(original.names if newest is None else ())
+        if former is not None:
+            guarded = set(original.names) - set(former.names)
+            if has_messages or refusal is not None:
+                try:
+                    typed, schema = appended(table, original, former)
+                except InvalidArgument:
+                    if has_messages:
+                        raise
+                    break
+            else:
+                guarded |= retyped_columns(original, former)
+        guarded |= set() if newest is None else guarded_columns(schema, newest.schema)
+        replaced = None if has_messages else newest
+        try:
+            return await _prefix(client, topic, json_schema(schema, guarded), replaced), typed
+        except MagnetarError as error:
+            error.args = (f"the columns of the table cannot become the schema of {topic}: {error}",)
+            if not isinstance(error, SchemaMismatch):
+                raise
+            refusal = error
+    assert refusal is not None
+    raise refusal
+
+
+async def _newest(client: Client, topic: str) -> SubjectDescription | None:
+    with suppress(InvalidArgument):
+        return await client.admin.schemas.describe(topic + VALUE_SUFFIX)
+    return None
+
+
+async def _prefix(client: Client, topic: str, schema: dict[str, Any], replaced: SubjectDescription | None) -> bytes:
+    """Registers a schema so that it is not older than `replaced`, and returns the prefix of the payloads."""
+    subject = topic + VALUE_SUFFIX
+    registered = await client.admin.schemas.register(subject, Schema.json(json.dumps(schema)))
+    if replaced is not None and registered.version < replaced.version:
+        # A schema keeps the version that it had before its topic was deleted, but readers apply the newest.
+        renewed = {**schema, "$comment": f"Follows version {replaced.version}"}
+        registered = await client.admin.schemas.register(subject, Schema.json(json.dumps(renewed)))
+    return prefix_of(registered.id)
 
 
 async def _has_messages(client: Client, topic: str) -> bool:
