@@ -85,6 +85,7 @@ FILES = {
         "pipelines/sql/test_composition.py",
         "pipelines/test_dlt.py",
         "pipelines/test_flights.py",
+        "pulsar_listener/consumers/test_controls.py",
         "pulsar_listener/consumers/test_official_consumers.py",
         "simulation/test_combinations.py",
         "simulation/test_geo.py",
