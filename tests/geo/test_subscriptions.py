@@ -620,13 +620,13 @@ async def test_a_subscription_that_only_the_former_primary_has_is_not_lost(regio
 
 
 async def test_replicated_subscriptions_expire_neither_at_the_standby_nor_when_a_term_begins(regions: Regions) -> None:
+    west, day_us = regions.west, 86_400_000_000
+    # Both clusters need the policy, because the standby's topic takes the value of the primary's topic.
+    for policies in (regions.east.broker.topics.policies, west.broker.topics.policies):
+        await policies.change("", lambda _: Policy(keeping=RetentionPolicy(expire_subscriptions_us=day_us)))
+        await eventually(lambda policies=policies: "" in policies.known)
     await link_topic(regions)
     await subscribe(regions.east)
-    west, day_us = regions.west, 86_400_000_000
-    await west.broker.topics.policies.change(
-        "", lambda _: Policy(keeping=RetentionPolicy(expire_subscriptions_us=day_us))
-    )
-    await eventually(lambda: bool(west.broker.topics.policies.known))
     record = await record_of(west)
     assert record is not None
     assert await west.broker.topics.subscriptions.replace(record, replace(record, used_us=1))
