@@ -190,7 +190,7 @@ def run(system: str, options: argparse.Namespace) -> None:
     if not readers:
         return
     with ExitStack() as running:
-        folder = Path(running.enter_context(tempfile.TemporaryDirectory(dir=options.data_dir)))
+        folder = Path(running.enter_context(tempfile.TemporaryDirectory(dir=options.data_dir))).resolve()
         addresses, empty_cache = running.enter_context(started(system, folder))
         backlogs: dict[tuple[str, str], Backlog] = {}
         for shape in options.shapes:
