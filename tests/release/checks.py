@@ -50,7 +50,7 @@ INSTALLATION = alone("shared-tools", 4)
 
 CHECKS = (
     Check("test-all", 23, 2.0, f"test-all {select('not full_size', *IN_OTHER_CHECKS)}"),
-    Check("sim", 4, 2.0, "sim SEEDS=500"),  # It starts at a random seed, which its log names.
+    Check("sim", 8, 2.0, "sim SEEDS=500"),  # It starts at a random seed, which its log names.
     Check("suite-disks", 32, 0.2),
     Check("suite-planted", 5, 1.5),
     Check("test-other-python", 2, 1.5),
