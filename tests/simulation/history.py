@@ -47,6 +47,7 @@ class Sent:
         value: None for a tombstone.
         transaction: All messages of its transaction.
         offsets: Where each cluster has stored it.
+        due_ms: The delivery time of a Pulsar producer's delayed message. Queues let later messages overtake it.
     """
 
     number: int
@@ -59,6 +60,7 @@ class Sent:
     outcome: Outcome = Outcome.UNKNOWN
     transaction: list[Sent] = field(default_factory=list, repr=False)
     offsets: dict[str, int] = field(default_factory=dict)
+    due_ms: int | None = None
 
     @property
     def options(self) -> dict[str, Any]:

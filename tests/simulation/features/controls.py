@@ -1,7 +1,8 @@
 """An operator pauses, resumes and limits a subscription while two consumers work on it.
 
 1. `shared.py` checks that no message is lost. The subscription is drained under its last limits.
-2. A stream, and a queue with key order, deliver the messages of a key in order.
+2. A stream, and a queue with key order, deliver the messages of a key in order. In a queue, later messages may
+   overtake a delayed message of a Pulsar producer.
 3. A message that was sent after a pause was confirmed is not delivered while that pause lasts. Older messages prove
    nothing during faults, because a consumer that is cut off does not learn of the pause.
 4. Without faults, a queue's consumer also gives up its buffer at a pause, and that uses up no attempt.
@@ -101,7 +102,8 @@ class Controls(TopicFeature):
 
     def on_delivery(self, subscription: str, sent: Sent, opened_s: float) -> None:
         if subscription == CONTROLLED and self._keeps_order and sent not in (earlier := self._delivered[sent.key]):
-            for other in earlier:
+            may_be_overtaken = self._kind == "queue" and sent.due_ms is not None
+            for other in () if may_be_overtaken else earlier:
                 if other.outcome is not Outcome.DELETED and self.history.precedes(sent, other):
                     self.fail(f"key order: {CONTROLLED} got {other} before {sent}")
             earlier.append(sent)

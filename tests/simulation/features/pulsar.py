@@ -62,7 +62,6 @@ class Pulsar(TopicFeature):
             self.shared.rewound.add(self.rng.choice([STREAM, QUEUE]))
         self._unconfirmed: dict[int, list[list[Sent]]] = defaultdict(list)
         self._written: dict[int, list[Sent]] = defaultdict(list)
-        self._due_ms: dict[Sent, int] = {}
         self._duplicates = 0
 
     @property
@@ -117,7 +116,7 @@ class Pulsar(TopicFeature):
         for count in (rng.choice([1, 3]), 3):
             batch = [self.history.new(site.name, f"p{partition}-{rng.randrange(3)}", 10) for _ in range(count)]
             if count == 1 and rng.random() < 0.5 and not self.run.has("ttl"):  # Its checks count from the send.
-                self._due_ms[batch[0]] = self._now_ms() + 1000 * DELAY_S
+                batch[0].due_ms = self._now_ms() + 1000 * DELAY_S
             self._unconfirmed[partition].append(batch)
             self._written[partition] += batch
 
@@ -135,7 +134,7 @@ class Pulsar(TopicFeature):
             first, last = batch[0], batch[-1]
             fields = [{"key": one.key.encode(), "properties": properties(**one.options["properties"])} for one in batch]
             if first is last:
-                connection.send(first.value, first.number, deliver_at_ms=self._due_ms.get(first), **fields[0])
+                connection.send(first.value, first.number, deliver_at_ms=first.due_ms, **fields[0])
             else:
                 messages = [{"value": one.value, **more} for one, more in zip(batch, fields, strict=True)]
                 connection.send(messages, first.number, highest_sequence=last.number)
@@ -204,7 +203,7 @@ class Pulsar(TopicFeature):
     def on_delivery(self, subscription: str, sent: Sent, opened_s: float) -> None:
         if self.explains_loss(subscription, sent):
             self.fail(f"filter: {subscription} got {sent}")
-        if subscription == QUEUE and self._now_ms() < self._due_ms.get(sent, 0):
+        if subscription == QUEUE and self._now_ms() < (sent.due_ms or 0):
             self.fail(f"early: {subscription} got {sent} before it was due")
 
     def explains_loss(self, subscription: str, sent: Sent) -> bool:
