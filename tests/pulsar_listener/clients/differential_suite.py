@@ -22,6 +22,8 @@ from testing.pulsar_history import Options, Player, Seen, next_step
 FIRST, SEEDS = int(os.environ.get("FIRST") or 0), int(os.environ.get("SEEDS") or 12)
 STEPS = 40
 SETTINGS = {"acknowledgmentAtBatchIndexLevelEnabled": "true"}
+NO_MOVES = {"broker": {"balance": "false"}}
+"""A move of a topic repeats its unacknowledged messages, and the single Pulsar broker never moves one."""
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +33,7 @@ def urls(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
         if os.environ.get("REAL_PULSAR"):
             yield url, url
             return
-        with Cluster(tmp_path_factory.mktemp("magnetar"), brokers=3, pulsar=True) as cluster:
+        with Cluster(tmp_path_factory.mktemp("magnetar"), brokers=3, pulsar=True, settings=NO_MOVES) as cluster:
             yield url, cluster.pulsar_url
 
 
