@@ -20,6 +20,7 @@ from cluster.harness import Process, pass_time, until
 from cluster.kubernetes.applications import FAULTS, SERVICE, light_load
 from cluster.kubernetes.container import ENDING_WITH_THE_TEST
 from cluster.kubernetes.control_plane import BIN, NAMESPACE, PROGRAMS, ControlPlane
+from cluster.kubernetes.dns import DOMAIN
 from cluster.kubernetes.nodes import Nodes
 from cluster.load import Load
 from cluster.network import Network
@@ -88,6 +89,10 @@ class Terminal:
         assert ran.returncode == 0, f"{ran.stdout}{ran.stderr}{self.nodes.logs()}"
         return ran.stdout
 
+    def wait_for_the_service(self) -> None:
+        """Kubernetes adds a pod to a Service only after it has reported the pod as ready."""
+        until("the Service has a broker", lambda: self.nodes.dns.records.get(f"magnetar.{NAMESPACE}.svc.{DOMAIN}"))
+
     def log(self, pod: str) -> str:
         return (self._folder.parent / f"logs/{pod}.log").read_text()
 
@@ -139,6 +144,7 @@ def check_restore_upgrade_and_rollback(terminal: Terminal, topic: str, *, by_nam
     terminal.run("kubectl wait --for condition=complete --timeout 2m job/backup")
     restore = RESTORE.replace("RESTORE=newest", f"RESTORE={terminal.newest_backup()}") if by_name else RESTORE
     terminal.run(EMPTY_METADATA + ("" if by_name else FAILED_RESTORE) + restore + START_SERVERS)
+    terminal.wait_for_the_service()
     assert terminal.run(f"{IN_THE_CONSOLE} magnetar read {topic}") == "hello\n"
     assert replicas(terminal) == before
     history = json.loads(terminal.run("helm history magnetar --output json"))
@@ -289,4 +295,5 @@ def test_nothing_is_lost_while_addresses_change_and_dns_lags(terminal: Terminal,
     contents = f"magnetar read {load.topic} --server {SERVICE} | sort | cksum"
     before = terminal.run(contents)
     terminal.run(f"kubectl delete pods --selector '{SERVERS}' --grace-period 1\n{SETTLED}")
+    terminal.wait_for_the_service()
     assert terminal.run(contents) == before
