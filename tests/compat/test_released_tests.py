@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from compat.released.repeats import without_repeats
 from compat.released.selection import SELECTION, Selection
 
 from testing.released_version import RELEASES, REPOSITORY, unpack_released
@@ -50,6 +51,23 @@ def test_an_expected_failure_that_passes_or_fails_in_another_way_fails_the_run(t
     assert "2 failed" in ran.stdout
     assert ran.returncode == 1
     assert "[XPASS(strict)] None." in ran.stdout
+
+
+@pytest.mark.parametrize("changed", ["", "area/test_a.py", "conftest.py", "testing/world.py", "area/values.py"])
+def test_a_file_runs_again_only_if_it_or_something_that_it_uses_differs(tmp_path, changed):
+    files = {
+        "area/test_a.py": "from testing import world",
+        "conftest.py": "",
+        "testing/world.py": "def start():\n    import area.values",
+        "area/values.py": "",
+    }
+    for release in ("older", "newer"):
+        for name, text in files.items():
+            (path := tmp_path / release / name).parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(f"{text}\nLIMIT = {release if name == changed else 1!r}  # {release}")
+    names, seen = ["area/test_a.py", "area/test_a.py::test_one"], set()
+    assert without_repeats(tmp_path / "older", names, seen) == names
+    assert without_repeats(tmp_path / "newer", names, seen) == (names if changed else names[1:])
 
 
 def test_the_selection_covers_the_newest_release():

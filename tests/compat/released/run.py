@@ -2,7 +2,8 @@
 
 The release is unpacked without its sources, so its tests import and start the current Magnetar. The helpers in
 `tests/testing` build servers from internal classes, and are therefore taken from the working tree too. `selection.toml`
-lists the tests and their expected failures. Arguments after `--` go to pytest.
+lists the tests and their expected failures. A test file that several releases have in common runs only once. Arguments
+after `--` go to pytest.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from compat.released.repeats import without_repeats
 from compat.released.selection import SELECTION, Selection
 
 from testing.released_version import REPOSITORY, SOURCES, unpack_released
@@ -37,18 +39,23 @@ def prepare(folder: Path, release: str, selection: Selection) -> None:
     shutil.copy(Path(__file__).with_name("selection.py"), folder / "tests/released_selection.py")
 
 
-def passes(release: str, asked: argparse.Namespace) -> bool:
+def passes(release: str, asked: argparse.Namespace, seen: set[str]) -> bool:
     selection = Selection.load(asked.selection, release)
     with tempfile.TemporaryDirectory(prefix="released-") as name:
         prepare(folder := Path(name), release, selection)
         tests = asked.only or (selection.quick if asked.quick else selection.tests)
-        present = [f"tests/{one}" for one in tests if (folder / "tests" / one.partition("::")[0]).exists()]
+        present = [one for one in tests if (folder / "tests" / one.partition("::")[0]).exists()]
         if not present:
             sys.exit(f"commit {release} has none of these tests: {', '.join(tests)}")
+        new = without_repeats(folder / "tests", present, seen)
+        if repeated := len(present) - len(new):
+            print(f"Test files of {release} that have already run for another release: {repeated}", flush=True)
+        if not new:
+            return True
         command = [
             sys.executable, "-m", "pytest", "-q", "-o", "addopts=--import-mode=importlib", "-p", "no:cacheprovider",
             "-p", "released_selection", f"--release={release}", f"--selection={asked.selection.resolve()}",
-            *present, *asked.pytest_arguments,
+            *(f"tests/{one}" for one in new), *asked.pytest_arguments,
         ]  # fmt: skip
         # The working tree's tests must not be importable, or they could stand in for those of the release.
         given = os.environ.get("PYTHONPATH", "").split(os.pathsep)
@@ -67,7 +74,8 @@ def main() -> None:
     parser.add_argument("pytest_arguments", nargs="*")
     asked = parser.parse_args()
     releases = asked.release or Selection.releases(asked.selection)
-    if failed := [release for release in releases if not passes(release, asked)]:
+    seen: set[str] = set()
+    if failed := [release for release in releases if not passes(release, asked, seen)]:
         sys.exit(f"tests of {' and '.join(failed)} failed: repair the break, or list a correction in {asked.selection}")
 
 
