@@ -93,6 +93,14 @@ class Terminal:
         """Kubernetes adds a pod to a Service only after it has reported the pod as ready."""
         until("the Service has a broker", lambda: self.nodes.dns.records.get(f"magnetar.{NAMESPACE}.svc.{DOMAIN}"))
 
+    def delete_pods(self, selector: str, options: str = "") -> None:
+        """kubectl 1.34 can wait forever if a StatefulSet creates the pod again (kubernetes/kubernetes#135562)."""
+        uids = f"kubectl get pods --selector '{selector}' --output 'jsonpath={{.items[*].metadata.uid}}'"
+        deleted = set(self.run(uids).split())
+        assert deleted
+        self.run(f"kubectl delete pods --selector '{selector}' --wait=false {options}")
+        until("the pods are gone", lambda: deleted.isdisjoint(self.run(uids).split()), BLOCK_S)
+
     def log(self, pod: str) -> str:
         return (self._folder.parent / f"logs/{pod}.log").read_text()
 
@@ -267,7 +275,7 @@ def operate_under(load: Load, terminal: Terminal) -> None:
     step("fewer servers", f"{drain}\n{UPGRADE} --set brokers.replicas=2,bookies.replicas=3\n{gone}")
     with load.fault("DNS outage", redelivers=True):
         terminal.nodes.dns.is_down = True
-        terminal.run("kubectl delete pod magnetar-bookie-0")
+        terminal.delete_pods("statefulset.kubernetes.io/pod-name=magnetar-bookie-0")
         pass_time(DNS_CACHE_S)
         terminal.nodes.dns.is_down = False
         terminal.run(SETTLED)
@@ -294,6 +302,7 @@ def test_nothing_is_lost_while_addresses_change_and_dns_lags(terminal: Terminal,
 
     contents = f"magnetar read {load.topic} --server {SERVICE} | sort | cksum"
     before = terminal.run(contents)
-    terminal.run(f"kubectl delete pods --selector '{SERVERS}' --grace-period 1\n{SETTLED}")
+    terminal.delete_pods(SERVERS, "--grace-period 1")
+    terminal.run(SETTLED)
     terminal.wait_for_the_service()
     assert terminal.run(contents) == before
