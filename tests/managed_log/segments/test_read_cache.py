@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
+import tracemalloc
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from magnetar.managed_log.segments.cache import ENTRY_BYTES_OVERHEAD, ReadCache, StoredEntry
+from magnetar.managed_log.segments.cache import BATCH_BYTES_OVERHEAD, ENTRY_BYTES_OVERHEAD, ReadCache, StoredEntry
 from magnetar.managed_log.segments.entry_index import POINTS_MAX, EntryIndex
 from magnetar.wire.entry import EntryBatch
 
@@ -26,14 +27,30 @@ def offsets(entries: list[StoredEntry]) -> list[int]:
 
 
 def test_reading_history_does_not_evict_the_tail() -> None:
-    cache = ReadCache(cost(8), catch_up_part=0.5)
+    capacity = cost(8) + 8 * BATCH_BYTES_OVERHEAD
+    cache = ReadCache(capacity, catch_up_part=0.5)
     for offset in range(100, 104):
         cache.put_appended(1, entry(offset))
     for offset in range(50):
         cache.put_read(1, entry(offset))
     assert offsets(cache.get(1, 100, 1 << 20)) == [100, 101, 102, 103]
     assert offsets(cache.get(1, 46, 1 << 20)) == [46, 47, 48, 49]
-    assert cache.size_bytes <= cost(8)
+    assert cache.size_bytes <= capacity
+
+
+@pytest.mark.parametrize("batches", [1, 4, 20])
+def test_a_tail_of_small_batches_takes_about_the_memory_of_its_budget(batches) -> None:
+    capacity = 1_000_000
+    cache = ReadCache(capacity, catch_up_part=0)
+    tracemalloc.start()
+    try:
+        for first in range(10**6, 10**6 + 5_000, batches):
+            parts = [EntryBatch(offset, 1, bytes(100)) for offset in range(first, first + batches)]
+            cache.put_appended(1, StoredEntry(first, first + batches, 10**15 + first, parts))
+        used, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert 0.75 * capacity < used < 1.1 * capacity
 
 
 def test_a_read_runs_on_from_history_into_the_tail() -> None:

@@ -20,6 +20,12 @@ CATCH_UP_PART = 0.25
 ENTRY_BYTES_OVERHEAD = 512
 """The approximate memory cost of an entry in addition to its batches."""
 
+BATCH_BYTES_OVERHEAD = 192
+"""The same for each batch of an entry in the tail, where many producers of small batches can share an entry.
+
+Catch-up reads are not charged for it, because they are sized before their batches are known and must fit the region.
+"""
+
 READERS_WINDOW = 2
 """A shard counts as catching up until this many times the size of the catch-up region has been read after it.
 
@@ -140,7 +146,7 @@ class _Region:
             group = entries[start : start + GROUP_ENTRIES_MAX]
             if len(group) == 1 or not self._put_group(shard_id, group):
                 for entry in group:
-                    self.put(shard_id, entry)
+                    self.put(shard_id, entry, entry.size + ENTRY_BYTES_OVERHEAD)
 
     def _put_group(self, shard_id: int, group: Sequence[StoredEntry]) -> bool:
         cost, first_offsets = _cost(group), list(map(_FIRST_OFFSET, group))
@@ -155,8 +161,7 @@ class _Region:
             self._remove(*next(iter(self._order)))
         return True
 
-    def put(self, shard_id: int, entry: StoredEntry) -> None:
-        cost = entry.size + ENTRY_BYTES_OVERHEAD
+    def put(self, shard_id: int, entry: StoredEntry, cost: int) -> None:
         if cost > self.capacity_bytes:
             return
         run = self.runs.get(shard_id)
@@ -215,7 +220,7 @@ class ReadCache:
         return self._catch_up.capacity_bytes // 2 // max(1, len(self._catching_up))
 
     def put_appended(self, shard_id: int, entry: StoredEntry) -> None:
-        self._tail.put(shard_id, entry)
+        self._tail.put(shard_id, entry, entry.size + ENTRY_BYTES_OVERHEAD + BATCH_BYTES_OVERHEAD * len(entry.batches))
 
     def put_read(self, shard_id: int, *entries: StoredEntry) -> None:
         """Caches consecutive entries of a catch-up read."""
