@@ -49,7 +49,10 @@ from magnetar.wire.columns import MalformedBatch
 from magnetar.wire.entry import EntryBatch
 from magnetar.wire.replicated import is_replicated
 
-READ_BYTES_MAX = 1 << 20
+READ_BYTES_MAX = 256 << 10
+"""All schedule shards of a broker scan their logs at the same moments, so larger reads would raise its peak memory.
+Smaller reads would be slow in an archive."""
+
 CLOCK_CHECKED_S = 1.0
 """Maximum interval between clock checks. A single long timer would not notice if the clock jumped."""
 
