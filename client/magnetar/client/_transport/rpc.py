@@ -43,7 +43,7 @@ PROBE_S = 2.0
 """The timeout for probing whether a server is a broker."""
 
 PING_TIMEOUT_MS = 120_000
-"""On a slow link, a ping waits behind large messages. The keepalive timeout detects a broker that sends nothing."""
+"""On a slow link, a ping waits behind large messages. The keepalive timeout detects a broker whose host is gone."""
 
 _OWN_OPTIONS = {
     # After a broker's restart, gRPC's delay uses up part of the second in which consumers must reconnect.

@@ -18,8 +18,9 @@ from magnetar.placement.cluster_view import ClusterView, address_at, is_at
 from magnetar.rpc.address import split_address
 from magnetar.shard.metrics import RelayMetrics
 
-CLIENT_PORT_OPTIONS = {"grpc.http2.ping_timeout_ms": 120_000}
-"""On a slow link, a ping waits behind large messages. The keepalive timeout still detects a silent client."""
+CLIENT_PORT_OPTIONS = {"grpc.keepalive_time_ms": 5_000, "grpc.http2.ping_timeout_ms": 25_000}
+"""Only a ping detects a frozen client, and these times add up to half a minute. The ping gets most of that, because on
+a slow link it waits behind large messages."""
 
 
 class Listeners:
