@@ -103,13 +103,19 @@ CLOSED_PER_COLLECTION = 50
 """Minimum number of closed shards that triggers a garbage collection.
 
 A closed shard leaves about 60 KiB of old objects in reference cycles, which the garbage collector examines only once in
-several hours. The broker therefore runs the collector explicitly. A collection blocks all requests, and takes longer
-the more shards are open: about a second for a few hundred shards. It is therefore run only once at least as many shards
-have been closed as are open.
+several hours. The broker therefore runs the collector explicitly.
 """
 
-IDLE_PER_OPEN = 100
-"""The number of idle shards that lengthen a garbage collection as much as one open shard does."""
+OPEN_PER_CLOSED = 4
+"""A garbage collection waits for one closed shard per this many open shards.
+
+A collection blocks all requests, and takes longer the more shards are in memory: about a second for a few hundred. But
+the process seldom gets smaller afterwards, because the freed objects lie between others. Closed shards may therefore
+add a quarter to the memory of the open ones.
+"""
+
+IDLE_PER_CLOSED = 100
+"""The same ratio for idle shards, which lengthen a garbage collection much less."""
 
 READ_TOPICS_S = 300.0
 """Interval at which topic and subscription records are read again, in case a watch dropped a change.
@@ -515,7 +521,8 @@ class ServedShards(ShardTable):
 
     def free_closed(self) -> None:
         """Runs the garbage collector if enough shards have been closed."""
-        if self.closed >= max(CLOSED_PER_COLLECTION, len(self) + self.idle_count // IDLE_PER_OPEN):
+        tolerated = len(self) // OPEN_PER_CLOSED + self.idle_count // IDLE_PER_CLOSED
+        if self.closed >= max(CLOSED_PER_COLLECTION, tolerated):
             self.closed = 0
             gc.collect()
 

@@ -115,10 +115,27 @@ async def test_nothing_is_kept_of_the_shards_that_many_cuts_have_replaced(
             await topic.retire()
         assert [one() for one in queues] == [None] * 3, "their tables of all slots wait for the garbage collector"
         served.free_closed()
-        assert any(one() for one in shards), "more shards are open than were closed"
-        served.closed += 1
-        served.free_closed()
         assert [one() for one in shards] == [None] * 3
+    finally:
+        gc.enable()
+
+
+async def test_closed_shards_are_freed_when_they_are_a_quarter_of_the_open_ones(
+    topic: Topic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served = topic.broker.served
+    monkeypatch.setattr(served_shards, "CLOSED_PER_COLLECTION", 1)
+    ids = [shard.shard_id for shard in (await topic.calls.create_topic(shards=8)).shards]
+    shards = [ref(await served.open(shard_id)) for shard_id in ids]
+    gc.disable()
+    try:
+        for closed, kept in ((1, 1), (2, 0)):
+            for child in await topic.split(ids[closed - 1]):
+                await served.open(child)
+            await topic.retire()
+            served.free_closed()
+            assert len(served) == 8 + closed
+            assert sum(one() is not None for one in shards[:closed]) == kept
     finally:
         gc.enable()
 
