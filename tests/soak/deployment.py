@@ -16,6 +16,8 @@ from testing.ports import free_port, free_ports
 
 HOST = "127.0.0.1"
 TIMEOUT_S = 120.0
+UNDO_WINDOW_S = 2 * TIMEOUT_S
+"""A deletion and its restore may each take TIMEOUT_S. With the default of a day, disk use would not level off."""
 TOKEN_LIFE = timedelta(days=30)
 REPLICATED, SWITCHED = "shop/eu", "shop/us"
 SHORT_LIVED_LOGS = {"segment_bytes": 2 << 20, "segment_s": 45, "retention_unsubscribed_s": 180, "rest_after_s": 30}
@@ -116,7 +118,7 @@ class Deployment(Cluster):
             east.admin.tier.set((self.folder / "archive").as_uri())
             east.admin.cluster.policy(retention=30)
             east.admin.cluster.repair(delay=10)
-            east.admin.cluster.undo_window(period=60)  # With a day, disk use would not level off during the run.
+            east.admin.cluster.undo_window(period=UNDO_WINDOW_S)
             east.admin.limits.principal("*", publish_bytes="50MB/s", topics=10_000)
             for namespace in (REPLICATED, SWITCHED):
                 east.admin.access.grant("token:app", f"{namespace}/*", "replicate")
