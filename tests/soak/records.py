@@ -30,12 +30,14 @@ class Records(NamedTuple):
         aged: The ids of the closed ledgers of the many topics.
         first_time_us: The time of the oldest message in their closed segments, or 0 if there is none.
         filled_bytes: For each bookie, the bytes of the filled topics and of the garbage that it may keep beside them.
+        kept_bytes: For each bookie, the bytes of the deleted ledgers that it keeps for undo.
     """
 
     series: Counter[str]
     aged: list[int]
     first_time_us: int
     filled_bytes: Counter[str]
+    kept_bytes: Counter[str]
 
 
 def divide(keyspace: Keyspace, items: Sequence[KeyValue]) -> Records:
@@ -57,7 +59,9 @@ def divide(keyspace: Keyspace, items: Sequence[KeyValue]) -> Records:
     aged = {i for i, one in ledgers.items() if AGED.fullmatch(apart[one.shard_id].topic)}
     times_us = [one.first_time_us for shard in apart.values() for one in shard.segments if one.ledger_id in aged]
     filled = sum((Counter(one.bytes_held()) for i, one in ledgers.items() if i not in aged), Counter())
+    kept: Counter[str] = Counter()
     for bookie in (decode_bookie(value) for kind, _, value in parsed if kind is KeyKind.BOOKIE):
         allowed = int(GARBAGE_SHARE_URGENT * filled[bookie.bookie_id])
         filled[bookie.bookie_id] += min(bookie.disk_garbage_bytes or 0, allowed)
-    return Records(series, sorted(aged), min(filter(None, times_us), default=0), filled)
+        kept[bookie.bookie_id] = bookie.disk_kept_bytes
+    return Records(series, sorted(aged), min(filter(None, times_us), default=0), filled, kept)

@@ -20,6 +20,8 @@ from magnetar.node.tls import channel_tls_in
 
 KEYSPACE = Keyspace("magnetar")
 PER_PROCESS = ("memory", "descriptors", "threads", "tasks")
+KEPT = "disk kept for undo"
+"""The sum over all bookies. Brokers write to a few bookies at a time, so the share of each bookie rises and falls."""
 
 
 def pids(cluster: Deployment) -> dict[str, int]:
@@ -31,6 +33,7 @@ def series(cluster: Deployment) -> list[str]:
     return [
         *(f"{resource} {name}" for resource in PER_PROCESS for name in pids(cluster)),
         *(f"disk {name}" for name in (METADATA, *cluster.bookies)),
+        KEPT,
         *(f"{resource} {kind.name}" for resource in ("keys", "records") for kind in KeyKind),
     ]
 
@@ -50,8 +53,9 @@ async def sample(cluster: Deployment) -> tuple[dict[str, int], Records | None]:
     except MetadataUnavailable:
         return found, None
     for name in cluster.bookies:
-        found[f"disk {name}"] = _disk_bytes(cluster.data_dir(name)) - records.filled_bytes[name]
-    return {**found, **records.series}, records
+        apart = records.filled_bytes[name] + records.kept_bytes[name]
+        found[f"disk {name}"] = _disk_bytes(cluster.data_dir(name)) - apart
+    return {**found, KEPT: records.kept_bytes.total(), **records.series}, records
 
 
 def cpu_s() -> float:
