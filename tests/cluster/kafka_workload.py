@@ -75,6 +75,8 @@ class KafkaConsumeConfig:
 
 
 REFUSAL = re.compile(r"(?:encountered error|Fetch failed at [^:]+): (.+?)(?: \(actions .*)?$")
+NEVER_SENT = "Local: Retry operation"
+"""librdkafka gives this error to the requests that are still in its own queue when a partition moves."""
 END_OF_PARTITION = "_PARTITION_EOF"
 
 
@@ -87,7 +89,7 @@ class Refusals(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         found = REFUSAL.search(record.getMessage())
-        if found and found[1] != END_OF_PARTITION:
+        if found and found[1] not in (END_OF_PARTITION, NEVER_SENT):
             self._recorder.event("refused", error=found[1])
 
 
