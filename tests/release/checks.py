@@ -1,6 +1,7 @@
 """The checks of a release, in the order in which they are considered.
 
-The minutes and cores are for two idle cores of an AMD EPYC. Correct them from the table in the last release's commit.
+The minutes were measured on two cores of an AMD EPYC, mostly beside other checks. Correct them from the table in the
+last release's commit. The cores are estimates, because those in the table can omit forked servers.
 The order keeps both cores busy, so look at the total of a dry run after you change it.
 
 A test that has a small and a large size runs only in the large one. The client's tests run again with tracing, on the
@@ -49,47 +50,47 @@ INSTALLATION = alone("shared-tools", 4)
 """It comes first in each run."""
 
 CHECKS = (
-    Check("test-all", 23, 2.0, f"test-all {select('not full_size', *IN_OTHER_CHECKS)}"),
-    Check("sim", 8, 2.0, "sim SEEDS=500"),  # It starts at a random seed, which its log names.
+    Check("test-all", 32, 2.0, f"test-all {select('not full_size', *IN_OTHER_CHECKS)}"),
+    Check("sim", 11, 2.0, "sim SEEDS=500"),  # It starts at a random seed, which its log names.
     Check("suite-disks", 32, 0.2),
-    Check("suite-planted", 5, 1.5),
+    Check("suite-planted", 4, 1.5),
     Check("test-other-python", 2, 1.5),
-    Check("suite-extras", 8, 1.5),
-    Check("check", 2, 1.0),
+    Check("suite-extras", 3, 1.5),
+    Check("check", 1, 1.0),
     Check("demo", 1, 1.2),
-    Check("suite-packaging", 12, 0.6),
-    Check("test-lowest", 4, 1.8),
-    Check("suite-random-queries", 5, 1.0),
-    Check("suite-kafka-clients", 35, 0.9),
-    Check("suite-released", 28, 0.6),
-    Check("cluster-light", 8, 0.6, cluster_tests("together and not long")),
-    Check("suite-pulsar-admin", 1, 0.8),
-    Check("results-in-tables", 23, 0.2, f"cluster-test ONLY={RESULTS_IN_TABLES}"),
-    Check("cluster-light-long", 33, 0.7, cluster_tests("together and long", RESULTS_IN_TABLES)),
-    Check("suite-lake-engines", 4, 1.3),
+    Check("suite-packaging", 8, 0.6),
+    Check("test-lowest", 1, 1.8),
+    Check("suite-random-queries", 12, 1.0),
+    Check("suite-kafka-clients", 64, 0.9),
+    Check("suite-released", 73, 0.6),
+    Check("cluster-light", 12, 0.6, cluster_tests("together and not long")),
+    Check("suite-pulsar-admin", 2, 0.8),
+    Check("results-in-tables", 25, 0.2, f"cluster-test ONLY={RESULTS_IN_TABLES}"),
+    Check("cluster-light-long", 38, 0.7, cluster_tests("together and long", RESULTS_IN_TABLES)),
+    Check("suite-lake-engines", 2, 1.3),
     Check("suite-fuzz", 21, 1.0),
-    Check("suite-full-size", 25, 1.0, f"suite-full-size {select('full_size', HOUR_OF_CUTS, SCHEDULED, KAFKA_MOVES)}"),
-    Check("suite-celery-programs", 10, 0.6),
-    Check("suite-gateway-clients", 4, 0.8),
-    Check("suite-kubernetes", 25, 0.5),
-    Check("dist", 2, 0.6),
-    Check("suite-migrations", 20, 0.5),
-    Check("suite-seaweedfs", 2, 0.5),
-    Check("suite-celery", 7, 0.8, "suite-celery ONLY='not memory'"),
-    Check("suite-pulsar-clients", 8, 1.0),
+    Check("suite-full-size", 38, 1.0, f"suite-full-size {select('full_size', HOUR_OF_CUTS, SCHEDULED, KAFKA_MOVES)}"),
+    Check("suite-celery-programs", 4, 0.6),
+    Check("suite-gateway-clients", 9, 0.8),
+    Check("suite-kubernetes", 24, 0.5),
+    Check("dist", 1, 0.6),
+    Check("suite-migrations", 57, 0.5),
+    Check("suite-seaweedfs", 1, 0.5),
+    Check("suite-celery", 6, 0.8, "suite-celery ONLY='not memory'"),
+    Check("suite-pulsar-clients", 6, 1.0),
     Check("suite-windows", 4, 0.8),
-    Check("suite-mirror", 5, 1.0),
+    Check("suite-mirror", 2, 1.0),
     Check("suite-geo-roles", 3, 0.9),
-    Check("suite-pulsar-differential", 5, 0.3),
+    Check("suite-pulsar-differential", 6, 0.3),
     Check("docs", 1, 1.0),
     alone("bench-check", 1),
     alone("cluster-timed", 8, cluster_tests("not together and not long")),
-    alone("cluster-timed-long", 34, cluster_tests("not together and long", SPLITS)),
+    alone("cluster-timed-long", 43, cluster_tests("not together and long", SPLITS)),
     alone("cluster-splits", 19, f"{cluster_tests('not together and long')} ONLY={SPLITS}"),
     alone("kafka-moves", 6, f"suite-full-size ONLY={KAFKA_MOVES}"),
     alone("celery-memory", 2, "suite-celery ONLY=memory"),
-    alone("suite-soak", 64, "suite-soak TOPICS=500"),
+    alone("suite-soak", 66, "suite-soak TOPICS=500"),
     # Both last an hour by the clock, and limit the memory of their own brokers. The second is idle most of that time.
-    Check("hour-of-cuts", 63, 1.6, f"suite-full-size ONLY={HOUR_OF_CUTS}", group="hour"),
-    Check("scheduled-million", 65, 0.4, f"suite-full-size ONLY={SCHEDULED}", group="hour"),
+    Check("hour-of-cuts", 60, 1.6, f"suite-full-size ONLY={HOUR_OF_CUTS}", group="hour"),
+    Check("scheduled-million", 64, 0.4, f"suite-full-size ONLY={SCHEDULED}", group="hour"),
 )
