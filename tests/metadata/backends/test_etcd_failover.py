@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
+import psutil
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -225,6 +226,32 @@ async def test_a_stream_that_is_closed_at_once_does_not_keep_its_socket(fake_etc
             stream.close()
             del stream
         await asyncio.wait_for(freed.wait(), WAIT_S)
+    finally:
+        gc.enable()
+
+
+async def test_the_sockets_of_a_stopped_server_are_closed_without_a_garbage_collection(etcd_cluster: Cluster) -> None:
+    (member,) = etcd_cluster(1)
+    port = int(member.url.rpartition(":")[2])
+
+    def sockets() -> int:
+        return sum(1 for one in psutil.Process().net_connections() if one.raddr and one.raddr.port == port)
+
+    gc.collect()
+    gc.disable()
+    try:
+        async with await EtcdMetadata.open(member.url, times=Times(attempt_s=2.0, call_s=3.0)) as store:
+            store.watch("n", from_revision=1)
+            lease = await store.grant_lease(5)
+            member.stop()
+            errors = await asyncio.gather(store.get("n"), store.txn([], [Put("n", b"1")]), return_exceptions=True)
+            assert all(isinstance(error, MetadataUnavailable) for error in errors)
+            await lease.wait_lost()
+            member.go_on()
+            await put_surely(store, "n", b"2")
+            async with asyncio.timeout(WAIT_S):
+                while sockets() > 1:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
     finally:
         gc.enable()
 

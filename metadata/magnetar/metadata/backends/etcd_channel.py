@@ -152,7 +152,17 @@ _CONNECTION_FAILURES = {
 """Maps fragments of gRPC's error text to an explanation and a remedy."""
 
 
+def _release_call(error: BaseException) -> None:
+    """Removes the traceback and the context of an error from gRPC, because they refer to the call.
+
+    A call keeps its socket open for as long as it exists, even after the channel is closed. Errors often end up in
+    reference cycles, and servers rarely run a full garbage collection.
+    """
+    error.__traceback__ = error.__context__ = None
+
+
 def no_response_error(error: grpc.aio.AioRpcError) -> NoResponse:
+    _release_call(error)
     code = error.code()
     text = " ".join((error.details() or code.name.lower()).split())
     details = text[:REASON_CHARS_MAX]
@@ -194,16 +204,22 @@ class EtcdStream(Generic[ResponseT]):
         self._headers = headers
         self._connection = connection
         self._method = method
-        self._call = call
+        self._call: Any | None = call
+
+    def _open_call(self) -> Any:
+        if self._call is None:
+            raise NoResponse("the endpoint was disconnected")
+        return self._call
 
     async def send(self, request: Any) -> None:
         """Sends a request. Raises NoResponse if the stream has ended."""
         cancels = _cancels()
         try:
-            await self._call.write(request.SerializeToString())
+            await self._open_call().write(request.SerializeToString())
         except grpc.aio.AioRpcError as error:
             raise no_response_error(error) from error
-        except asyncio.InvalidStateError:
+        except asyncio.InvalidStateError as error:
+            _release_call(error)
             await self.receive()  # Raises the error that ended the stream.
         except asyncio.CancelledError as error:
             raise _closed_or(error, cancels) from None
@@ -212,7 +228,7 @@ class EtcdStream(Generic[ResponseT]):
         """Returns the next response. Raises NoResponse if the stream has ended, or BadResponse if it is invalid."""
         cancels = _cancels()
         try:
-            data = await self._call.read()
+            data = await self._open_call().read()
         except grpc.aio.AioRpcError as error:
             raise no_response_error(error) from error
         except asyncio.CancelledError as error:
@@ -230,9 +246,12 @@ class EtcdStream(Generic[ResponseT]):
         return False
 
     def close(self) -> None:
+        if self._call is None:
+            return
         # A call that is cancelled before gRPC's task for it has begun stays in a reference cycle. It would keep the
         # socket open, even after the channel is closed, until the next full garbage collection.
         asyncio.get_running_loop().call_soon(self._call.cancel)
+        self._call = None  # A traceback can refer to this stream for a long time.
         self._connection.forget(self)
 
 
@@ -247,6 +266,7 @@ def _closed_or(cancelled: asyncio.CancelledError, cancels_before: int) -> BaseEx
 
     gRPC raises CancelledError in both cases.
     """
+    _release_call(cancelled)
     return cancelled if _cancels() > cancels_before else NoResponse("the endpoint was disconnected")
 
 
