@@ -31,9 +31,19 @@ TOLERANCES = {
 """By resource. Memory, records and disk are in bytes."""
 SAMPLES_MIN = 5
 """In each third."""
+FULLEST_BOOKIE, OTHER_BOOKIES = "disk fullest bookie", "disk other bookies"
 
 Sample = Mapping[str, float]
 """Values by series, whose name is a resource, a space and its user. A value that could not be measured is left out."""
+
+
+def by_rank(disk_bytes: Sequence[int]) -> dict[str, int]:
+    """Returns the series for the disk use of the bookies.
+
+    Brokers write to a few bookies at a time, and those use about twice as much disk as the others. A series for each
+    bookie would therefore grow whenever the writes move to that bookie.
+    """
+    return {FULLEST_BOOKIE: max(disk_bytes), OTHER_BOOKIES: sum(disk_bytes) - max(disk_bytes)}
 
 
 def thirds(samples: Sequence[Sample], series: str) -> list[list[float]]:

@@ -10,6 +10,7 @@ import psutil
 from cluster.harness import METADATA
 from soak.deployment import Deployment
 from soak.faults import SURVIVORS
+from soak.levelling import FULLEST_BOOKIE, OTHER_BOOKIES, by_rank
 from soak.records import Records, divide
 
 from magnetar.metadata import listing
@@ -21,7 +22,7 @@ from magnetar.node.tls import channel_tls_in
 KEYSPACE = Keyspace("magnetar")
 PER_PROCESS = ("memory", "descriptors", "threads", "tasks")
 KEPT = "disk kept for undo"
-"""The sum over all bookies. Brokers write to a few bookies at a time, so the share of each bookie rises and falls."""
+"""The sum over all bookies."""
 
 
 def pids(cluster: Deployment) -> dict[str, int]:
@@ -32,8 +33,7 @@ def series(cluster: Deployment) -> list[str]:
     """Returns the names of all series. The archive is not among them, because it keeps deleted objects for a day."""
     return [
         *(f"{resource} {name}" for resource in PER_PROCESS for name in pids(cluster)),
-        *(f"disk {name}" for name in (METADATA, *cluster.bookies)),
-        KEPT,
+        *(f"disk {METADATA}", FULLEST_BOOKIE, OTHER_BOOKIES, KEPT),
         *(f"{resource} {kind.name}" for resource in ("keys", "records") for kind in KeyKind),
     ]
 
@@ -52,10 +52,9 @@ async def sample(cluster: Deployment) -> tuple[dict[str, int], Records | None]:
         records = await _metadata(cluster)
     except MetadataUnavailable:
         return found, None
-    for name in cluster.bookies:
-        apart = records.filled_bytes[name] + records.kept_bytes[name]
-        found[f"disk {name}"] = _disk_bytes(cluster.data_dir(name)) - apart
-    return {**found, KEPT: records.kept_bytes.total(), **records.series}, records
+    apart = records.filled_bytes + records.kept_bytes
+    disks = by_rank([_disk_bytes(cluster.data_dir(name)) - apart[name] for name in cluster.bookies])
+    return {**found, **disks, KEPT: records.kept_bytes.total(), **records.series}, records
 
 
 def cpu_s() -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from soak.levelling import growth
+from soak.levelling import by_rank, growth
 
 SERIES = "tasks broker0"
 LEVEL = {
@@ -28,6 +28,19 @@ def test_bounded_use_has_levelled_off(shape: str) -> None:
 @pytest.mark.parametrize("shape", GROWING)
 def test_a_leak_is_reported(shape: str) -> None:
     assert "the median grew" in growth([{SERIES: GROWING[shape](minute)} for minute in range(60)], SERIES)
+
+
+@pytest.mark.parametrize(
+    ("leaking", "mb_per_minute", "is_reported"),
+    [((), 0, False), ((2,), 1, True), ((5,), 1, True), (range(6), 0.2, True)],
+)
+def test_a_bookie_that_leaks_is_told_from_one_that_begins_to_get_writes(leaking, mb_per_minute, is_reported) -> None:
+    def disk_bytes(bookie: int, minute: int) -> int:
+        is_written = bookie >= 3 or bookie == (minute >= 40)
+        return int(1e6 * ((57 if is_written else 30) + (bookie in leaking) * mb_per_minute * minute))
+
+    samples = [by_rank([disk_bytes(bookie, minute) for bookie in range(6)]) for minute in range(60)]
+    assert any(growth(samples, series) for series in samples[0]) is is_reported
 
 
 def test_a_series_that_ends_early_does_not_pass() -> None:
