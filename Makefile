@@ -1,11 +1,12 @@
 # Run `make` to list the targets. CI runs the same targets.
-PYTHON ?= python3
+PYTHON_VERSION := $(shell cat .python-version)
+PYTHON ?= python$(PYTHON_VERSION)
 VENV := .venv
 BIN := $(VENV)/bin
 PROTO_VENV := .venv-proto
 OTHER_VENV := .venv-other
 LOWEST_VENV := .venv-lowest
-NEWEST_PYTHON := 3.14
+NEWEST_PYTHON := 3.15
 # The tests start hundreds of processes. Without cached bytecode, each process would compile all modules.
 unexport PYTHONDONTWRITEBYTECODE
 # Use more workers than there are cores (two), because many tests wait for processes and timeouts.
@@ -63,9 +64,9 @@ test-fast: test
 test-delayed: $(VENV)/.dev etcd helm minio postgresql ## Run the tests with random delays; SEED=x, ONLY=tests
 	$(BIN)/python -m pytest -n 10 --dist worksteal -p testing.delays --delays $(or $(SEED),$(shell date +%s)) $(ONLY)
 
-test-other-python: $(OTHER_VENV)/.ready ## Run the client's tests on the newest Python; ONLY=tests
-	$(OTHER_VENV)/bin/python -m pytest -n 2 --tier unit $(or $(ONLY),tests/client)
-	$(OTHER_VENV)/bin/python tests/simulation/run.py --seeds 3 --first 1
+# The servers cannot run on the newest Python, because rocksdict has no build for it.
+test-other-python: $(VENV)/.server $(OTHER_VENV)/.ready ## Check the client and the command line on the newest Python
+	$(BIN)/python tests/platforms/other_python.py $(OTHER_VENV)/bin/python
 
 # Old versions of fastavro treat an Avro duration as 12 bytes, so the tests of durations do not apply.
 test-lowest: $(LOWEST_VENV)/.ready ## Test with the lowest version of each library; ONLY=tests
@@ -133,10 +134,10 @@ clean: ## Remove virtual environments and caches
 	rm -rf $(VENV) $(PROTO_VENV) $(OTHER_VENV) $(LOWEST_VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 $(VENV)/bin/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
-		|| { echo "magnetar needs Python 3.11 or newer: apt-get install python3.11 python3.11-venv, or set PYTHON=/path/to/python"; exit 1; }
+	@$(PYTHON) --version 2>/dev/null | grep -qF 'Python $(PYTHON_VERSION).' \
+		|| { echo "Magnetar's servers need Python $(PYTHON_VERSION): install it, or set PYTHON=/path/to/python$(PYTHON_VERSION)"; exit 1; }
 	@$(PYTHON) -c 'import venv, ensurepip' 2>/dev/null \
-		|| { echo "this Python cannot make virtual environments: apt-get install python3-venv"; exit 1; }
+		|| { echo "this Python cannot make virtual environments: install the package python$(PYTHON_VERSION)-venv"; exit 1; }
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/.server: pyproject.toml | $(VENV)/bin/python
@@ -206,7 +207,7 @@ $(OTHER_VENV)/bin/python:
 		|| micromamba create --quiet --yes --prefix $(CURDIR)/$(OTHER_VENV) --channel conda-forge python=$(NEWEST_PYTHON) pip
 
 $(OTHER_VENV)/.ready: pyproject.toml | $(OTHER_VENV)/bin/python
-	$(OTHER_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -e '.[server,schemas,test]'
+	$(OTHER_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -e . pytest
 	@touch $@
 
 # Pinned to a version whose stubs work with protobuf 6 and 7, so that the client can be installed with either.

@@ -1,7 +1,7 @@
 # One image for every role: docker run magnetar broker --set id=broker0 --set metadata=etcd://...
 # Build it in the root of the checkout: docker build --file deploy/Dockerfile --tag magnetar:local .
 
-FROM python:3.11.13-slim-bookworm AS build
+FROM python:3.14.8-slim-bookworm AS build
 # The extras of pyproject.toml to install. With only `server`, the image is smaller and cannot run pipelines.
 ARG EXTRAS=server,pipelines,functions,postgres,schemas
 WORKDIR /source
@@ -17,7 +17,7 @@ RUN python -m pip wheel --no-cache-dir --no-deps --wheel-dir /wheels . \
     && /opt/magnetar/bin/python -m pip install --no-cache-dir "${wheel}[${EXTRAS}]" \
     && /opt/magnetar/bin/magnetar --version
 
-FROM python:3.11.13-slim-bookworm
+FROM python:3.14.8-slim-bookworm
 LABEL org.opencontainers.image.title="magnetar" \
       org.opencontainers.image.description="A streaming platform in Python: brokers, bookies, metadata server, command" \
       org.opencontainers.image.licenses="Apache-2.0"

@@ -22,7 +22,6 @@ WHEEL = DIST / f"magnetar-{VERSION}-py3-none-any.whl"
 RELEASE = VERSION.partition(".dev")[0]
 """The chart's version. Helm does not accept Python's suffix for development versions."""
 PLATFORMS = ("x86_64-manylinux_2_28", "aarch64-manylinux_2_28", "aarch64-apple-darwin")
-PYTHONS = ("3.11", "3.14")
 
 FIRST_PROGRAM = """
 from magnetar.client.sync import EARLIEST, connect
@@ -67,9 +66,8 @@ def check_chart():
 def check_platforms():
     """Checks that no platform needs a compiler. `server` includes the client's dependencies."""
     for platform in PLATFORMS:
-        for python in PYTHONS:
-            target = ("--python", sys.executable, "--python-platform", platform, "--python-version", python)
-            run(UV, "pip", "compile", "--quiet", "-", "--only-binary", ":all:", *target, input=f"{WHEEL}[server]")
+        target = ("--python", sys.executable, "--python-platform", platform)
+        run(UV, "pip", "compile", "--quiet", "-", "--only-binary", ":all:", *target, input=f"{WHEEL}[server]")
 
 
 def install(folder, *requirements):

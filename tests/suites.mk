@@ -100,11 +100,14 @@ $(VENV)/compose/bin/docker-compose: | $(VENV)/bin/python
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/compose --channel conda-forge docker-compose=2.29
 
 $(VENV)/debian/etc/pip.conf: | $(VENV)/bin/python
-	debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,python3-venv,python3-pip,python-is-python3 bookworm $(VENV)/debian
+	debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus bookworm $(VENV)/debian
+	rm -r $(VENV)/debian/usr/local
+	micromamba create --quiet --yes --always-copy --prefix $(CURDIR)/$(VENV)/debian/usr/local --relocate-prefix /usr/local \
+		--channel conda-forge python=$(PYTHON_VERSION) pip
 	printf '[global]\nno-index = true\nfind-links = /srv/wheels\n' >$@
 
 # The Debian system has no network access in the tests, so download all wheels that the installation needs in advance.
 $(VENV)/debian/.ready: pyproject.toml $(VENV)/debian/etc/pip.conf
-	$(BIN)/python -m pip download --quiet --disable-pip-version-check --python-version 3.11 --only-binary :all: \
+	$(BIN)/python -m pip download --quiet --disable-pip-version-check --only-binary :all: \
 		--dest $(VENV)/debian/srv/wheels ".[$$(sed -n 's/^ARG EXTRAS=//p' deploy/Dockerfile)]" hatchling
 	@touch $@

@@ -30,7 +30,7 @@ jobs:
     steps:
       - run: |
           apt-get update -qq
-          apt-get install -y -qq ca-certificates curl git make openssl procps python3 python3-venv systemd
+          apt-get install -y -qq ca-certificates curl git make openssl procps python3 systemd
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:
@@ -58,7 +58,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: python -m pip install . pytest
       - if: runner.os == 'macOS'
         name: Start a server
@@ -76,7 +76,9 @@ jobs:
       - if: runner.os == 'Windows'
         name: Install the server in WSL
         shell: wsl-bash {0}
-        run: python3 -m venv /opt/server && /opt/server/bin/pip install '.[server]'
+        run: |
+          python3 -m venv /opt/uv && /opt/uv/bin/pip install uv
+          /opt/uv/bin/uv venv /opt/server && /opt/uv/bin/uv pip install --python /opt/server '.[server]'
       - name: Run the checks
         run: |
           if [ "$RUNNER_OS" = Windows ]; then

@@ -49,7 +49,7 @@ jobs:
     steps:
       - run: |
           apt-get update -qq
-          apt-get install -y -qq ca-certificates curl git make openssl procps python3 python3-venv systemd
+          apt-get install -y -qq ca-certificates curl git make openssl procps python3 systemd
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:

@@ -92,7 +92,7 @@ class Hosts:
             "systemctl": f'exec {sys.executable} -IS {__file__} "$@"',
             "magnetar": f'exec {MAGNETAR} "$@"',
             # Instead of a virtual environment with the wheel and its libraries, the hosts use the checkout.
-            "python3": f'mkdir -p "$3/bin" && ln -s {MAGNETAR} "$3/bin" && ln -s /bin/true "$3/bin/pip"',
+            "python3.14": f'mkdir -p "$3/bin" && ln -s {MAGNETAR} "$3/bin" && ln -s /bin/true "$3/bin/pip"',
         }
         (self.folder / "bin").mkdir()
         for name, script in scripts.items():

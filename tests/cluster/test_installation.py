@@ -33,5 +33,5 @@ def test_the_readme_installs_a_server(tmp_path: Path) -> None:
 
 def test_an_application_installs_the_client_and_then_the_server(tmp_path: Path) -> None:
     client, server = commands_of("docs/clients/python.md").splitlines()
-    lines = ["python3 -m venv .venv", ". .venv/bin/activate", client, "python -c 'import magnetar.client'", server]
+    lines = ["python3.14 -m venv .venv", ". .venv/bin/activate", client, "python -c 'import magnetar.client'", server]
     assert "serves at" in output_of("\n".join([*lines, STARTS]), tmp_path)

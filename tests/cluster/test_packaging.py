@@ -28,6 +28,7 @@ from docs.manual import ROOT, blocks_of
 
 DEBIAN = Path(sys.prefix) / "debian"
 COMPOSE = Path(sys.prefix) / "compose/bin/docker-compose"
+PATH = "/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin"
 COMMANDS_S = 400
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -38,7 +39,7 @@ class Host:
 
     def __init__(self, pid: int, *namespaces: str, variables: Sequence[str] = ()) -> None:
         self._shell = [
-            "nsenter", f"--target={pid}", *namespaces, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", *variables,
+            "nsenter", f"--target={pid}", *namespaces, "env", "-i", f"PATH={PATH}", *variables,
             "bash", "-eo", "pipefail", "-c",
         ]  # fmt: skip
 

@@ -2,7 +2,8 @@
 
     MAGNETAR_SERVER=HOST:PORT python -m pytest --noconftest -c tests/platforms/checks.ini tests/platforms/checks.py
 
-`wine_suite.py` runs them with Python for Windows, and the workflow runs them on Windows and macOS.
+`wine_suite.py` runs them with Python for Windows, and `other_python.py` with the newest Python. The workflow runs them
+on Windows and macOS.
 """
 
 import asyncio

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(1800)]
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "build/windows"
 PYTHON = FOLDER / "python"
-VERSION = "3.12"
+VERSION = (ROOT / ".python-version").read_text().strip()
 WAIT_S = 120
 
 

@@ -4,8 +4,8 @@ The minutes were measured on two cores of an AMD EPYC, mostly beside other check
 last release's commit. The cores are estimates, because those in the table can omit forked servers.
 The order keeps both cores busy, so look at the total of a dry run after you change it.
 
-A test that has a small and a large size runs only in the large one. The client's tests run again with tracing, on the
-newest Python and with the lowest libraries, and the mirror's tests on the newest PostgreSQL, because those can differ.
+A test that has a small and a large size runs only in the large one. The client's tests run again with tracing and
+with the lowest libraries, and the mirror's tests on the newest PostgreSQL, because those can differ.
 """
 
 from __future__ import annotations
