@@ -130,7 +130,6 @@ def _set_state(id: MessageId, state: list[Any]) -> None:
         object.__setattr__(id, name, value)
 
 
-# Pickles and copies keep the delivery, and older clients ignore it. The methods are assigned here because `dataclass`
-# replaces those in the body of the class in early releases of Python 3.11.
+# Pickles and copies keep the delivery, and older clients ignore it.
 MessageId.__getstate__ = _get_state  # type: ignore[method-assign, assignment]
 MessageId.__setstate__ = _set_state  # type: ignore[attr-defined]

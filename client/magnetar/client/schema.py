@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, is_dataclass
 from importlib import import_module
 from types import UnionType
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeAlias, TypeVar, Union, get_args, get_origin
+from typing import Any, ClassVar, Protocol, Self, TypeAlias, TypeVar, Union, get_args, get_origin
 
 from magnetar.client.errors import InvalidArgument
 
@@ -141,20 +141,11 @@ Value: TypeAlias = bytes | Model | Dataclass | ProtobufMessage | Mapping[str, An
 """A value to send: bytes or, with a schema, a model instance or a dict."""
 
 
-# The type variables have defaults, so that annotations without a type argument stay valid. Python 3.11 does not support
-# such defaults, so they are declared only for type checkers.
-if TYPE_CHECKING:
-    import typing_extensions
-
-    ValueT = typing_extensions.TypeVar("ValueT", default=Any)
-    SentT = typing_extensions.TypeVar("SentT", default=Value)
-    ValueT_co = typing_extensions.TypeVar("ValueT_co", covariant=True, default=Any)
-    ValueT_contra = typing_extensions.TypeVar("ValueT_contra", contravariant=True, default=Any)
-else:
-    ValueT = TypeVar("ValueT")
-    SentT = TypeVar("SentT")
-    ValueT_co = TypeVar("ValueT_co", covariant=True)
-    ValueT_contra = TypeVar("ValueT_contra", contravariant=True)
+# The type variables have defaults, so that annotations without a type argument stay valid.
+ValueT = TypeVar("ValueT", default=Any)
+SentT = TypeVar("SentT", default=Value)
+ValueT_co = TypeVar("ValueT_co", covariant=True, default=Any)
+ValueT_contra = TypeVar("ValueT_contra", contravariant=True, default=Any)
 
 SchemaOf: TypeAlias = type[ValueT] | Adapter[ValueT] | _Union[ValueT] | Schema
 """A `schema=` argument from which a type checker infers the type of the values."""

@@ -41,8 +41,7 @@ class Dialect:
 
     A field is quoted if its first non-space byte is a quote, and the quoted part extends to a quote that is not
     doubled. An unquoted field may contain anything except a separator. The patterns can match a quoted field in only
-    one way, so they do not retry alternatives. They avoid possessive quantifiers, which are broken in Python 3.11.2,
-    the version in Debian 12.
+    one way, so they do not retry alternatives.
     """
 
     def __init__(self, separators: bytes) -> None:

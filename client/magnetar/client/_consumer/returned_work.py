@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterator
 from concurrent.futures import Future
-from dis import opname
 from inspect import (
+    AGEN_CREATED,
     CORO_CREATED,
     GEN_CREATED,
+    getasyncgenstate,
     getcoroutinestate,
     getgeneratorstate,
     isasyncgen,
@@ -21,7 +22,6 @@ from inspect import (
     isgenerator,
 )
 from itertools import islice
-from typing import Any
 
 from magnetar.client._producer.receipts import Receipt
 from magnetar.client.message_id import MessageId
@@ -80,15 +80,6 @@ def _copied_on_demand(items: Collection[object]) -> Iterator[object]:
     yield from list(items)[len(first) :]
 
 
-def _is_unstarted(generator: Any) -> bool:
-    """Returns whether no code of an async generator has run. Python 3.11 has no `ag_suspended`."""
-    if (frame := generator.ag_frame) is None or generator.ag_running:
-        return False
-    if hasattr(generator, "ag_suspended"):
-        return not generator.ag_suspended
-    return bool(opname[frame.f_code.co_code[frame.f_lasti]] != "YIELD_VALUE")
-
-
 def check_started(result: object) -> None:
     """Raises TypeError if a handler has returned its work instead of doing it, as a wrapped generator function does."""
     if iscoroutine(result) and getcoroutinestate(result) == CORO_CREATED:
@@ -98,6 +89,6 @@ def check_started(result: object) -> None:
         # Unlike a lambda, a function can do its work and then return a generator expression.
         is_work = result.__name__ != "<genexpr>" or result.__qualname__.endswith("<lambda>.<locals>.<genexpr>")
     else:
-        is_work = isasyncgen(result) and _is_unstarted(result)
+        is_work = isasyncgen(result) and getasyncgenstate(result) == AGEN_CREATED
     if is_work:
         raise TypeError("the handler returned a generator whose code has not run: iterate over it, or return None")
