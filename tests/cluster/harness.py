@@ -406,5 +406,5 @@ class Cluster:
         try:
             with urllib.request.urlopen(f"http://{self._addresses[METADATA]}/health", timeout=1.0) as response:
                 return bool(json.load(response)["health"] == "true")
-        except (OSError, urllib.error.URLError):
+        except OSError, urllib.error.URLError:
             return False

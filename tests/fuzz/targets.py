@@ -208,7 +208,7 @@ def decode_pulsar(data: bytes) -> None:
     try:
         envelope, payload = parse_content(parse_frame(data)[2])
         incoming = translate(envelope, payload, 1 << 16)
-    except (MalformedFrame, Refusal):
+    except MalformedFrame, Refusal:
         return
     extensions = [*incoming.extensions, (batch.PULSAR, encode_details(incoming.details))]
     stored = batch.encode_batch(incoming.columns, **SENDER | {"last": 1 << 20}, extensions=extensions)

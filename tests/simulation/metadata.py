@@ -376,7 +376,7 @@ class SimulatedLease:
                 await self._prolong(pause_s)
             except LeaseExpired:
                 break
-            except (MetadataUnavailable, TimeoutError):
+            except MetadataUnavailable, TimeoutError:
                 continue
         self._network.transcript.note("lease lost", self._lease_id)
         self._over.set()

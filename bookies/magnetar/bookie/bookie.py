@@ -385,7 +385,7 @@ class Bookie:
         """
         try:
             await self.collector.is_own_cluster()
-        except (MetadataError, DamagedRecord):
+        except MetadataError, DamagedRecord:
             return False
         if not await self._save(GAPS_KNOWN_BELOW, encode_counter(self.identity.incomplete_below)):
             return False

@@ -591,7 +591,7 @@ class Replicator:
                 changed = replace(task.task, problem=problem)
                 await self._send(copies.change_task(self._keyspace, task, changed))
                 log.warning("copy stalled", bookie=self._bookie_id, ledger=key[0], replica_slot=key[1], problem=problem)
-        except (MetadataUnavailable, TaskChanged, DamagedRecord):
+        except MetadataUnavailable, TaskChanged, DamagedRecord:
             return
 
     # --- the store ---

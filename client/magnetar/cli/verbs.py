@@ -165,13 +165,13 @@ def run_command_line(arguments: list[str]) -> int:
             sys.stdout.flush()
         except BrokenPipeError:
             pass  # The reader of stdout has closed it, as `head` does.
-        except (typer.Abort, typer.TyperException, KeyboardInterrupt):
+        except typer.Abort, typer.TyperException, KeyboardInterrupt:
             raise
         except Exception as error:
             fail_for(error)
     except typer.Exit as end:
         return end.exit_code
-    except (typer.Abort, KeyboardInterrupt):
+    except typer.Abort, KeyboardInterrupt:
         return EXIT_INTERRUPTED
     finally:
         drop_unwritten()

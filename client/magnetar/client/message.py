@@ -484,7 +484,7 @@ class MessageBatch(Generic[ValueT_co]):
         column: Sequence[Any] = self.key_column or ()
         try:
             self._keys = list(map(bytes.decode, column)) if column else [None] * self._length
-        except (TypeError, UnicodeDecodeError):  # A message has no key, or a binary one.
+        except TypeError, UnicodeDecodeError:  # A message has no key, or a binary one.
             self._keys = list(map(readable_key, column))
         return self._keys
 

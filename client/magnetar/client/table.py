@@ -259,7 +259,7 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
         """Logs a warning and returns True if an open transaction holds back messages of the topic."""
         try:
             found = await asyncio.wait_for(self._find_transaction(), EXPLAIN_S)
-        except (MagnetarError, TimeoutError):
+        except MagnetarError, TimeoutError:
             return False  # The reader raises the errors that affect loading.
         if found:
             log.warning("waiting to load the table of %s, because %s", self.topic, found)

@@ -273,5 +273,5 @@ def _seconds(labels: Mapping[str, Any], name: str) -> float | None:
     label = labels.get(name)
     try:
         return None if label is None else float(label)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidArgument(f"the label {name} must be a number of seconds ({name}=`{label}`)") from None

@@ -188,7 +188,7 @@ def _batches(file: Path, columns: Mapping[str, Any]) -> Iterator[list[dict[str, 
 def _encoded(row: Mapping[str, Any]) -> bytes:
     try:
         return _JSON.encode(row).encode()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return _JSON.encode(_representable(row)).encode()
 
 
@@ -219,7 +219,7 @@ def _row(message: Message) -> dict[str, Any]:
     try:
         row = json.loads(payload, parse_int=_integer, parse_float=_float)
         dlt_json.typed_dumps(row)  # Rejects lone surrogates and values that are nested too deeply.
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         row = None
     if isinstance(row, dict):
         return {**row, **place}

@@ -188,7 +188,7 @@ class PostgresMirror:
                     problem = ""
                     run.report("a migration was waiting for the mirror, which has released its locks and will resume")
                     await asyncio.sleep(RETRY_S)
-                except (InUse, psycopg.errors.ObjectInUse):
+                except InUse, psycopg.errors.ObjectInUse:
                     problem = "another instance of this mirror is running"
                 except RetriableError as error:
                     problem = f"the cluster is unavailable: {error}"

@@ -113,7 +113,7 @@ def keeps_authorities(before: bytes, after: bytes) -> bool:
     """Returns whether a new CA file still has the key of every CA in the old one, as when a CA is added or renewed."""
     try:
         old, new = ([one.public_key() for one in x509.load_pem_x509_certificates(pem)] for pem in (before, after))
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return before.strip() in after
     return all(key in new for key in old)
 

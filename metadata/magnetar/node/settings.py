@@ -62,7 +62,7 @@ def _ip_address(host: str) -> IPv4Address | IPv6Address | None:
             number = IPv6Address(host[1:-1])
             return number.ipv4_mapped or number
         return IPv4Address(socket.inet_aton(host))
-    except (OSError, AddressValueError):
+    except OSError, AddressValueError:
         return None
 
 
@@ -130,7 +130,7 @@ def _size(value: Any) -> Any:
         return value
     try:
         return int(_BYTE_SIZE.validate_python(value))
-    except (ValidationError, OverflowError):
+    except ValidationError, OverflowError:
         raise ValueError("must be a whole number of bytes, or have a unit, such as 64MiB or 10MB") from None
 
 

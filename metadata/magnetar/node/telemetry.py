@@ -182,7 +182,7 @@ class HttpServer:
 
         try:
             return self._scrapes.exposition(self._registry)
-        except (RuntimeError, KeyError):  # For example "dictionary changed size during iteration".
+        except RuntimeError, KeyError:  # For example "dictionary changed size during iteration".
             if self._heart is None:
                 raise
             return asyncio.run_coroutine_threadsafe(on_the_loop(), self._heart.get_loop()).result(REQUEST_TIMEOUT_S)

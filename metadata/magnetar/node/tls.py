@@ -369,7 +369,7 @@ def _check_authority(file: Path, ca: bytes) -> None:
     try:
         # `ssl` rejects non-ASCII characters, even in comments.
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=ca.decode("ascii", "ignore"))
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         raise TlsError(
             f"{file.name} must contain only certificates in PEM format: begin each certificate on a new line "
             f"(file=`{file}`)"

@@ -78,7 +78,7 @@ def read_keys(document: bytes) -> dict[str, VerificationKey]:
         if not isinstance(found, list):
             raise TypeError
         keys = [(str(one.get("kid", "")), _key(one)) for one in found[:KEYS_MAX]]
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         raise ValueError('this is not a JWKS document, which is JSON with a list "keys"') from None
     usable: dict[str, list[VerificationKey]] = {}
     for key_id, key in keys:
@@ -163,7 +163,7 @@ def check_signature(token: str, claims: JwtClaims, key: VerificationKey) -> None
 def _decoded(token: str) -> tuple[dict[str, Any], dict[str, Any]]:
     try:
         header, claims = (json.loads(_bytes(part)) for part in token.split(".")[:2])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise TokenProblem("the token is not a JWT") from None
     if not isinstance(header, dict) or not isinstance(claims, dict):
         raise TokenProblem("the token is not a JWT")

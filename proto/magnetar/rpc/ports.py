@@ -27,7 +27,7 @@ async def why_unreachable(address: str, tls: ssl.SSLContext | None, timeout_s: f
         return f"its certificate is not trusted: issue one with the cluster's CA (cause=`{error.verify_message}`)"
     except ssl.SSLError as error:
         return f"the TLS handshake failed: check that this is the server's TLS port (cause=`{error.reason}`)"
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         return f"the name {host} cannot be resolved: add it to DNS, or use another address"
     except TimeoutError:
         return f"the port is closed or the host is down: {firewall}"

@@ -26,7 +26,7 @@ def _origin() -> dict[str, Any]:
 
     try:
         recorded: dict[str, Any] = json.loads(distribution("magnetar").read_text("direct_url.json") or "{}")
-    except (PackageNotFoundError, ValueError):
+    except PackageNotFoundError, ValueError:
         return {}
     return recorded
 

@@ -655,7 +655,7 @@ def decode_single(data: bytes) -> Single | None:
             (stored_us,) = _EVENT_TIME.unpack_from(data, at)
             time_us = None if stored_us == columnar.NO_EVENT_TIME else stored_us
             at += _EVENT_TIME.size
-    except (struct.error, LookupError):
+    except struct.error, LookupError:
         return None
     return (data[at:], key, properties, time_us, extensions) if at + payload_size == len(data) else None
 

@@ -43,5 +43,5 @@ def _token(authorization: str) -> str:
         return bearer_token([("authorization", authorization)])
     try:
         return base64.b64decode(value, validate=True).decode().partition(":")[2]
-    except (binascii.Error, UnicodeDecodeError):
+    except binascii.Error, UnicodeDecodeError:
         return ""

@@ -90,7 +90,7 @@ class HttpRequest:
     def fields(self) -> Mapping[str, Any]:
         try:
             parsed = json.loads(self.body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             parsed = None
         if not isinstance(parsed, dict):
             raise SchemaProblem(RegistryCode.INVALID_SCHEMA, "the body of the request is not a JSON object")
@@ -112,7 +112,7 @@ def parse_schema(fields: Mapping[str, Any]) -> SchemaRecord:
     try:
         type = SchemaType(str(fields.get("schemaType") or "AVRO").upper())
         references = tuple(map(_reference, fields.get("references") or ()))
-    except (ValueError, TypeError, KeyError, OverflowError):
+    except ValueError, TypeError, KeyError, OverflowError:
         raise SchemaProblem(
             RegistryCode.INVALID_SCHEMA,
             "`schemaType` must be AVRO, JSON or PROTOBUF, and each of `references` needs name, subject and version",

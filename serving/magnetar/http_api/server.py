@@ -123,7 +123,7 @@ class BrokerHttpServer:
                     return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, self._broker_loop))
             except SchemaProblem as problem:
                 return refuse(problem.code, problem.message)
-            except (TimeoutError, ClientDisconnect):
+            except TimeoutError, ClientDisconnect:
                 return refuse(RegistryCode.NOT_READY, "the request timed out: try again")
             finally:
                 if remaining := self._body_bytes.pop(host, 0) - len(body):

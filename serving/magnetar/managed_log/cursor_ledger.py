@@ -221,7 +221,7 @@ class CursorLedger:
                     await writer.confirmed()
                 writer.add(with_time(payload, time_us))
             await writer.confirmed()
-        except (LedgerLost, WriterClosed):
+        except LedgerLost, WriterClosed:
             return False
         return True
 

@@ -45,7 +45,7 @@ class TieredReads:
         if not self._is_evicted(offset):
             try:
                 return await self._bookies.read(offset, max_bytes=max_bytes)
-            except (OffsetTrimmed, ReadFailed):
+            except OffsetTrimmed, ReadFailed:
                 if offset < self._shard.record.log_start:
                     raise OffsetTrimmed(offset, self._shard.record.log_start) from None
                 if not self._is_archived(offset):

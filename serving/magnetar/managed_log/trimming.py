@@ -291,7 +291,7 @@ class Trimmer:
         if rules.retention_bytes and not record.compaction.is_emptied:
             try:
                 await self.before_tombstone_removal(offset)
-            except (CompactionBlocked, MetadataError):
+            except CompactionBlocked, MetadataError:
                 return 0  # The next trim asks again.
         return offset
 

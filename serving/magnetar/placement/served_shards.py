@@ -552,7 +552,7 @@ class ServedShards(ShardTable):
         async def one(shard: ServedShard) -> None:
             try:
                 await shard.log.ownership.renew_session(session)
-            except (SessionEnded, LogReleased):
+            except SessionEnded, LogReleased:
                 return  # Either the shard was released, or this session expired too and the next session will renew it.
 
         await self.for_each(one)

@@ -83,7 +83,7 @@ def certificates_in(folder: Path) -> list[dict[str, Any]]:
     for file in sorted(folder.rglob("*.crt")):
         try:
             facts = facts_of(file.read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise CertificatesError(f"cannot read this certificate: file=`{file}`") from None
         found.append(
             {

@@ -105,7 +105,7 @@ class ScheduleClient:
             try:
                 async with asyncio.timeout(CLOSE_S):
                     await producer.close()
-            except (MagnetarError, TimeoutError):
+            except MagnetarError, TimeoutError:
                 return
 
     async def _send_all(self, producer: Producer, left: dict[int, ScheduledMessage]) -> None:

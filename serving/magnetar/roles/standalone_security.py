@@ -105,7 +105,7 @@ class StandaloneSecurity:
     def _has_certificate(self) -> bool:
         try:
             facts = facts_of((self.tls_dir / CERTIFICATE_FILE).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         return datetime.now(UTC) < facts.ends - RENEWED_BEFORE and all(names(facts, host) for host in self._hosts)
 
@@ -128,7 +128,7 @@ class StandaloneSecurity:
     async def _has_token(self) -> bool:
         try:
             given = presented((self._folder / TOKEN_FILE).read_text().strip())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         found = None if given is None else await self._store.get(self._keyspace.token(given.token_id))
         if given is None or found is None:

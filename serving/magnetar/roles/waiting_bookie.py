@@ -52,7 +52,7 @@ async def wait_for_rebuild(
     async with AsyncExitStack() as stack:
         try:
             stack.enter_context(closing(DirectoryLock(settings.data_dir)))
-        except (DirectoryInUse, OSError):
+        except DirectoryInUse, OSError:
             return  # The normal start reports it.
         copy = RocksCopyStore(settings.data_dir)
         stack.push_async_callback(copy.close)

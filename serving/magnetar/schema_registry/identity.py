@@ -91,5 +91,5 @@ def checked_metadata(text: str) -> str:
     try:
         fields = {name: value for name, value in json.loads(text or "{}").items() if value}
         return json.dumps(fields, sort_keys=True, separators=(",", ":"), allow_nan=False) if fields else ""
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         raise SchemaProblem(RegistryCode.INVALID_SCHEMA, "`metadata` must be a JSON object") from None

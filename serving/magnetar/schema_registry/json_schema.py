@@ -73,7 +73,7 @@ def json_schema_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
     reading, writing = (parsed_json(SchemaType.JSON, one.text) for one in (reader, writer))
     try:
         found = _Comparison(reader, writer).problems(Node(reading, reading), Node(writing, writing), "")
-    except (_TooComplex, RecursionError):
+    except _TooComplex, RecursionError:
         return ["the schemas are too complex to compare"]
     return list(dict.fromkeys(found))[:PROBLEMS_MAX]
 

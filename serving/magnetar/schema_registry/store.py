@@ -140,7 +140,7 @@ class SchemaStore:
         try:
             async with asyncio.timeout(READ_S):
                 await self.catch_up()
-        except (MetadataUnavailable, TimeoutError):
+        except MetadataUnavailable, TimeoutError:
             return False
         return (await self.versions(subject)).get(number) != version
 

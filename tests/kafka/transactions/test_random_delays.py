@@ -55,7 +55,7 @@ class Network:
                 self._producer.client = self._connections[broker]
                 try:
                     code = await request(self._producer)
-                except (asyncio.IncompleteReadError, ConnectionError):
+                except asyncio.IncompleteReadError, ConnectionError:
                     del self._connections[broker]
                     continue
                 if code is ErrorCode.NONE:

@@ -201,7 +201,7 @@ def believe(kind: Any, data: bytes) -> Any:
             return WatchPosition("k", 4).on_response(response)
         StoreIdentity().check_revision(response.header, 5)
         return txn_result(response, request) if kind is pb.TxnResponse else range_result(response, "k", "k", 2)
-    except (BadResponse, MetadataError, WatchCanceled):
+    except BadResponse, MetadataError, WatchCanceled:
         return None
 
 

@@ -914,7 +914,7 @@ async def test_no_interleaving_loses_or_repeats_a_change_or_lets_two_owners_shar
                     await append(shard)
                 if rng.random() < 0.3:
                     await shard.commit(ShardChange(replace(shard.record, owner=None)))
-            except (ClaimLost, OwnershipLost, MetadataUnavailable):
+            except ClaimLost, OwnershipLost, MetadataUnavailable:
                 await yield_s(0)
             if rng.random() < 0.3:
                 session = await world.register(name)

@@ -140,7 +140,7 @@ def test_a_random_query_equals_duckdb_on_the_original_values_or_is_refused_until
         query, converted = random_queries(dice, kind)
         try:
             found, dead = outcome(query, rows, kind.schema, kind.declared, dice.choice([None, None, 3]))
-        except (InvalidArgument, StepFailed):
+        except InvalidArgument, StepFailed:
             found, dead = outcome(converted, rows, kind.schema, kind.declared)
             assert not dead, converted
         assert found == expected(database, query, [row for row in rows if row["id"] not in dead], kind.type), query

@@ -176,7 +176,7 @@ class CopyFollower:
         try:
             async with asyncio.timeout(PAUSE_S):
                 await self._check_store()
-        except (MetadataError, DamagedRecord, CopyFailed, TimeoutError):
+        except MetadataError, DamagedRecord, CopyFailed, TimeoutError:
             return False
         return True
 

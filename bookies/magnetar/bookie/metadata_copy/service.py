@@ -79,7 +79,7 @@ class CopyService:
 
         try:
             return await self._copy.run(read)
-        except (CopyFailed, DamagedRecord):
+        except CopyFailed, DamagedRecord:
             return True
 
     def service(self) -> Service:

@@ -222,7 +222,7 @@ async def check_metadata_age(entries: EntryStore, metadata: MetadataStore, keysp
         counter = await _ledger_counter(metadata, keyspace)
         if (restored := await metadata.get(keyspace.restored())) is not None:
             _check_generation(marks, counter, is_in_use=counter != decode_restored(restored.value).ledgers_below)
-    except (StoreDamaged, DamagedRecord):
+    except StoreDamaged, DamagedRecord:
         return  # The garbage collector reports the damage, and deletes nothing.
     if any(one >= counter and one // IDS_SKIPPED == counter // IDS_SKIPPED for one, _ in marks):
         raise BookieStartError(f"{OLD_METADATA} (next_ledger=`{counter}`)")

@@ -295,7 +295,7 @@ def _group_numbers(directory: Path) -> Iterator[int]:
 def _read(file: Path) -> str:
     try:
         return os.fsdecode(file.read_bytes()).replace("\0", "")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
 
 

@@ -140,7 +140,7 @@ class Watermark:
             except OldMetadata as error:
                 stop_bookie(str(error))
                 return
-            except (MetadataError, DamagedRecord):
+            except MetadataError, DamagedRecord:
                 is_done = False  # The garbage collector reports the cause.
             if not is_done:
                 self._due.set()

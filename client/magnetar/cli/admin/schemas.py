@@ -190,7 +190,7 @@ def _exported(file: Path) -> list[dict[str, Any]]:
             for key in sorted(items)
         }
         return [items[key] for key in graphlib.TopologicalSorter(references).static_order() if key in items]
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         raise typer.BadParameter(
             f"{file.name} is not a list of schemas: save the other registry's response to GET /schemas?deleted=true"
         ) from None

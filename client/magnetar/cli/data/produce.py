@@ -189,7 +189,7 @@ class _Stored:
             if self.count:
                 note(f"magnetar: stored {_messages(self.count)} before the error, and nothing after it")
             raise
-        except (typer.Exit, CommandFailed):
+        except typer.Exit, CommandFailed:
             if self.count:
                 stored = _messages(self.count)
                 note(f"magnetar: stopped early: stored {stored}; later messages may or may not be stored")

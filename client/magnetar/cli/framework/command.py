@@ -128,7 +128,7 @@ def run(main: Coroutine[Any, Any, T]) -> T:
     gc.set_threshold(*GC_THRESHOLDS)
     try:
         return asyncio.run(_until_terminated(main))
-    except (CommandFailed, BrokenPipeError):
+    except CommandFailed, BrokenPipeError:
         raise
     except KeyboardInterrupt:
         raise typer.Exit(EXIT_INTERRUPTED) from None

@@ -185,7 +185,7 @@ class KafkaCluster:
     def _record(self, message: Any) -> Record:
         try:
             headers = _HEADERS(message) or None
-        except (SystemError, UnicodeDecodeError):
+        except SystemError, UnicodeDecodeError:
             cause = f"a header name at offset {message.offset()} is not UTF-8, so MirrorMaker cannot copy it unchanged"
             raise self._unreadable("messages", KafkaError(KafkaError._BAD_MSG, cause)) from None
         key, value, timestamp = message.key(), message.value(), message.timestamp()[1]

@@ -148,7 +148,7 @@ def location_of(url: str | os.PathLike[str], region: str, endpoint: str, allow_h
     try:
         text = url if isinstance(url, str) and (not url or ":/" in url) else Path(os.path.abspath(url)).as_uri()
         return TierLocation(url=text, region=region, endpoint=endpoint, allow_http=allow_http)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidArgument("url, region and endpoint must be strings, and allow_http a bool") from None
 
 

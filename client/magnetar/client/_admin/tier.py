@@ -87,7 +87,7 @@ class Tier(ArchiveCalls):
             check_location(location)  # A secret in the URL must not reach the broker's audit log.
         except InvalidLocation as error:
             raise InvalidArgument(str(error)) from None
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InvalidArgument("url, region and endpoint must be strings, and allow_http a bool") from None
         return await self._configure(pb.ConfigureTierRequest(location=location, dry_run=dry_run))
 

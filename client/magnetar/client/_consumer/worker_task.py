@@ -345,7 +345,7 @@ class WorkerTask:
                 raise
             # Something that the handler awaited was cancelled, not the handler's own task.
             self._failed(job, error)
-        except (KeyboardInterrupt, GeneratorExit):
+        except KeyboardInterrupt, GeneratorExit:
             raise  # The program is exiting.
         except BaseException as error:
             self._failed(job, error)

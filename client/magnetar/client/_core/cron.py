@@ -105,7 +105,7 @@ def _zone_of(timezone: str | tzinfo) -> tzinfo:
         timezone = name
     try:
         return UTC if timezone == "UTC" else ZoneInfo(timezone)
-    except (KeyError, ValueError, TypeError, OSError):
+    except KeyError, ValueError, TypeError, OSError:
         raise InvalidArgument(
             "the time zone is unknown: use a name such as Europe/Berlin, and install the package tzdata if the system "
             f"has no time zone database (timezone=`{timezone}`)"

@@ -269,7 +269,7 @@ class ScheduledSends:
         )
         try:
             response = await self._brokers.call(ADMIN_SERVICE + "SkipMessages", request.SerializeToString())
-        except (TopicNotFound, InvalidArgument):
+        except TopicNotFound, InvalidArgument:
             # The schedule does not exist, or does not have this shard. That is normal for an old id, because a shard
             # that was split is deleted once its messages are delivered.
             return False

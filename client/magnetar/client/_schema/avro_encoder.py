@@ -289,7 +289,7 @@ def _bytes(value: Any, out: bytearray) -> None:
 def _string(value: Any, out: bytearray) -> None:
     try:
         data = str.encode(value)
-    except (TypeError, UnicodeEncodeError):
+    except TypeError, UnicodeEncodeError:
         raise _expected("a valid Unicode string", value) from None
     _write_long(len(data), out)
     out += data

@@ -336,7 +336,7 @@ def _json_bytes(value: Any) -> bytes:
     """Returns a value as JSON. Raises BadValue for the first part that JSON cannot represent, or RecursionError."""
     try:
         return _encode_json(value).encode()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass
     path, seen = [], set()
     while isinstance(value, dict | list | tuple) and id(value) not in seen:
@@ -352,7 +352,7 @@ def _json_bytes(value: Any) -> bytes:
 def _is_json(value: Any) -> bool:
     try:
         _encode_json(value).encode()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 
@@ -457,7 +457,7 @@ def value_as_json(message: Message) -> bytes:
         return exact_json(message.value, message.payload)
     except InvalidArgument:
         raise
-    except (SchemaMismatch, ValueError):
+    except SchemaMismatch, ValueError:
         return message.payload
 
 

@@ -48,7 +48,7 @@ def _plain_value(values: Values, data: bytes) -> Any:
 def _is_json(data: bytes) -> bool:
     try:
         json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

@@ -99,7 +99,7 @@ def is_equal(sent: Any, received: Any) -> bool:
     """Returns `sent == received`, or False if the values cannot be compared."""
     try:
         return bool(sent == received)
-    except (ValueError, TypeError, ArithmeticError):
+    except ValueError, TypeError, ArithmeticError:
         return False
 
 

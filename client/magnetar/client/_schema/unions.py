@@ -24,7 +24,7 @@ def is_part_of_union(own_text: str, union_text: str) -> bool:
             return False
         classes = _members(own) or [{name: part for name, part in own.items() if name != "$defs"}]
         return all(one in members and sum(not _differ(one, other) for other in members) == 1 for one in classes)
-    except (ValueError, KeyError, TypeError, AttributeError):  # The schema was not derived from models.
+    except ValueError, KeyError, TypeError, AttributeError:  # The schema was not derived from models.
         return False
 
 

@@ -71,7 +71,7 @@ async def diagnose_tls(address: str, tls: ChannelTls | None, certificate: Path |
     try:
         async with asyncio.timeout(timeout_s):
             return await _try(host, port, tls, certificate)
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return ""
 
 

@@ -64,7 +64,7 @@ async def check(admin: Admin, topic: str, subscription: str, scheduled: bool) ->
 async def _described(admin: Admin, topic: str, subscription: str) -> SubscriptionDescription | None:
     try:
         return await admin.subscriptions.describe(topic, subscription)
-    except (TopicNotFound, SubscriptionNotFound):
+    except TopicNotFound, SubscriptionNotFound:
         return None
 
 

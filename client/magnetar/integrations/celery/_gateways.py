@@ -228,7 +228,7 @@ def _error_of(status: int, data: bytes) -> Exception:
     try:
         error = json.loads(data)["error"]
         message = error["message"]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         error, message = {}, f"the server responded with the status {status}: check that the URL names a gateway"
         if status == 404:  # Some load balancers respond so while they have no gateway. It says nothing about a topic.
             return GatewayUnavailable(message)

@@ -56,7 +56,7 @@ def opened(received: Mapping[str, Any]) -> tuple[dict[str, Any], float]:
         described = kombu_json.loads(received["properties"]["kombu"])
         fields, sent_s = {name: described[name] for name in _FIELDS}, float(described["sent"])
         fields |= {name: dict(fields[name]) for name in ("headers", "properties", "delivery_info")}
-    except (LookupError, TypeError, ValueError, ArithmeticError, RecursionError):
+    except LookupError, TypeError, ValueError, ArithmeticError, RecursionError:
         fields, sent_s = {"content_type": "application/json", "content_encoding": "utf-8", "headers": {}}, 0.0
         fields |= {"properties": {}, "delivery_info": {"exchange": "", "routing_key": ""}}
     fields["delivery_info"]["redelivered"] = received["redelivery_count"] > 0
@@ -69,7 +69,7 @@ def sent_time_of(received: Mapping[str, Any]) -> float:
     """Returns when kombu sent a message, or infinity if another program did."""
     try:
         return float(json.loads(received["properties"]["kombu"])["sent"])
-    except (LookupError, TypeError, ValueError, ArithmeticError, RecursionError):
+    except LookupError, TypeError, ValueError, ArithmeticError, RecursionError:
         return inf
 
 
@@ -79,7 +79,7 @@ def delay_of(headers: Mapping[str, Any], now_s: float) -> float:
         return 0.0
     try:
         eta = datetime.fromisoformat(headers["eta"])
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return 0.0
     delay_s = eta.replace(tzinfo=eta.tzinfo or UTC).timestamp() - now_s  # Workers too take a naive time for UTC.
     if delay_s > DELAY_S_MAX:

@@ -63,7 +63,7 @@ class Renewer:
         try:
             # The timeout leaves time to try other gateways if this one hangs.
             gateways.post(path, {"receipts": [lease.receipt for lease in leases]}, min(max(lease_s / 6, 1.0), 5.0))
-        except (GatewayUnavailable, ValueError):
+        except GatewayUnavailable, ValueError:
             return
         except Refused as error:
             if not error.receipts and error.status != 404:

@@ -47,7 +47,7 @@ def revocation_in(command: Mapping[str, Any]) -> bytes | None:
     try:
         body = loads(command["body"], command["content_type"], command["content_encoding"], force=True)
         keys = list(_revoked_by(body["method"], body["arguments"]))
-    except (DecodeError, LookupError, TypeError):
+    except DecodeError, LookupError, TypeError:
         return None  # Celery has not sent it.
     return json.dumps({"payload": json.dumps(keys)}).encode() if keys else None
 
@@ -145,7 +145,7 @@ class _Period:
         revoked_s = datetime.fromisoformat(message["publish_time"]).timestamp()
         try:
             keys = list(map(str, json.loads(message["payload"])))
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             log.warning("a message is not a revocation, and is ignored (topic=`%s` id=`%s`)", TOPIC, message["id"])
             return
         for key in keys:

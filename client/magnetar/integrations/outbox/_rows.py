@@ -48,7 +48,7 @@ def properties_from_text(text: str | None) -> dict[str, str] | None:
     """Raises InvalidArgument."""
     try:
         return None if text is None else dict(json.loads(text))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidArgument("the column `properties` must hold a JSON object: correct the row") from None
 
 
@@ -72,7 +72,7 @@ def schema_from_text(text: str) -> SchemaLike:
         for file in stored["files"]:
             pool.AddSerializedFile(base64.b64decode(file))
         return message_factory.GetMessageClass(pool.FindMessageTypeByName(stored["message"]))
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise InvalidArgument("the column `value_schema` does not hold a schema: correct the row") from None
 
 

@@ -150,7 +150,7 @@ def stored_schema(schema: Schema) -> pa.Schema | None:
     """Returns the original schema in a topic's schema, or None unless `write_table` has registered that."""
     try:
         return pa.ipc.read_schema(pa.py_buffer(base64.b64decode(json.loads(schema.text)[ARROW_SCHEMA])))
-    except (KeyError, TypeError, ValueError, OSError):
+    except KeyError, TypeError, ValueError, OSError:
         return None
 
 

@@ -139,7 +139,7 @@ class Database:
         """Runs a query that parses a name from the user. A malformed name gives no rows."""
         try:
             return await self._rows(query, name=name, **values)
-        except (psycopg.errors.InvalidName, psycopg.errors.SyntaxError, psycopg.errors.InvalidParameterValue):
+        except psycopg.errors.InvalidName, psycopg.errors.SyntaxError, psycopg.errors.InvalidParameterValue:
             return []
 
     async def name_parts(self, name: str) -> list[str]:
@@ -225,7 +225,7 @@ class Database:
             try:
                 async with self._connection.transaction(force_rollback=dry_run):
                     await self._rows(write_guard.create_statements(self.name, LOCK_TIMEOUT_MS))
-            except (psycopg.ProgrammingError, psycopg.NotSupportedError, psycopg.InternalError):
+            except psycopg.ProgrammingError, psycopg.NotSupportedError, psycopg.InternalError:
                 return [write_guard.UNGUARDED]  # Hosted servers refuse it in several ways.
         elif not found[0][0]:
             return [write_guard.DISABLED.format(name)]
@@ -236,7 +236,7 @@ class Database:
         statements = write_guard.drop_statements(self.name)
         try:
             await self._rows(statements)
-        except (psycopg.errors.InsufficientPrivilege, psycopg.errors.DependentObjectsStillExist):
+        except psycopg.errors.InsufficientPrivilege, psycopg.errors.DependentObjectsStillExist:
             return [f"an unused event trigger remains: run as a superuser: {statements}"]
         return []
 
@@ -325,7 +325,7 @@ class Database:
             await self._rows(f"SAVEPOINT unlocked; LOCK TABLE {_source(table)} IN ACCESS SHARE MODE")
             # A table that was rewritten or truncated after the snapshot began would seem to be empty.
             is_current = (await current.table(table.name)).table._replace(excluded=table.excluded) == table
-        except (psycopg.errors.LockNotAvailable, psycopg.errors.UndefinedTable):
+        except psycopg.errors.LockNotAvailable, psycopg.errors.UndefinedTable:
             is_current = False
         if is_current:
             async with self._connection.cursor().copy(f"COPY (SELECT {names} FROM {_source(table)}) TO STDOUT") as copy:

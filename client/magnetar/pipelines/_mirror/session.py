@@ -78,7 +78,7 @@ class MirrorSession:
         try:
             await self._open(found)
             await self._mirror()
-        except (TableRefused, psycopg.errors.UndefinedTable):
+        except TableRefused, psycopg.errors.UndefinedTable:
             if not run.selection.schemas:
                 raise
             raise Restart from None  # The next session skips the table, or stops if it was named by itself.

@@ -114,7 +114,7 @@ class OwnTopic:
                 )
         except TopicNotFound:
             return True
-        except (RetriableError, TimeoutError):
+        except RetriableError, TimeoutError:
             return False
 
     async def _find_end(self) -> None:

@@ -402,7 +402,7 @@ def check_type(name: str, type: str) -> str:
     """Returns DuckDB's canonical name for a type. Raises InvalidArgument."""
     try:
         return type_name(arrow_type(type))
-    except (duckdb.Error, KeyError, TypeError):
+    except duckdb.Error, KeyError, TypeError:
         raise InvalidArgument(
             f"columns cannot have this type: use a type such as BIGINT, DOUBLE, VARCHAR, BOOLEAN, TIMESTAMP, DATE, "
             f"DECIMAL(18, 2) or JSON (column=`{name}` type=`{type}`)"

@@ -87,7 +87,7 @@ def to_array(
     if (classes := _PLAIN.get(type.id)) and {*map(_class_of, values)} <= classes and not rules.guards(path):
         try:
             return pa.array(values, type), []
-        except (pa.ArrowException, OverflowError, UnicodeError):
+        except pa.ArrowException, OverflowError, UnicodeError:
             pass  # An oversized integer or a lone surrogate. The loop below finds the value.
     convert = converter(type, path, rules)
     converted: list[Any] = []

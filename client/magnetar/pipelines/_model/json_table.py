@@ -131,7 +131,7 @@ def _parsed(lines: bytes, schema: pa.Schema, hidden: Collection[str]) -> pa.Tabl
     try:
         table = pyarrow.json.read_json(pa.BufferReader(lines), reading, parsing)
         table = table.drop_columns([name for name in table.column_names if name in hidden])
-    except (pa.ArrowException, UnicodeError):
+    except pa.ArrowException, UnicodeError:
         return None
     return table if table.schema == schema else None
 

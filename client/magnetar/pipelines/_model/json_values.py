@@ -80,7 +80,7 @@ def object_of(payload: bytes, parse: Callable[[str], Any] = from_json) -> dict[s
     """Parses a payload as a JSON object. Raises ValueError with the reason."""
     try:
         row = parse(payload.decode())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # A payload that fits its schema has been converted to JSON by now, so one that still has a schema id does not
         # fit.
         if schema_id := schema_id_of(payload):
@@ -101,7 +101,7 @@ def to_json(value: Any) -> bytes:
     """
     try:  # This runs for every result, so it avoids the calls of `json_text` and `limited`.
         encoded = _COMPACT.encode(value).encode()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         try:
             encoded = _written(value, _COMPACT, "").encode()
         except UnicodeEncodeError:
@@ -152,7 +152,7 @@ def json_text(value: Any, *, spaces: bool = False) -> str:
     encoder = _SPACED if spaces else _COMPACT
     try:
         return encoder.encode(value)
-    except (TypeError, ValueError):  # The fast encoder cannot write long decimals, NaN, or keys such as dates.
+    except TypeError, ValueError:  # The fast encoder cannot write long decimals, NaN, or keys such as dates.
         return _written(value, encoder, "")
 
 

@@ -86,5 +86,5 @@ def _position(headers: Mapping[str, str]) -> Position | None:
         source = json.loads(headers[SOURCE])
         committed_us = source["ts_us"] if source["snapshot"] in ("false", None) else 0
         return Position(int(json.loads(source["sequence"])[0] or 0), int(source["txId"]), committed_us)
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return None

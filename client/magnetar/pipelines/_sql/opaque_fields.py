@@ -251,7 +251,7 @@ def _is_unambiguous(one: _Opaque, use: Use) -> bool:
     """Returns whether a literal is written as the field writes that value. Text such as '10115' may mean a string."""
     try:
         value = normalized(from_json(literal := use.detail))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return True  # DuckDB reports text that is not JSON.
     if literal[0] in "-0123456789" and use.origin.is_json and not (one.is_declared or use.origin.keys):
         return False

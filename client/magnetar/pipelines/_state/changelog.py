@@ -90,7 +90,7 @@ async def count_instances(client: Client, pipeline: str) -> int:
     """Returns the number of instances that consider themselves active. Raises RetriableError."""
     try:
         return len((await describe_all_shards(client, state_topic(pipeline), RUN)).consumers)
-    except (TopicNotFound, SubscriptionNotFound):
+    except TopicNotFound, SubscriptionNotFound:
         return 0
 
 

@@ -52,7 +52,7 @@ async def look_at_tables(pipeline: Pipeline, state: PipelineState, rebuild: Coll
             is_missing = is_needed and contents is Contents.MISSING
             if is_missing and max(_confirmed(state, name), stored) > _filled_after(state, name):
                 lost.add(name)
-        except (Conflict, SinkRejected, SinkUnavailable):
+        except Conflict, SinkRejected, SinkUnavailable:
             if name in requested:
                 raise
     return SinkTables(without_rows, lost)

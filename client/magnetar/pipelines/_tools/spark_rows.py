@@ -55,7 +55,7 @@ class SparkRows:
         try:
             value = AnyValues(Schema.any()).decoded(writers[id], payload[PREFIX_BYTES:])
             return InputRow(as_json(value), value=value if isinstance(value, dict) else None)
-        except (SchemaMismatch, ValueError):
+        except SchemaMismatch, ValueError:
             return InputRow(payload)
 
     def _arrays(self, rows: RowGroup) -> Iterator[pa.Array]:

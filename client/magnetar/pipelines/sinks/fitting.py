@@ -249,7 +249,7 @@ def _python_values(values: pa.ChunkedArray) -> list[Any]:
     for value in values:
         try:
             found.append(value.as_py())
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             found.append(_Unreadable())
     return found
 

@@ -390,7 +390,7 @@ class Postgres:
                 options, autocommit=True, prepare_threshold=None, cursor_factory=psycopg.RawCursor
             ) as database:
                 yield database
-        except (psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected):
+        except psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected:
             raise conflict(self.name) from None
         except psycopg.Error as error:
             text = one_line(error)

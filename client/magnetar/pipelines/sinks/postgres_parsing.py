@@ -246,7 +246,7 @@ def _first_alike(database: psycopg.Connection[Any], declared: str, pairs: Sequen
     try:
         with database.transaction():
             found = database.execute(f"{query} LIMIT 1", [*map(list, zip(*pairs, strict=True))]).fetchone()
-    except (psycopg.DataError, psycopg.InternalError, psycopg.errors.SyntaxError):
+    except psycopg.DataError, psycopg.InternalError, psycopg.errors.SyntaxError:
         if not (half := len(pairs) // 2):
             return None
         return _first_alike(database, declared, pairs[:half]) or _first_alike(database, declared, pairs[half:])

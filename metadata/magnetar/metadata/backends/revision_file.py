@@ -47,7 +47,7 @@ class RevisionFile:
         try:
             data = self._path.read_bytes()
             _, durable = _FIELDS.unpack_from(data)
-        except (FileNotFoundError, struct.error):
+        except FileNotFoundError, struct.error:
             return
         if durable > revision and data == _encode(cluster_id, durable):
             raise MetadataError(

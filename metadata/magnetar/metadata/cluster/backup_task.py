@@ -242,7 +242,7 @@ def _check_replaceable(file: Path, instance: str) -> None:
     try:
         with _opened(file) as lines:
             older = parse_header(next(lines, b""))
-    except (FileNotFoundError, BackupUnusable):
+    except FileNotFoundError, BackupUnusable:
         return
     if older.instance not in ("", instance):
         raise BackupError(
@@ -584,7 +584,7 @@ def _opened(file: Path) -> Iterator[Iterator[bytes]]:
             yield iter(lambda: packed.readline(LINE_BYTES_MAX), b"")
         except EOFError:
             raise BackupUnusable("the backup is truncated: its end marker is missing") from None
-        except (gzip.BadGzipFile, zlib.error):
+        except gzip.BadGzipFile, zlib.error:
             raise BackupUnusable("the file was not created by `magnetar cluster backup`, or it is damaged") from None
 
 

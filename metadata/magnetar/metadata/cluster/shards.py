@@ -573,7 +573,7 @@ class ShardMetadata:
         except MetadataUnavailable:
             await silence.pause(unknown=True)
             return None
-        except (MetadataError, ValueError):
+        except MetadataError, ValueError:
             self._outcome_unknown = before  # The store rejected this transaction, so it was not applied.
             raise
         self._outcome_unknown = before

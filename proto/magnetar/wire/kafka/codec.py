@@ -112,7 +112,7 @@ def response_encoder(key: int, version: int) -> Encode:
 def _decode(decode: Decode, data: bytes | bytearray, start: int, end: int) -> Message:
     try:
         message, position = decode(data, start, end)
-    except (struct.error, IndexError, UnicodeDecodeError):
+    except struct.error, IndexError, UnicodeDecodeError:
         raise MalformedMessage("the message is truncated or damaged") from None
     if position > end:
         raise MalformedMessage("the message is truncated")

@@ -49,7 +49,7 @@ def decoded_file(text: str) -> FileDescriptorProto | None:
     try:
         data = base64.b64decode(text, validate=True)
         return FileDescriptorProto.FromString(data) if data else None
-    except (binascii.Error, ValueError, DecodeError):
+    except binascii.Error, ValueError, DecodeError:
         return None
 
 

@@ -163,7 +163,7 @@ class PolicyAdmin:
         try:
             async with asyncio.timeout(COUNT_S):
                 summaries, policies = self._cache.cached() or await self._cache.read(), await self._policies.all()
-        except (TimeoutError, MetadataUnavailable):
+        except TimeoutError, MetadataUnavailable:
             return None  # The change may be stored already, so the request must not fail.
         if record is not None:
             topics = {record.topic: replace(record, policy=scopes["topic"])}

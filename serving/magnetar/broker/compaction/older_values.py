@@ -74,7 +74,7 @@ class OlderValues:
                     )
                 if not response.is_empty:
                     return False
-        except (RpcError, MetadataError, CompactionBlocked, TimeoutError):
+        except RpcError, MetadataError, CompactionBlocked, TimeoutError:
             return False  # The next trim asks again.
         return True
 

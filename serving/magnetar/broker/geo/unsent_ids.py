@@ -57,5 +57,5 @@ async def _describe_at_peer(geo: GeoReplication, role: GeoNamespace, topic: str)
             query = CopyQuery(topic=topic, describe=True)
             request = InspectCopyRequest(namespace=role.namespace, sender=sender, query=query)
             return (await connection.call("InspectCopy", request, InspectCopyResponse)).facts.topic
-    except (RpcError, TimeoutError):
+    except RpcError, TimeoutError:
         return None

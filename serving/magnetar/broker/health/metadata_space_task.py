@@ -77,7 +77,7 @@ class MetadataSpaceTask:
         try:
             async with asyncio.timeout(RESPONSE_S):
                 space = await self._measure(stores=False)
-        except (MetadataError, TimeoutError):
+        except MetadataError, TimeoutError:
             return []
         return [] if space is None else metadata_space.notices(space)
 

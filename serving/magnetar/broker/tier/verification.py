@@ -92,7 +92,7 @@ class Verification:
     async def _check_description(self, folder: TopicFolder, record: ShardRecord) -> None:
         try:
             await described(self.tier.access, folder, None)
-        except (NotArchived, DamagedObject):
+        except NotArchived, DamagedObject:
             add_damage(self.report, folder.descriptions_prefix, "the topic's description is missing or damaged", 1, 0)
             if self.replaces:
                 await ensure_writable(self.tier.access, self.rng)

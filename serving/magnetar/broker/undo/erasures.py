@@ -119,7 +119,7 @@ class Erasures:
         try:
             async for record in (await self._history(None)).all_topics():
                 copies.add(record)
-        except (RpcError, CopyUnavailable, DamagedRecord):
+        except RpcError, CopyUnavailable, DamagedRecord:
             found.append("deleted copies cannot be listed, because no bookie provides its history: ask again later")
         named = [text for one in copies.of(topic) if (text := await self._describe_copy(one))]
         if more := len(named[COPIES_MAX:]):

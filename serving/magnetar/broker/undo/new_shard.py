@@ -216,7 +216,7 @@ class NewShard:
         """An unknown outcome may count as a loss of the ledger, because the next attempt deletes the ledger."""
         try:
             await self._commit(ShardChange(self.record, put_ledgers=(new,)))
-        except (RpcError, MetadataError):
+        except RpcError, MetadataError:
             return CommitOutcome.LOST
         return CommitOutcome.COMMITTED
 

@@ -36,7 +36,7 @@ def has_fields(conditions: Filter, document: bytes) -> bool | None:
         return all(
             any(_equals(found, text) for found in _at(value, path) for text in texts) for path, texts in conditions
         )
-    except (ValueError, ArithmeticError, RecursionError):
+    except ValueError, ArithmeticError, RecursionError:
         return None
 
 

@@ -30,7 +30,7 @@ async def newest_dead_letters(client: Client, searches: Searches, pipeline: str,
     """Returns the dead letters that a pipeline made from the rows of an input topic. Raises MagnetarError."""
     try:
         described = await client.admin.topics.describe(Pipeline(pipeline).dead_letters_of(topic), open_only=True)
-    except (TopicNotFound, InvalidArgument):  # No row was rejected, or the names are too long for such a topic.
+    except TopicNotFound, InvalidArgument:  # No row was rejected, or the names are too long for such a topic.
         return DeadLetters()
     try:
         result = await searches.run(described, "latest", "", Filter())

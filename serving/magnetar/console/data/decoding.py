@@ -43,7 +43,7 @@ def decoded(payload: bytes, wanted: Decoding = "auto", size_bytes: int = 0) -> D
         return Decoded(text, cut)
     try:
         return Decoded(json.dumps(json.loads(text), ensure_ascii=False, indent=2), cut)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return Decoded(text, cut if is_cut or wanted == "auto" else "not JSON, shown as text")
 
 

@@ -55,7 +55,7 @@ def decoded(data: bytes) -> TrafficHistory:
     line, _, numbers = plain.partition(b"\n")
     try:
         return _history(json.loads(line), numbers)
-    except (KeyError, TypeError, IndexError):
+    except KeyError, TypeError, IndexError:
         raise ValueError("the file is damaged") from None
 
 

@@ -16,7 +16,7 @@ def registered_value(message: Message) -> bytes | None:
         return None
     try:
         return exact_json(message.value, message.payload)
-    except (SchemaMismatch, ValueError):
+    except SchemaMismatch, ValueError:
         return None
 
 

@@ -78,7 +78,7 @@ class LoginPages:
             async with asyncio.timeout(FORM_S):
                 token = await _token(request)
             id = await self._entered(token)
-        except (NotAuthenticated, WrongToken):
+        except NotAuthenticated, WrongToken:
             self._wrong.add(address)
             return _login_page(request, WRONG_TOKEN, 403)
         except (LoginError, MagnetarError) as error:

@@ -80,7 +80,7 @@ def _json_of(writer: WriterSchema, data: bytes) -> str | None:
     try:
         text = (data if writer.type == "JSON" else as_json(_ANY.decoded(writer, data))).decode()
         json.loads(text, parse_constant=_reject_constant)
-    except (MagnetarError, ValueError, TypeError, RecursionError):
+    except MagnetarError, ValueError, TypeError, RecursionError:
         return None
     return text.replace("\r", "").replace("\n", "")  # In valid JSON, these characters are only whitespace.
 

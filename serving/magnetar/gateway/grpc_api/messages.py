@@ -54,7 +54,7 @@ def new_messages(given: Sequence[pb.NewMessage], deliver_after_s: float | None =
 def _event_time(message: pb.NewMessage) -> datetime:
     try:
         return message.event_time.ToDatetime(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidArgument("an event time must be a valid timestamp in the years 1 to 9999") from None
 
 

@@ -153,7 +153,7 @@ class _Service:
         metadata = {name: value for name, value in context.invocation_metadata() if isinstance(value, str)}
         try:
             yield self._gateway.callers.token_of(metadata.get("authorization", "")), metadata
-        except (asyncio.CancelledError, grpc.aio.InternalError):
+        except asyncio.CancelledError, grpc.aio.InternalError:
             code = "cancelled"  # gRPC raises InternalError when a response is written to a call that has ended.
             raise asyncio.CancelledError from None
         except Exception as error:

@@ -109,7 +109,7 @@ def receipts_in(body: bytes, field: str = "receipts") -> list[str]:
     """Returns the receipts in a body such as `{"receipts": ["..."]}`. Raises InvalidArgument."""
     try:
         value = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         value = None
     receipts = value.get(field) if isinstance(value, dict) and len(value) == 1 else None
     if not isinstance(receipts, list) or not all(isinstance(receipt, str) for receipt in receipts):
@@ -163,7 +163,7 @@ def _are_plain_json(lines: Sequence[bytes]) -> bool:
     try:
         texts = list(map(bytes.decode, lines))
         return list(map(itemgetter(1), map(_scan, texts, repeat(0)))) == list(map(len, texts))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 
@@ -201,7 +201,7 @@ def _envelope(value: Any) -> tuple[Any, ...]:
 def _decoded_values(encoded: Any) -> dict[str, bytes]:
     try:
         return {name: base64.b64decode(text, validate=True) for name, text in encoded.items()}
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise InvalidArgument("`properties_base64` must be an object whose values are base64") from None
 
 

@@ -29,7 +29,7 @@ def consumed_topics(record: GroupRecord) -> frozenset[str] | None:
         return None
     try:
         return frozenset(topic for member in record.members for topic in _Reader(member.metadata).topics())
-    except (struct.error, UnicodeDecodeError):
+    except struct.error, UnicodeDecodeError:
         return None
 
 
@@ -55,7 +55,7 @@ def assigned_partitions(record: GroupRecord, assignment: bytes) -> Mapping[str, 
     reader = _Reader(assignment)
     try:
         return {reader.name(): [reader.number() for _ in range(reader.count())] for _ in range(reader.count())}
-    except (struct.error, UnicodeDecodeError):
+    except struct.error, UnicodeDecodeError:
         return {}
 
 

@@ -101,7 +101,7 @@ class OffsetsRead(PartitionRead):
         try:
             groups = await self._sources.coordinator.opened(shard.shard_id)
             await self._add_changes(groups, min(capacity_bytes, self.room_bytes), needs_one)
-        except (LogError, RpcError, MetadataError):
+        except LogError, RpcError, MetadataError:
             self.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
 
     async def _add_changes(self, groups: GroupShard, room_bytes: int, needs_one: bool) -> None:

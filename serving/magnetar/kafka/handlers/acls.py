@@ -85,7 +85,7 @@ class AclRequests:
         """
         try:
             record = record_of(creation, self._namespace)
-        except (UnsupportedAcl, InvalidName):
+        except UnsupportedAcl, InvalidName:
             return 0
         if isinstance(record, GrantRecord):
             return 1

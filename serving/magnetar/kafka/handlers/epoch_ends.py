@@ -59,7 +59,7 @@ class EpochEnds:
             async with asyncio.timeout_at(due_s):
                 # This confirms the ownership. The end of a replaced owner's log would look like a truncation.
                 await shard.position(Anchor.LATEST)
-        except (LogError, RpcError, TimeoutError):
+        except LogError, RpcError, TimeoutError:
             return {"partition": number, "error_code": ErrorCode.NOT_LEADER_OR_FOLLOWER}
         end_offset = epochs.surviving(epoch, shard.log.end_offset) if epoch < epochs.current else OPEN_END
         return {"partition": number, "leader_epoch": min(epoch, max(epochs.current, 0)), "end_offset": end_offset}

@@ -239,7 +239,7 @@ class FetchRequests:
         try:
             async with asyncio.timeout_at(due_s):
                 return await self._topic_ids.name_of(topic_id) or ErrorCode.UNKNOWN_TOPIC_ID
-        except (MetadataError, TimeoutError):
+        except MetadataError, TimeoutError:
             return ErrorCode.NOT_LEADER_OR_FOLLOWER
 
     def _count(self, reads: list[PartitionRead]) -> None:

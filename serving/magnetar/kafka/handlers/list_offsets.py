@@ -109,7 +109,7 @@ class OffsetRequests:
         try:
             async with asyncio.timeout_at(budget.began_s + SEARCH_S), budget.slots:
                 found = await self._find(view, asked["timestamp"], budget, request.client_id)
-        except (LogError, RpcError, SearchUnfinished, TimeoutError):
+        except LogError, RpcError, SearchUnfinished, TimeoutError:
             return {"partition_index": number, "error_code": ErrorCode.NOT_LEADER_OR_FOLLOWER}
         epoch = NO_EPOCH if found.offset < 0 else self._partitions.epochs.of(shard).at(found.offset)
         return {"partition_index": number, "offset": found.offset, "timestamp": found.timestamp, "leader_epoch": epoch}

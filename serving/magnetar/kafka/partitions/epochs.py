@@ -81,7 +81,7 @@ class ServedEpochs:
             try:
                 async with asyncio.timeout(CONFIRM_S):
                     topic = await self._broker.topics.read_current(topic.topic)
-            except (RpcError, MetadataError, TimeoutError):
+            except RpcError, MetadataError, TimeoutError:
                 return False
         elif not (topic.restore_skips or topic.lost_tails):
             return True

@@ -177,7 +177,7 @@ class PartitionRead:
                 await self._pass_gap(converted)
         except OffsetTrimmed:
             self.fail(ErrorCode.OFFSET_OUT_OF_RANGE)
-        except (TierUnavailable, ArchiveDamaged):
+        except TierUnavailable, ArchiveDamaged:
             self.fail(ErrorCode.KAFKA_STORAGE_ERROR)
         except LogError:
             self.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
@@ -197,7 +197,7 @@ class PartitionRead:
         """
         try:
             await shard.check_owned()
-        except (RpcError, MetadataError):
+        except RpcError, MetadataError:
             self.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
         else:
             if self.next_offset > shard.log.end_offset:

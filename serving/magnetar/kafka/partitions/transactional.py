@@ -135,7 +135,7 @@ async def verify_duplicate(shard: ServedShard, batch: ProducedBatch, due_s: floa
     try:
         async with asyncio.timeout_at(due_s):
             entries = await shard.log.read(offset, max_bytes=1, tail=True, uncommitted=True)
-    except (LogError, TimeoutError):
+    except LogError, TimeoutError:
         batch.fail(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "the stored batch cannot be read: try again")
         return
     found = [kafka_records_of(one.batch) for entry in entries for one in entry.batches if one.first_offset == offset]

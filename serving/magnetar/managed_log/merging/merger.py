@@ -296,7 +296,7 @@ class Merger:
         for segment, ledger in zip(group, old, strict=True):
             try:
                 await self._copy_segment(segment, ledger, writer)
-            except (ReadError, ReadFailed, MalformedEntry):
+            except ReadError, ReadFailed, MalformedEntry:
                 self._skip([segment.ledger_id])
                 raise
 

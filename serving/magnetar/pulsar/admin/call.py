@@ -150,7 +150,7 @@ class Call:
             raise HttpProblem(f"the body may have at most {size_bytes_max} bytes", HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
         try:
             value: Any = json.loads(self.request.body) if self.request.body else None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise HttpProblem(f"the body is not JSON: send {_KINDS[kind]}", HTTPStatus.BAD_REQUEST) from None
         value = default if value is None else value
         if type(value) is not kind:

@@ -64,7 +64,7 @@ def _uploaded(body: dict[str, Any]) -> pb.Schema:
         kind, text = stored.TYPE_NUMBERS[body["type"]], body.get("schema") or ""
         definition = _joined(json.loads(text)) if body["type"] == "KEY_VALUE" else text.encode()
         pairs = [pb.Property(name=name, value=value) for name, value in (body.get("properties") or {}).items()]
-    except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
+    except LookupError, TypeError, ValueError, AttributeError, RecursionError:
         raise HttpProblem(
             f"the body needs the text `schema`, texts in `properties`, and a `type`: {', '.join(stored.TYPE_NUMBERS)}",
             HTTPStatus.BAD_REQUEST,
@@ -85,7 +85,7 @@ def _shown(number: int, record: SchemaRecord) -> dict[str, Any]:
     kind = stored.TYPE_NAMES[schema.type]
     try:
         data = _pair(schema) if kind == "KEY_VALUE" else schema.definition.decode()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise HttpProblem("the schema cannot be shown as text: read it through a pulsar:// address") from None
     return {"version": number - 1, "type": kind, "data": data, "properties": stored.properties_of(schema)}
 

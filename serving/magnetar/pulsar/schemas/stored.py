@@ -47,7 +47,7 @@ def root_message(schema: pb.Schema) -> object:
     """Returns the name of the message that a PROTOBUF_NATIVE schema describes. Raises Refusal."""
     try:
         return json.loads(schema.definition)["rootMessageTypeName"]
-    except (ValueError, RecursionError, LookupError, TypeError):
+    except ValueError, RecursionError, LookupError, TypeError:
         raise unusable("the Protobuf schema does not name its root message") from None
 
 
@@ -94,7 +94,7 @@ def _comparable(definition: str) -> str:
         parsed = json.loads(definition)
         escaped = _escape_names(parsed)
         return definition if escaped == parsed else json.dumps(escaped, separators=(",", ":"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return definition  # The registry reports the error.
 
 

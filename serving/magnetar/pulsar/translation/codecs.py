@@ -52,7 +52,7 @@ def decompress(codec: int, data: memoryview, size: int) -> tuple[bytes, Codec]:
         return b"", stored
     try:
         plain = function(data, size)
-    except (DecompressionFailed, zlib.error, zstandard.ZstdError, cramjam.DecompressionError):
+    except DecompressionFailed, zlib.error, zstandard.ZstdError, cramjam.DecompressionError:
         plain = b""
     if not plain or len(plain) != size:
         raise Refusal(f"the payload does not decompress to its declared size (size=`{size}` bytes=`{len(data)}`)")

@@ -78,7 +78,7 @@ def translate(envelope: pb.Envelope, payload: memoryview, bytes_max: int, *, is_
             raise Refusal(NO_ENCRYPTION)
         else:
             incoming = _opaque(envelope, payload)
-    except (DecodeError, struct.error, ValueError):
+    except DecodeError, struct.error, ValueError:
         raise Refusal("the batch, a key or a property cannot be decoded") from None
     if envelope.deliver_at_ms > 0 and not (incoming.chunk and envelope.chunk_index):
         incoming.extensions.append((DELIVER_AT, DUE_TIME.pack(min(envelope.deliver_at_ms, TIME_MS_MAX) * 1000)))

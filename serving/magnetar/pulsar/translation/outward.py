@@ -190,7 +190,7 @@ class UnbatchedSends:
             if time_us is not None and time_us > 0:
                 envelope.event_time_ms = time_us // 1000
             content = content_of(envelope.SerializeToString(), value)
-        except (DecodeError, EncodeError, MalformedBatch):  # An envelope without its required fields cannot be encoded.
+        except DecodeError, EncodeError, MalformedBatch:  # An envelope without its required fields cannot be encoded.
             return None
         return content if len(content) <= self._content_bytes_max else None
 

@@ -172,7 +172,7 @@ class ControlsTask:
             try:
                 if not await self._read_once():
                     return
-            except (RpcError, MetadataError):
+            except RpcError, MetadataError:
                 pass  # Unknown shards count as unfinished, so the limit holds meanwhile.
             await asyncio.sleep(REREAD_S if self._is_listed else RETRY_S)
 

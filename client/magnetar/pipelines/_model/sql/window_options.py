@@ -61,7 +61,7 @@ def _length(what: str, duration: Duration) -> tuple[int, bool]:
 def _zone(name: str) -> ZoneInfo:
     try:
         return ZoneInfo(name)
-    except (OSError, TypeError, ValueError, ZoneInfoNotFoundError):
+    except OSError, TypeError, ValueError, ZoneInfoNotFoundError:
         raise InvalidArgument(
             f"this machine does not know the time zone: use a name such as Europe/Berlin, and install the package "
             f"tzdata if the system has no time zones (timezone=`{name}`)"

@@ -53,7 +53,7 @@ def source_digest(code: Any) -> str:
     """Returns a digest of the source of a function or class without blank and comment lines, or "" if it has none."""
     try:
         lines = inspect.getsource(code).splitlines()
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return ""
     text = "\n".join(line.rstrip() for line in lines if line.strip() and not line.lstrip().startswith("#"))
     return _digest(dedent(text))
@@ -186,7 +186,7 @@ def _is_proxy(value: Any) -> bool:
 def _is_own_class(kind: type, package: str | None) -> bool:
     try:
         return is_own(inspect.getfile(kind), package)
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return False
 
 

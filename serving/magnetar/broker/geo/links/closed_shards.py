@@ -184,7 +184,7 @@ class ClosedShards:
                 await served.open(shard_id)
         except ShardNotFound:
             return True
-        except (RpcError, MetadataError):
+        except RpcError, MetadataError:
             self._has_failed = True
             return False
         return True

@@ -59,7 +59,7 @@ class UnusedSubscriptions:
             return
         try:
             await self._classify(used, expire_us, now_us)
-        except (RpcError, MetadataUnavailable):
+        except RpcError, MetadataUnavailable:
             self.used |= used  # Keep these subscriptions marked as used, so that the next call tries again.
             return
         if is_due:
