@@ -17,7 +17,7 @@ import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, Literal, Self, TypeVar
+from typing import Any, ClassVar, Literal, Self
 
 import pytest
 from cluster.network import Network
@@ -41,10 +41,9 @@ LOG_LINES_SHOWN = 60
 METADATA = "metadata"
 
 MetadataKind = Literal["server", "etcd"]
-T = TypeVar("T")
 
 
-def until(what: str, found: Callable[[], T | None], timeout_s: float = START_S) -> T:
+def until[T](what: str, found: Callable[[], T | None], timeout_s: float = START_S) -> T:
     """Waits for something that is true; returns it."""
     deadline = time.monotonic() + timeout_s
     while not (value := found()):

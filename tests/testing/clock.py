@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
 
-TimeT = TypeVar("TimeT", int, float)
-
-
-class Clock(Generic[TimeT]):
+class Clock[TimeT: (int, float)]:
     """Call it for the time, in the unit of `now`. Each call moves it by `step`, so that order shows."""
 
     def __init__(self, now: TimeT, step: TimeT) -> None:

@@ -6,11 +6,8 @@ Such tests have the marker `full_size`.
 from __future__ import annotations
 
 import os
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def sized(small: T, full: T) -> T:
+def sized[T](small: T, full: T) -> T:
     """`full` if FULL_SIZE is set."""
     return full if os.environ.get("FULL_SIZE") else small

@@ -10,7 +10,7 @@ from collections.abc import Generator
 
 def scram_exchange(
     user: str, password: bytes, nonce_prefix: bytes = b"", header: bytes = b"n,,"
-) -> Generator[bytes, bytes, None]:
+) -> Generator[bytes, bytes]:
     """Yields the client's first message, receives the server's challenge, and yields the client's proof."""
     first = f"n={user},r=mine".encode()
     challenge = yield header + first

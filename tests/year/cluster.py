@@ -122,7 +122,7 @@ class AgingCluster:
         self.pulsar_ports.pop(old, None)
 
 
-def _instances(kind: type[T]) -> WeakSet[T]:
+def _instances[T](kind: type[T]) -> WeakSet[T]:
     """Returns a set to which all future instances of the class are added."""
     found, create = WeakSet(), kind.__init__
 

@@ -194,7 +194,7 @@ class BookieHandlers:
         return future
 
 
-def _completed_future(result: T) -> asyncio.Future[T]:
+def _completed_future[T](result: T) -> asyncio.Future[T]:
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     future.set_result(result)
     return future
@@ -204,7 +204,7 @@ def _is_readable(group: ReadGroup) -> bool:
     return 0 < group.ledger_id <= ID_MAX and 0 <= group.first_entry <= group.last_entry <= ID_MAX
 
 
-async def _fill(future: asyncio.Future[T], work: Coroutine[Any, Any, T], unknown: Callable[[str], T]) -> None:
+async def _fill[T](future: asyncio.Future[T], work: Coroutine[Any, Any, T], unknown: Callable[[str], T]) -> None:
     """Runs `work` as the body of a task, and completes the future even if `work` fails."""
     try:
         result = await work

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 import structlog
 
@@ -20,8 +19,6 @@ from magnetar.ledger.transport.bookie_rpc import (
     ReadResult,
 )
 
-T = TypeVar("T")
-
 NO_ADD_RESPONSE = AddResult(AddStatus.NO_ANSWER, "the call was cancelled")
 NO_READ_RESPONSE = ReadResult((EntryReply(EntryOutcome.UNKNOWN),), "the call was cancelled")
 NO_LAC_RESPONSE = LacResult(EntryOutcome.UNKNOWN, message="the call was cancelled")
@@ -32,7 +29,7 @@ _NEWS = frozenset({ReportKind.ENSEMBLE_CHANGED, ReportKind.MEMBER_BACK})
 log = structlog.get_logger("magnetar.ledger")
 
 
-def response_of(response: PendingResult[T], instead: T) -> T:
+def response_of[T](response: PendingResult[T], instead: T) -> T:
     """Returns the response, or `instead` if the process is stopping or the transport has a bug."""
     try:
         return response.result()

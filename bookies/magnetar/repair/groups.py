@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from magnetar.metadata.store import COMPARES_MAX, OPERATIONS_MAX, MetadataStore, MetadataUnavailable, TxnResult
 from magnetar.metadata.txns.copies import CopyTxn
@@ -16,11 +15,10 @@ WAIT_SHARE = 0.5
 WAIT_S_MAX = 0.5
 NEWEST_WEIGHT = 0.2
 
-ItemT = TypeVar("ItemT")
-ResultT = TypeVar("ResultT")
 
-
-async def in_groups(work: Callable[[ItemT], Awaitable[ResultT]], items: Sequence[ItemT]) -> list[ResultT]:
+async def in_groups[ItemT, ResultT](
+    work: Callable[[ItemT], Awaitable[ResultT]], items: Sequence[ItemT]
+) -> list[ResultT]:
     """Returns the result of `work` for each item. The first error is raised once its group has ended."""
     results: list[ResultT] = []
     for start in range(0, len(items), GROUP_MAX):

@@ -14,7 +14,7 @@ from datetime import timedelta
 from functools import partial, wraps
 from threading import get_ident
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Self, cast
 
 from magnetar.client._consumer.bursts import READER_BURST_S
 from magnetar.client._consumer.core import ConsumerCore, SingleTopic
@@ -89,7 +89,7 @@ ADAPTIVE_PREFETCH_MAX = 1000
 RECEIVE_MESSAGES_MAX = 1_000_000
 
 
-class Receiver(OnlyAsync, Generic[ValueT_co]):
+class Receiver(OnlyAsync, Generic[ValueT_co]):  # noqa: UP046
     """Base class of consumers and readers. Receives single messages, lists of messages, or columnar batches."""
 
     _has_yield_budget = True
@@ -524,10 +524,7 @@ class StreamConsumer(Consumer[ValueT_co]):
             await super().close()
 
 
-_MethodT = TypeVar("_MethodT", bound=Callable[..., Acknowledgement])
-
-
-def _nacks_if_unseen(method: _MethodT) -> _MethodT:
+def _nacks_if_unseen[MethodT: Callable[..., Acknowledgement]](method: MethodT) -> MethodT:
     """Applies `_nack_if_unseen` to a method's errors, including a TypeError that is raised before its body runs."""
 
     @wraps(method)
@@ -539,7 +536,7 @@ def _nacks_if_unseen(method: _MethodT) -> _MethodT:
                 self._nack_if_unseen(argument, error)
             raise
 
-    return cast(_MethodT, guarded)
+    return cast(MethodT, guarded)
 
 
 class QueueConsumer(Consumer[ValueT_co]):

@@ -159,7 +159,7 @@ class BatchSource(Protocol):
         """Gives the application `seconds` from now to finish processing the message."""
 
 
-class Message(Generic[ValueT_co]):
+class Message(Generic[ValueT_co]):  # noqa: UP046
     """One message, as the producer sent it.
 
     A message shares memory with the batch that delivered it, so call `copy()` on messages that you keep for a long
@@ -360,7 +360,7 @@ class SentPart(NamedTuple):
     selected: bytes
 
 
-class MessageBatch(Generic[ValueT_co]):
+class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
     """The messages of one delivery from one shard, in order, as columns.
 
     Columns are decoded on access, and each has one element per message. A batch can be pickled for another process, but

@@ -7,15 +7,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum
-from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from magnetar.client._core.text_forms import time_of
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import Message, to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.v1 import metadata_pb2
-
-T = TypeVar("T")
 
 EPOCHS_SKIPPED = 1 << 20
 """A restore adds a multiple of this to the layout epoch of every topic. A later restore leads to a higher epoch."""
@@ -90,7 +88,7 @@ def parsed_id(id: MessageId | str) -> MessageId:
     return MessageId.parse(id.strip()) if isinstance(id, str) else id
 
 
-def parsed_position(position: T | str) -> T | Edge | MessageId | datetime:
+def parsed_position[T](position: T | str) -> T | Edge | MessageId | datetime:
     """Returns the position, parsing it if it is text. Raises InvalidArgument if the text is not a position."""
     if not isinstance(position, str):
         return position

@@ -148,7 +148,7 @@ def _check_sequence(first: int, count: int = 1) -> None:
         raise InvalidArgument(f"a sequence must be 0 to {SEQUENCE_MAX} (sequence=`{first}`)")
 
 
-class Producer(OnlyAsync, Generic[ValueT_contra]):
+class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
     """Sends messages to one topic. Create it with `Client.producer`, and use it with `async with`.
 
     Leaving the block waits up to the client's timeout for all messages to be confirmed.

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, NoReturn, Self, TypeAlias, TypeVar
+from typing import Any, NoReturn, Self, TypeAlias
 from weakref import WeakSet
 
 from magnetar.client._core.lifetime import Lifetime
@@ -44,7 +44,6 @@ STALLED_S = 2.0
 EXPLAIN_S = 5.0
 
 Key: TypeAlias = str | bytes
-RowT_co = TypeVar("RowT_co", covariant=True)
 
 log = logging.getLogger("magnetar.client")
 
@@ -82,7 +81,7 @@ class _Rows:
         return changed
 
 
-class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
+class TableView[RowT_co](Mapping[Key, RowT_co]):
     """A read-only mapping from each key of a topic to its last value. Create it with `Client.table`.
 
     The `async with` statement waits until the view has read all messages that were published so far. The view then
@@ -316,7 +315,7 @@ class TableView(Mapping[Key, RowT_co], Generic[RowT_co]):
         self._notify([key for key in {**old, **new} if old.get(key) != new.get(key)])
 
 
-class _Changes(Generic[RowT_co]):
+class _Changes[RowT_co]:
     """An iterator over changes. `keys` holds the changed keys that it has not yielded yet, oldest first."""
 
     def __init__(self, view: TableView[RowT_co]) -> None:

@@ -163,7 +163,7 @@ class MagnetarBroker(AsyncBroker):
         is_retried = str(labels.get("retry_on_error", retrying.default_retry_label)).lower() in ("true", "1")
         return None if is_retried else delay_s
 
-    async def listen(self) -> AsyncGenerator[AckableMessage, None]:
+    async def listen(self) -> AsyncGenerator[AckableMessage]:
         """Yields tasks to a worker. It keeps waiting while the cluster is unavailable."""
         client, _ = self._opened()
         # The consumer stays open until `shutdown`. Taskiq ends this generator before it lets the running tasks finish,

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import structlog
 
@@ -38,10 +37,11 @@ RECORD_OVERHEAD_BYTES = 250
 NEEDS_STORE = "this request cannot be served from the broker's last known records"
 
 log = structlog.get_logger("magnetar.follow")
-T = TypeVar("T")
 
 
-async def read_or_recall(read: Callable[[], Awaitable[T]], recall: Callable[[], T | None], *, has_session: bool) -> T:
+async def read_or_recall[T](
+    read: Callable[[], Awaitable[T]], recall: Callable[[], T | None], *, has_session: bool
+) -> T:
     """Returns the result of `read`, or that of `recall` if the store does not respond.
 
     A broker without a session does not try the store, because each attempt would have to time out. Raises

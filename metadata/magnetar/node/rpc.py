@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias
 
 import grpc
 import grpc.aio
@@ -85,7 +85,6 @@ REQUEST_S = 60.0
 GONE = (grpc.RpcError, grpc.aio.UsageError, grpc.aio.InternalError, grpc.aio.AbortError, asyncio.InvalidStateError)
 """Raised by reads and writes when the client has ended the call, or its connection is lost."""
 
-MessageT = TypeVar("MessageT", bound=Message)
 GrpcContext: TypeAlias = grpc.aio.ServicerContext
 
 
@@ -132,7 +131,7 @@ def unavailable(message: str, *, retry_after_ms: int = 0) -> RpcError:
     return RpcError(common_pb2.ERROR_REASON_UNAVAILABLE, message, retry_after_ms=retry_after_ms)
 
 
-def parse(message_class: type[MessageT], data: bytes) -> MessageT:
+def parse[MessageT: Message](message_class: type[MessageT], data: bytes) -> MessageT:
     """Parses the message. Raises RpcError with the reason MALFORMED if it is invalid."""
     if len(data) > ORDINARY_FRAME_BYTES and (name := message_class.DESCRIPTOR.name) not in WITH_BATCHES:
         raise malformed(f"the {name} is too large (length=`{len(data)}` max=`{ORDINARY_FRAME_BYTES}`)")

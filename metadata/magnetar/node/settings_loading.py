@@ -12,7 +12,7 @@ import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -25,15 +25,13 @@ SHOWN_MAX = 80
 ALIKE = 0.5
 """How similar a key must be to be suggested, from 0 to 1."""
 
-SettingsT = TypeVar("SettingsT", bound=Settings)
-
 
 class SettingsError(Exception):
     """The settings cannot be used. The one-line message gives the cause and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded(Generic[SettingsT]):
+class Loaded[SettingsT: Settings]:
     """Settings, and the source of each value."""
 
     settings: SettingsT
@@ -51,7 +49,7 @@ class _Given:
     source: str
 
 
-def load_settings(
+def load_settings[SettingsT: Settings](
     model: type[SettingsT],
     role: str,
     *,
@@ -70,7 +68,7 @@ def load_settings(
     return Loaded(settings, {key: given[key].source if key in given else DEFAULT for key in known})
 
 
-def make_settings(
+def make_settings[SettingsT: Settings](
     model: type[SettingsT], role: str, values: Mapping[str, Any], source: str, assignments: Sequence[str] = ()
 ) -> SettingsT:
     """Builds settings from the values that a command provides, which `assignments` override. Raises SettingsError."""
@@ -83,7 +81,7 @@ def assigned_values(model: type[Settings], assignments: Sequence[str]) -> dict[s
     return {key: one.value for key, one in _read_assignments(assignments, list(model.model_fields)).items()}
 
 
-def _checked(model: type[SettingsT], role: str, given: Mapping[str, _Given]) -> SettingsT:
+def _checked[SettingsT: Settings](model: type[SettingsT], role: str, given: Mapping[str, _Given]) -> SettingsT:
     try:
         return model.model_validate({key: one.value for key, one in given.items()})
     except ValidationError as error:

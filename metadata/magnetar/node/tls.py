@@ -23,7 +23,6 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from pathlib import Path
-from typing import TypeVar
 from weakref import WeakSet
 
 import grpc
@@ -48,7 +47,6 @@ NOTICE_MAX = timedelta(days=30)
 """Operators are warned when a certificate's remaining validity is below both this and a tenth of its lifetime."""
 
 log = structlog.get_logger("magnetar.tls")
-T = TypeVar("T")
 
 
 class TlsError(Exception):
@@ -404,7 +402,7 @@ def _check_private(file: Path) -> None:
         )
 
 
-def _reading(file: Path, read: Callable[[], T]) -> T:
+def _reading[T](file: Path, read: Callable[[], T]) -> T:
     try:
         return read()
     except OSError as error:

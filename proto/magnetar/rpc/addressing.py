@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from google.protobuf.message import DecodeError, Message
 
 from magnetar.v1.common_pb2 import BrokerIdentity, CallTarget
 
 CallMetadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
-MessageT = TypeVar("MessageT", bound=Message)
 
 TARGET_KEY = "magnetar-target-bin"
 IDENTITY_KEY = "magnetar-identity-bin"
@@ -59,7 +58,9 @@ def identity_of(metadata: Iterable[tuple[str, str | bytes]] | None) -> BrokerIde
     return _find(metadata, IDENTITY_KEY, BrokerIdentity)
 
 
-def _find(metadata: Iterable[tuple[str, str | bytes]] | None, wanted: str, kind: type[MessageT]) -> MessageT | None:
+def _find[MessageT: Message](
+    metadata: Iterable[tuple[str, str | bytes]] | None, wanted: str, kind: type[MessageT]
+) -> MessageT | None:
     for key, value in metadata or ():
         if key == wanted and isinstance(value, bytes):
             with suppress(DecodeError):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from magnetar.runtime.tasks import TaskSet
 
@@ -31,9 +31,7 @@ BUSY_S = 0.25
 The period ends early once a request has waited while no other one was in progress.
 """
 
-RequestT = TypeVar("RequestT")
 RequestT_contra = TypeVar("RequestT_contra", contravariant=True)
-ResultT = TypeVar("ResultT")
 
 
 class BatchRejected(Exception):
@@ -54,7 +52,7 @@ class AnyRequests:
         return True
 
 
-class Batcher(Generic[RequestT, ResultT]):
+class Batcher[RequestT, ResultT]:
     """Batches one kind of request.
 
     Args:

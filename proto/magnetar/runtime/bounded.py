@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 AT_ONCE = 16
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-async def bounded_map(function: Callable[[T], Awaitable[R]], items: Iterable[T], at_once: int = AT_ONCE) -> list[R]:
+async def bounded_map[T, R](
+    function: Callable[[T], Awaitable[R]], items: Iterable[T], at_once: int = AT_ONCE
+) -> list[R]:
     """Calls `function` for each item, at most `at_once` at a time, and lets other tasks run after each call.
 
     The first error reaches the caller at once, and does not cancel the other calls. If the caller is cancelled, the

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def shield(work: Awaitable[T]) -> asyncio.Future[T]:
+def shield[T](work: Awaitable[T]) -> asyncio.Future[T]:
     """Works like `asyncio.shield`, but does not log an error that the work raises after the caller was cancelled.
 
     Python 3.14 logs such an error as unhandled, even if the other callers that wait for the same work handle it.

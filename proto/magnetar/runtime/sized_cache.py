@@ -6,16 +6,12 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Generic, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 ENTRY_BYTES = 500
 """The estimated overhead of an entry."""
 
 
-class SizedCache(Generic[K, V]):
+class SizedCache[K, V]:
     """Evicts the least recently used values when their total size exceeds a limit."""
 
     def __init__(self, size_bytes_max: int) -> None:

@@ -116,7 +116,7 @@ class TimestampsRejected(RecordsRejected):
 
 def check_records(
     data: bytes, count: int, first_timestamp: int, needs_keys: bool, timestamps: range
-) -> Generator[None, None, None]:
+) -> Generator[None]:
     """Raises RecordsRejected if a validated record lacks a key that it needs, or has a timestamp outside the range.
 
     It yields like `scan_records`.

@@ -16,7 +16,6 @@ import gzip
 import re
 from collections.abc import Iterator, Sequence
 from itertools import compress
-from typing import TypeVar
 
 from magnetar.wire import batch as batches
 from magnetar.wire import replicated, selection
@@ -54,7 +53,6 @@ _OF_WHOLE_BATCH = frozenset(
 )
 """The batch extensions that describe the batch as a whole, and so stay correct when messages are removed."""
 
-T = TypeVar("T")
 _Record = tuple[int, int, bytes]
 """The attributes of a Kafka record, its timestamp delta, and its encoded key, value and headers."""
 
@@ -156,7 +154,7 @@ class _NativeEncoder:
         return self._positions.marked(data, part)
 
 
-def _blanked(values: Sequence[T], mask: bytes, blank: T) -> list[T]:
+def _blanked[T](values: Sequence[T], mask: bytes, blank: T) -> list[T]:
     return [value if is_present else blank for value, is_present in zip(values, mask, strict=True)]
 
 

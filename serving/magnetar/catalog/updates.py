@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from inspect import isawaitable
-from typing import Generic, TypeVar, cast
+from typing import TypeVar, cast
 
 from magnetar.catalog.errors import too_many_changes, topic_not_found
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic, usable
@@ -21,12 +21,11 @@ from magnetar.metadata.store import Compare, Delete, MetadataStore, Put, unchang
 from magnetar.node.rpc import RpcError
 
 T = TypeVar("T")
-Missing = TypeVar("Missing")
 RecordChange = Callable[[T], T | Awaitable[T]]
 
 
 @dataclass(frozen=True, slots=True)
-class RecordUpdater(Generic[T, Missing]):
+class RecordUpdater[T, Missing]:
     """Updates the records of one kind.
 
     Attributes:
@@ -112,5 +111,5 @@ async def update_topic(
     return StoredTopic(record, revision)
 
 
-async def result_of(value: T | Awaitable[T]) -> T:
+async def result_of[T](value: T | Awaitable[T]) -> T:
     return cast("T", await value if isawaitable(value) else value)

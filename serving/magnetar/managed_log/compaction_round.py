@@ -451,7 +451,7 @@ def _link(ledger: LedgerRecord, record: ShardRecord) -> ShardChange:
     return ShardChange(replace(record, compaction=state), put_ledgers=(ledger,))
 
 
-def _timed(work: Callable[[EntryBatch], T], batch: EntryBatch) -> tuple[T, float]:
+def _timed[T](work: Callable[[EntryBatch], T], batch: EntryBatch) -> tuple[T, float]:
     """Returns `work(batch)` and the CPU time that it took, in seconds.
 
     The elapsed time would include waiting for a processor or a thread. On a busy machine, each such wait would then

@@ -27,7 +27,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from magnetar.ledger.client import RecoveredLedger
 from magnetar.ledger.errors import ReadError, RecoveryUndecided
@@ -59,8 +59,6 @@ REPLAY_READ_ENTRIES = 256
 REPLAY_READ_ENTRIES_MAX = 2_048
 """The number of entries first read from the end of a cursor ledger. Each further read doubles the number."""
 
-T = TypeVar("T")
-U = TypeVar("U")
 
 OnLoss = Callable[[LostTail], Awaitable[None]]
 """Called when the end of a log with an accepted loss is known, and before a new message can follow that end."""
@@ -285,7 +283,7 @@ def _ends_as_restored(record: ShardRecord) -> bool:
     return record.segments[-1].ledger_id < record.lost_ends // EPOCHS_SKIPPED * IDS_SKIPPED
 
 
-async def _gather_all(
+async def _gather_all[T, U](
     first: Coroutine[Any, Any, T], second: Coroutine[Any, Any, T], third: Coroutine[Any, Any, U]
 ) -> tuple[T, T, U]:
     """Runs three coroutines concurrently. All finish before an error is raised, so none is left running."""

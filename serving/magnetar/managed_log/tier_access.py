@@ -307,7 +307,7 @@ class TierAccess:
         return tuple({name: text for (name, _), (text, seen_at) in reports.items() if seen_at > since}.values())
 
 
-async def _in_time(request: Awaitable[T], timeout_s: float) -> T:
+async def _in_time[T](request: Awaitable[T], timeout_s: float) -> T:
     try:
         async with asyncio.timeout(timeout_s):
             return await request

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_endpoints import is_encrypted, parse_endpoints
@@ -29,8 +28,6 @@ from magnetar.runtime.waits import Wait, reporting
 from magnetar.v1.tier_pb2 import TierLocation
 
 __all__ = ["Backup", "BackupFailed", "EtcdUser", "back_up", "check", "restore"]
-
-T = TypeVar("T")
 
 
 class BackupFailed(Exception):
@@ -105,7 +102,7 @@ def operator_tls(tls_dir: str) -> ChannelTls:
         raise BackupFailed(str(refused)) from None
 
 
-def run_with_store(
+def run_with_store[T](
     url: str,
     tls_dir: str,
     user: EtcdUser | None,

@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 from prometheus_client import CollectorRegistry
@@ -56,7 +56,6 @@ SETTINGS: dict[str, type[Listening]] = {
 }
 
 log = structlog.get_logger("magnetar.roles")
-T = TypeVar("T")
 
 
 class RoleError(Exception):
@@ -131,7 +130,7 @@ def run_role(
     lifecycle.run(main)
 
 
-async def unless_stopped(work: Coroutine[Any, Any, T], stop: asyncio.Event) -> T | None:
+async def unless_stopped[T](work: Coroutine[Any, Any, T], stop: asyncio.Event) -> T | None:
     """Returns the result of `work`, or None if the process was told to stop before the work finished."""
     working = asyncio.create_task(work, name="start or run")
     stopping = asyncio.create_task(stop.wait(), name="wait for a signal")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable
-from typing import TypeVar
 
 import pytest
 from pyroaring import BitMap64
@@ -36,8 +35,6 @@ from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.wire.batch import Columns, encode_batch
 from magnetar.wire.selection import indices
 from magnetar.wire.slots import SLOTS
-
-DispatchT = TypeVar("DispatchT", bound=Dispatch)
 
 
 class Log:
@@ -105,7 +102,7 @@ def offsets(effects: list[Effect], consumer: int | None = None) -> list[int]:
     ]
 
 
-def attached(core: DispatchT, *consumers: int, credit: int = 1_000_000) -> DispatchT:
+def attached[DispatchT: Dispatch](core: DispatchT, *consumers: int, credit: int = 1_000_000) -> DispatchT:
     for consumer in consumers:
         core.attach(consumer)  # type: ignore[attr-defined]
         if credit:

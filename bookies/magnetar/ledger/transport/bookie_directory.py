@@ -11,7 +11,7 @@ import random
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 import structlog
 
@@ -46,8 +46,6 @@ NOTIFIED_AT_ONCE = 256
 """The number of writers notified before yielding to the event loop. A broker has one or two writers per shard."""
 
 log = structlog.get_logger("magnetar.ledger")
-
-T = TypeVar("T")
 
 
 class BookieDirectory:
@@ -267,7 +265,7 @@ class Unreachable:
         return _done(LacResult(EntryOutcome.UNKNOWN, message="bookie is not registered"))
 
 
-def _done(result: T) -> asyncio.Future[T]:
+def _done[T](result: T) -> asyncio.Future[T]:
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     future.set_result(result)
     return future

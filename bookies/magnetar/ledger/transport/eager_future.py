@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Generator
-from typing import Any, Generic, TypeVar
-
-ResultT = TypeVar("ResultT")
+from typing import Any
 
 
-class EagerFuture(Generic[ResultT]):
+class EagerFuture[ResultT]:
     """Implements `bookie_rpc.PendingResult` with a single listener that is called synchronously.
 
     An exception in the listener goes to the event loop's exception handler, so that later responses are still

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
@@ -96,7 +96,7 @@ class StreamLost(Exception):
     """The stream was closed or cannot be opened. The message gives the reason."""
 
 
-class _Call(EagerFuture[Sequence[ResultT]], Generic[ItemT, ResultT]):
+class _Call[ItemT, ResultT](EagerFuture[Sequence[ResultT]]):
     """A call that is queued or in flight. It doubles as the future for its results, which saves an allocation.
 
     Attributes:
@@ -137,7 +137,7 @@ class _AwaitedCall(_Call[ItemT, ResultT]):
 
 
 @dataclass(frozen=True, slots=True)
-class _Kind(Generic[ItemT, ResultT]):
+class _Kind[ItemT, ResultT]:
     """The properties that differ between the streams for adds, reads and LAC queries."""
 
     method: str
@@ -267,7 +267,7 @@ class GrpcBookie(BatchingBookieRpc):
         await self._channel.close()
 
 
-class _Pipe(Generic[ItemT, ResultT]):
+class _Pipe[ItemT, ResultT]:
     """Carries one kind of call to one bookie. The first call starts a task, which uses one stream at a time.
 
     Calls are queued and sent in order, so the oldest call is always the next to time out.

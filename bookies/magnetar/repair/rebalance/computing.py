@@ -20,7 +20,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.repair.rebalance.snapshot import EncodedLedgers, LedgerSnapshot
@@ -28,14 +28,12 @@ from magnetar.repair.rebalance.snapshot import EncodedLedgers, LedgerSnapshot
 IN_THREAD_LEDGERS_MAX = 2_000
 NICENESS = 10
 
-T = TypeVar("T")
-
 
 class ComputationFailed(Exception):
     """The child process ended without a result."""
 
 
-async def compute(function: Callable[[LedgerSnapshot], T], snapshot: LedgerSnapshot, *, can_wait: bool = False) -> T:
+async def compute[T](function: Callable[[LedgerSnapshot], T], snapshot: LedgerSnapshot, *, can_wait: bool = False) -> T:
     """Returns `function(snapshot)`. The function and its result must be picklable.
 
     With `can_wait`, the child process gives way to all other processes.

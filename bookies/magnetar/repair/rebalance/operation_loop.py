@@ -32,7 +32,7 @@ log = structlog.get_logger("magnetar.repair")
 CoreT = TypeVar("CoreT", bound=OperationProgress[Any, Any])
 
 
-class HeldOperation(Generic[CoreT]):
+class HeldOperation[CoreT: OperationProgress[Any, Any]]:
     """An operation, and the revisions at which its record and pages were last read or written."""
 
     def __init__(self, core: CoreT, revision: int, page_revisions: dict[int, int]) -> None:
@@ -41,7 +41,7 @@ class HeldOperation(Generic[CoreT]):
         self.page_revisions = page_revisions
 
 
-class OperationLoop(ABC, Generic[OperationT, MoveT, CoreT]):
+class OperationLoop(ABC, Generic[OperationT, MoveT, CoreT]):  # noqa: UP046
     """The base class for running one kind of rebalancing operation.
 
     Args:

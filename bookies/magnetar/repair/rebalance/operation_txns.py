@@ -34,7 +34,7 @@ FORGOTTEN_PER_TXN = 10
 
 
 @dataclass(frozen=True, slots=True)
-class StoredOperation(Generic[OperationT]):
+class StoredOperation(Generic[OperationT]):  # noqa: UP046
     """An operation as it was read, the revision of its key, and the revision at which that key was created."""
 
     operation: OperationT

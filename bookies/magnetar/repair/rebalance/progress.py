@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from magnetar.metadata.model.records import (
     CopyMove,
@@ -39,7 +39,7 @@ OperationT = TypeVar("OperationT", bound=Operation)
 MoveT = TypeVar("MoveT", CopyMove, ShardMove)
 
 
-class OperationProgress(ABC, Generic[OperationT, MoveT]):
+class OperationProgress[OperationT: Operation, MoveT: (CopyMove, ShardMove)](ABC):
     """The progress of one unfinished operation.
 
     Attributes:
@@ -122,7 +122,7 @@ def paged(moves: Sequence[Move]) -> list[Sequence[Move]]:
     return [moves[start : start + MOVES_PER_PAGE] for start in range(0, len(moves), MOVES_PER_PAGE)]
 
 
-def reverse(moves: Iterable[MoveT]) -> list[MoveT]:
+def reverse[MoveT: (CopyMove, ShardMove)](moves: Iterable[MoveT]) -> list[MoveT]:
     """Returns the moves that undo the completed moves, in reverse order."""
     done = [move for move in moves if move.state is MoveState.DONE]
     return [replace(move, source=move.target, target=move.source, state=MoveState.PENDING) for move in reversed(done)]

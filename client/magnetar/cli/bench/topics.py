@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from magnetar.cli.framework.output import note
 
@@ -16,9 +16,6 @@ if TYPE_CHECKING:
 OPENED_AT_ONCE = 64
 TOPICS_MAX = 10_000
 PROGRESS_S = 3.0
-
-T = TypeVar("T")
-ItemT = TypeVar("ItemT")
 
 
 @asynccontextmanager
@@ -56,7 +53,9 @@ async def new_producers(client: Client, topics: Sequence[str], **options: Any) -
         await in_groups(producers, lambda producer: producer.close(), "closing producers")
 
 
-async def in_groups(items: Sequence[ItemT], call: Callable[[ItemT], Awaitable[T]], label: str = "") -> list[T]:
+async def in_groups[ItemT, T](
+    items: Sequence[ItemT], call: Callable[[ItemT], Awaitable[T]], label: str = ""
+) -> list[T]:
     """Returns the results of the calls in order, with at most OPENED_AT_ONCE calls in flight.
 
     The first error cancels the other calls. If the calls take long, their progress is shown under `label`.

@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
@@ -50,8 +50,6 @@ GC_THRESHOLDS = (50_000, 20, 20)
 
 With Python's default thresholds and thousands of pending sends, it takes a quarter of the CPU time.
 """
-
-T = TypeVar("T")
 
 
 class Output(enum.StrEnum):
@@ -120,7 +118,7 @@ def ending_with(exit_code: int) -> Iterator[None]:
         raise typer.Exit(exit_code)
 
 
-def run(main: Coroutine[Any, Any, T]) -> T:
+def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Runs a command's coroutine; an error becomes one line and an exit code.
 
     Ctrl-C and SIGTERM cancel the coroutine, so that it can close its producers and consumers.
@@ -138,7 +136,7 @@ def run(main: Coroutine[Any, Any, T]) -> T:
         fail_for(error)
 
 
-async def _until_terminated(main: Coroutine[Any, Any, T]) -> T:
+async def _until_terminated[T](main: Coroutine[Any, Any, T]) -> T:
     task = asyncio.current_task()
     assert task is not None
     loop = asyncio.get_running_loop()
@@ -176,7 +174,9 @@ def fail_for(error: BaseException) -> NoReturn:
     )
 
 
-def run_with_client(server: str, timeout: float, body: Callable[[Client], Awaitable[T]], *, waits: bool = False) -> T:
+def run_with_client[T](
+    server: str, timeout: float, body: Callable[[Client], Awaitable[T]], *, waits: bool = False
+) -> T:
     """Connects a client, runs `body` with it, and closes the client.
 
     Args:
@@ -195,7 +195,7 @@ def run_with_client(server: str, timeout: float, body: Callable[[Client], Awaita
     return run(main())
 
 
-async def retry_while_unavailable(ask: Callable[[], Awaitable[T]]) -> T:
+async def retry_while_unavailable[T](ask: Callable[[], Awaitable[T]]) -> T:
     """Returns the result of `ask`, retrying while the cluster is unavailable, for example during an election.
 
     Raises CommandFailed after UNAVAILABLE_S. The operation that the command follows continues in the cluster.
@@ -219,7 +219,7 @@ async def retry_while_unavailable(ask: Callable[[], Awaitable[T]]) -> T:
         await asyncio.sleep(UNAVAILABLE_PAUSE_S)
 
 
-def show_list(
+def show_list[T](
     found: Callable[[Client], Awaitable[Sequence[T]]],
     columns: Sequence[str],
     row: Callable[[T], Sequence[object]],
@@ -235,7 +235,7 @@ def show_list(
         emit_table(columns, [row(one) for one in ones])
 
 
-def add_list(
+def add_list[T](
     app: typer.Typer,
     text: str,
     found: Callable[[Client], Awaitable[Sequence[T]]],

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import TypeVar
 
 import typer
 
@@ -16,10 +15,8 @@ from magnetar.text.quantities import human_period as human_period
 from magnetar.text.quantities import human_rate as human_rate
 from magnetar.text.quantities import human_size as human_size
 
-ValueT = TypeVar("ValueT")
 
-
-def _of_option(parse: Callable[[str], ValueT]) -> Callable[[str], ValueT]:
+def _of_option[ValueT](parse: Callable[[str], ValueT]) -> Callable[[str], ValueT]:
     @wraps(parse)
     def parse_option(text: str) -> ValueT:
         try:

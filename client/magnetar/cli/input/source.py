@@ -75,7 +75,7 @@ def _check_readable(files: Sequence[str]) -> None:
 
 async def read_messages(
     file: str, reading: Reading, count: int | None, progress: bool, text: TextInput | None = None
-) -> AsyncGenerator[Group, None]:
+) -> AsyncGenerator[Group]:
     """Yields at most `count` messages from a file, or from standard input for `-`. Raises InputFailed."""
     text = text or TextInput(reading)
     left = count

@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
 
 WAITING_MAX = 1000
 """Limit on messages that wait behind others in their slots. At the limit, the worker takes no more messages."""
@@ -43,13 +42,12 @@ LEFT_RUNNING_MAX = 100
 LEFT_RUNNING = "left running"
 """The placeholder slot of a handler that still runs after its message was released. No message waits for this slot."""
 
-MessageT = TypeVar("MessageT")
 
 TopicSlot = tuple[str, int]
 """A topic and a slot. A worker may consume several topics, each with its own ordering."""
 
 
-class Workload(Generic[MessageT]):
+class Workload[MessageT]:
     """Tracks the running and waiting messages of one worker. A message's slot is None if order does not matter."""
 
     def __init__(self, concurrency: int, size_of: Callable[[MessageT], int] = lambda _: 0) -> None:

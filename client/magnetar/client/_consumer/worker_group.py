@@ -12,7 +12,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from magnetar.client._consumer.bursts import Bursts
 from magnetar.client._consumer.core import ConsumerCore
@@ -23,12 +23,11 @@ from magnetar.client.errors import InvalidArgument, RetriableError
 CONCURRENCY_DEFAULT = 8
 REOPEN_S = 0.5
 
-ConsumerT = TypeVar("ConsumerT")
 
 log = logging.getLogger("magnetar.client")
 
 
-class WorkerGroup(Generic[ConsumerT]):
+class WorkerGroup[ConsumerT]:
     """Carries out one call of a client's `run`. Only `on_signal` and `on_stop` may be called outside its event loop."""
 
     def __init__(

@@ -14,9 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 YIELD_BUDGET_MESSAGES_MAX = 16
 """The largest budget. If handling suddenly becomes slow, other tasks wait once for at most this many messages."""
@@ -26,7 +24,7 @@ QUICK_S = 0.0002
 _NONE: Iterator[Any] = iter(())
 
 
-class YieldBudget(Generic[T]):
+class YieldBudget[T]:
     """A number of messages that the application may receive without any check in between.
 
     During a budget, the consumer would not notice by itself that its time slice has ended, or that one of the client's

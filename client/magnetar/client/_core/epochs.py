@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from magnetar.client.errors import RetriableError
 
@@ -16,10 +16,9 @@ class EpochResponse(Protocol):
     def outdated(self) -> bool: ...
 
 
-ResponseT = TypeVar("ResponseT", bound=EpochResponse)
-
-
-async def take_next_epoch(request: Callable[[int], Awaitable[ResponseT]], timeout_s: float, problem: str) -> ResponseT:
+async def take_next_epoch[ResponseT: EpochResponse](
+    request: Callable[[int], Awaitable[ResponseT]], timeout_s: float, problem: str
+) -> ResponseT:
     """Repeats a request until the broker grants an epoch. Raises RetriableError with `problem` after the timeout.
 
     Each request carries the newest epoch that the client knows, and the broker grants nothing if a newer epoch exists.

@@ -14,13 +14,11 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from math import inf
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from magnetar.client._core.real_time import monotonic_clock
 
 SLICE_S = 0.1
-
-T = TypeVar("T")
 
 
 def _is_main_thread() -> bool:
@@ -40,7 +38,7 @@ def wait_for_future(future: Future[Any], timeout: float | None = None) -> float 
     return 0.0
 
 
-def next_item(queue: SimpleQueue[T]) -> T:
+def next_item[T](queue: SimpleQueue[T]) -> T:
     """Removes and returns the queue's next item, once there is one."""
     timeout = SLICE_S if _is_main_thread() else None
     while True:

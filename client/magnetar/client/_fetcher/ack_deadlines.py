@@ -11,12 +11,9 @@ from __future__ import annotations
 
 from itertools import takewhile
 from math import inf
-from typing import Generic, TypeVar
-
-ItemT = TypeVar("ItemT")
 
 
-class AckDeadlines(Generic[ItemT]):
+class AckDeadlines[ItemT]:
     """Holds deadlines by offset. Each has an item, which is whatever the caller needs to nack the message."""
 
     __slots__ = ("_changed", "_timeout_s", "_usual")

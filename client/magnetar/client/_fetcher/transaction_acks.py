@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
-from typing import Generic, TypeVar
 
 from magnetar.client._core.acks import OffsetRange, merged, ranges_of
 from magnetar.client._core.completion import Completion
@@ -26,10 +25,8 @@ from magnetar.client.message import MessageBatch
 RANGES_MAX = 16_384
 ABORTED = "its transaction was aborted"
 
-FetcherT = TypeVar("FetcherT", bound=SubscriptionFetcher)
 
-
-class ShardClaim(ABC, Generic[FetcherT]):
+class ShardClaim[FetcherT: SubscriptionFetcher](ABC):
     """The messages of one fetcher that a transaction acknowledges.
 
     Attributes:

@@ -8,16 +8,13 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from magnetar.client._producer.batching import Batch
 from magnetar.client._producer.receipts import Receipt
 from magnetar.client.errors import MagnetarError
 
-MessageT = TypeVar("MessageT")
 
-
-class HeldMessages(Generic[MessageT]):
+class HeldMessages[MessageT]:
     """Messages in the order of their calls.
 
     Args:

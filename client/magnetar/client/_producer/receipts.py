@@ -19,17 +19,15 @@ from contextlib import suppress
 from functools import partial
 from itertools import accumulate
 from threading import get_ident
-from typing import TypeVar, overload
+from typing import overload
 
 from magnetar.client._core.completion import Completion
 from magnetar.client._producer.batching import Batch
 from magnetar.client.errors import MagnetarError
 from magnetar.client.message_id import MessageId, id_of_other_payload
 
-T = TypeVar("T")
 
-
-def wait_for_end(completion: Completion, members: int = 1) -> Generator[object, None, None]:
+def wait_for_end(completion: Completion, members: int = 1) -> Generator[object]:
     """Waits, in any event loop, until the completion ends or, for a batch, is divided. Use it with `yield from`."""
     if not completion.ended:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -53,7 +51,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-def _call_soon(loop: asyncio.AbstractEventLoop, thread: int, callback: Callable[[T], object], argument: T) -> None:
+def _call_soon[T](loop: asyncio.AbstractEventLoop, thread: int, callback: Callable[[T], object], argument: T) -> None:
     """Schedules a callback from any thread. The loop's own `thread` needs no system call to wake the loop."""
     if get_ident() == thread:
         loop.call_soon(callback, argument)
@@ -69,7 +67,7 @@ class EndOf:
     def __init__(self, completion: Completion) -> None:
         self._completion = completion
 
-    def __await__(self) -> Generator[object, None, None]:
+    def __await__(self) -> Generator[object]:
         yield from wait_for_end(self._completion)
 
 
@@ -81,7 +79,7 @@ class BatchEnded:
     def __init__(self, batch: Batch) -> None:
         self._batch = batch
 
-    def __await__(self) -> Generator[object, None, None]:
+    def __await__(self) -> Generator[object]:
         batch = self._batch
         if batch.moved is None:
             yield from wait_for_end(batch, 0)
@@ -265,7 +263,7 @@ class Acknowledgement:
         """Calls `callback` with this object, from the event loop, soon after the outcome is known."""
         self._group.listen(partial(_call_soon, asyncio.get_running_loop(), get_ident(), callback, self))
 
-    def __await__(self) -> Generator[object, None, None]:
+    def __await__(self) -> Generator[object]:
         yield from wait_for_end(self._group)
         self.result()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from magnetar.client._core.portal import Portal
 from magnetar.client._transport.bootstrap import NoBroker
@@ -44,8 +44,6 @@ __all__ = [
     "unavailable",
 ]
 
-R = TypeVar("R")
-
 
 async def require_feature(client: Client, feature: str, otherwise: str) -> None:
     """Raises OrderRefused unless the cluster has enabled a feature. The error's message begins with `otherwise`."""
@@ -62,6 +60,6 @@ def portal_of(client: sync.Client) -> Portal:
     return client._portal()
 
 
-def in_loop(client: sync.Client, work: Callable[[Client], Coroutine[Any, Any, R]]) -> Future[R]:
+def in_loop[R](client: sync.Client, work: Callable[[Client], Coroutine[Any, Any, R]]) -> Future[R]:
     """Starts a coroutine that uses a blocking client's asyncio client, without waiting for it. Raises ClientClosed."""
     return client._in_loop(work)

@@ -25,7 +25,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Container
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -140,10 +140,7 @@ class ConsumerHandle(Protocol):
         """Called when the handle is closed on both sides."""
 
 
-HandleT = TypeVar("HandleT", ProducerHandle, ConsumerHandle)
-
-
-class BrokerStream(ABC, Generic[HandleT]):
+class BrokerStream[HandleT: (ProducerHandle, ConsumerHandle)](ABC):
     """Base class of both kinds of stream. Implements the handshake, the writer, the reader and the handle table."""
 
     method: str
@@ -298,7 +295,7 @@ class BrokerStream(ABC, Generic[HandleT]):
                 await stream.write(frame)
                 await self._gather()
 
-    async def _gather(self) -> None:
+    async def _gather(self) -> None:  # noqa: B027
         """Waits until the next frame may be built."""
 
     async def _read(self, stream: RpcStream) -> None:
@@ -639,7 +636,7 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
 StreamT = TypeVar("StreamT", ProduceStream, ConsumeStream)
 
 
-class Streams(Generic[StreamT]):
+class Streams[StreamT: (ProduceStream, ConsumeStream)]:
     """The streams of one kind, one for each broker, opened on first use."""
 
     def __init__(self, kind: Callable[[BrokerRpc, str, Callable[[], None]], StreamT], rpc: BrokerRpc) -> None:

@@ -116,7 +116,7 @@ class Recoveries:
 
 
 @dataclass(frozen=True, slots=True)
-class LinkContext(Generic[StreamT]):
+class LinkContext(Generic[StreamT]):  # noqa: UP046
     """The dependencies of a `ShardLink`: the known brokers, the layouts, the streams to brokers, and the timeout."""
 
     brokers: Brokers
@@ -133,7 +133,7 @@ class LinkContext(Generic[StreamT]):
         return replace(self, timeout_s=timeout_s, admitted=asyncio.Event())
 
 
-class ShardLink(ABC, Generic[StreamT]):
+class ShardLink(ABC, Generic[StreamT]):  # noqa: UP046
     """Keeps one producer or consumer handle open on the current owner of one shard."""
 
     publishes = False

@@ -16,7 +16,7 @@ from magnetar.client.message import Message
 from magnetar.client.schema import ValueT_co
 
 
-class SharedQueueConsumer(Generic[ValueT_co]):
+class SharedQueueConsumer(Generic[ValueT_co]):  # noqa: UP046
     """A queue subscription for `SharedClient.run`. Declare it with `SharedClient.queue_consumer`.
 
     Attributes:

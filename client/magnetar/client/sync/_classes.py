@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import sys
-from typing import TypeVar, cast
-
-ClassT = TypeVar("ClassT", bound=type)
+from typing import cast
 
 
-def exported(kind: ClassT) -> ClassT:
+def exported[ClassT: type](kind: ClassT) -> ClassT:
     """Returns what the package exports under the name of this class. That is the class, unless a test patched it."""
     return cast(ClassT, vars(sys.modules["magnetar.client.sync"]).get(kind.__name__, kind))

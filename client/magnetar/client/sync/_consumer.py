@@ -50,7 +50,7 @@ ReceivedT = TypeVar("ReceivedT", bound=Message | Iterable[Message] | None)
 MessageT = TypeVar("MessageT", bound=Message | None)
 
 
-class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):
+class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):  # noqa: UP046
     """Base class of blocking consumers and readers. Their threads take messages in bursts (`_consumer/bursts.py`)."""
 
     def __init__(self, portal: Callable[[], Portal], inner: ReceiverT) -> None:

@@ -8,7 +8,7 @@ from collections.abc import (
 )
 from functools import wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Self, TypeVar
 
 from magnetar.client._core.portal import Portal
 from magnetar.client.errors import (
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from magnetar.client.table import TableView
 
 
-InnerT = TypeVar("InnerT")
-P = ParamSpec("P")
 R = TypeVar("R")
 
 
@@ -41,7 +39,7 @@ class OnlyBlocking:
         raise InvalidArgument("write `for` instead of `async for`, or connect with magnetar.client for asyncio")
 
 
-class Facade(Generic[InnerT]):
+class Facade[InnerT]:
     """A blocking wrapper around an object that lives in the client's background event loop."""
 
     def __init__(self, portal: Callable[[], Portal], inner: InnerT) -> None:
@@ -52,7 +50,7 @@ class Facade(Generic[InnerT]):
         """Raises the unreported failure of an earlier call, if any."""
 
 
-def blocking(
+def blocking[InnerT, **P, R](
     method: Callable[Concatenate[InnerT, P], Coroutine[Any, Any, R]],
 ) -> Callable[Concatenate[Facade[InnerT], P], R]:
     """Wraps an async method in a blocking method with the same name and arguments."""

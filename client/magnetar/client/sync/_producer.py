@@ -42,7 +42,7 @@ A loop that never pauses keeps the GIL from the client's thread, and would reach
 """
 
 
-class Sender(Generic[ValueT_contra]):
+class Sender(Generic[ValueT_contra]):  # noqa: UP046
     """Base class of the producers that a blocking transaction accepts."""
 
     def _async_producer(self) -> aio_producer.Producer[ValueT_contra]:

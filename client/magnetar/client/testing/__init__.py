@@ -32,7 +32,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 from magnetar.client import sync
 from magnetar.client.app import SharedClient
@@ -52,7 +52,6 @@ __all__ = [
     "wait_until_empty",
 ]
 
-R = TypeVar("R")
 
 STOP_TIMEOUT_S = 30.0
 PARENT = "MAGNETAR_PARENT"
@@ -250,7 +249,7 @@ def deliver_scheduled(client: Client | sync.Client | SharedClient, topic: str) -
     return _run(client, lambda inner: _waiting.deliver_scheduled(inner, topic))
 
 
-def _run(
+def _run[R](
     client: Client | sync.Client | SharedClient, work: Callable[[Client], Coroutine[Any, Any, R]]
 ) -> Coroutine[Any, Any, R] | R:
     """Returns the coroutine for an asyncio client, and its result for a blocking client."""

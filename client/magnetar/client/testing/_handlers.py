@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from inspect import iscoroutine
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from magnetar.client import sync
 from magnetar.client._consumer.returned_work import check_started
@@ -24,8 +24,6 @@ from magnetar.client.message import BatchOfOne, Message, Origin, to_microseconds
 from magnetar.client.testing import _waiting
 from magnetar.wire.batch import Columns
 
-T = TypeVar("T")
-
 _offsets = count()
 
 
@@ -39,7 +37,7 @@ class _NoConsumer(Origin):
         """Does nothing, because the message has no deadline."""
 
 
-def message(
+def message[T](
     value: T,
     *,
     key: Key | None = None,
@@ -89,7 +87,7 @@ def _payload_of(value: Any) -> bytes:
     return as_json(value) if fields_of(value) is None else values_of(type(value)).encoded(value)
 
 
-def drain(
+def drain[T](
     consumer: SharedQueueConsumer[T] | sync.QueueConsumer[T],
     handle: Callable[[Message[T]], object],
     *,

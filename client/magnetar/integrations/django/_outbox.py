@@ -13,7 +13,7 @@ from magnetar.integrations import outbox
 from magnetar.integrations.django._sqlite import outbox_aliases
 
 
-class Outbox(Generic[SentT]):
+class Outbox(Generic[SentT]):  # noqa: UP046
     """Sends messages to one topic as part of Django's transactions. `manage.py magnetar_relay` publishes them.
 
     Args:

@@ -31,7 +31,7 @@ from magnetar.integrations.outbox._rows import TABLE, NewRow, properties_to_text
 from magnetar.wire.idempotency import IDEMPOTENCY_KEY
 
 
-class Outbox(Generic[SentT]):
+class Outbox(Generic[SentT]):  # noqa: UP046
     """Sends messages to one topic as part of database transactions. It never connects to the cluster.
 
     Args:

@@ -15,14 +15,12 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from magnetar.pipelines._mirror.similar_names import is_similar, typed_parts
 from magnetar.pipelines._mirror.tables import Table
 
 ANY_TABLE = "*."
-
-_T = TypeVar("_T", str, int, tuple[int, int])
 
 
 class Exclusion(NamedTuple):
@@ -101,5 +99,5 @@ def excluded_numbers(exclusions: Collection[Exclusion], table: Table) -> frozens
     return frozenset(one.number for one in table.columns if one.number in numbers)
 
 
-def _with(known: tuple[_T, ...], new: Iterable[_T]) -> tuple[_T, ...]:
+def _with[T: (str, int, tuple[int, int])](known: tuple[T, ...], new: Iterable[T]) -> tuple[T, ...]:
     return tuple(sorted(set(known).union(new)))

@@ -56,7 +56,7 @@ class ReplacedRows:
         self._newest = PipelineState(is_temporary=True)  # It moves to a file if there are many keys.
         self._ends: dict[int, int] = {}
 
-    async def read(self, groups: AsyncGenerator[Sequence[InputRow], None]) -> None:
+    async def read(self, groups: AsyncGenerator[Sequence[InputRow]]) -> None:
         async with aclosing(groups):
             async for rows in groups:
                 await asyncio.to_thread(self._note, rows)

@@ -13,7 +13,7 @@ import secrets
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack, suppress
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 from magnetar.client import (
     EARLIEST,
@@ -54,8 +54,6 @@ READ_MESSAGES = 100
 
 ROWS_AT_ONCE = 1000
 """A commit with more rows than this is prepared in a thread, so that connections stay responsive."""
-
-T = TypeVar("T")
 
 
 def state_topic(pipeline: str) -> str:
@@ -184,7 +182,7 @@ class PipelineLog:
         raise RetriableError(f"could not read the whole state within {READ_TIMEOUT_S:g} s (topic=`{self.topic}`)")
 
 
-async def _computed(rows: int, work: Callable[[], T]) -> T:
+async def _computed[T](rows: int, work: Callable[[], T]) -> T:
     """Returns the result of `work`, running it in a thread if it covers many rows."""
     return work() if rows <= ROWS_AT_ONCE else await asyncio.to_thread(work)
 

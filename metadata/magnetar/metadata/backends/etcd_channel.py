@@ -18,7 +18,7 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
@@ -64,7 +64,7 @@ ResponseT = TypeVar("ResponseT", bound=EtcdResponse)
 
 
 @dataclass(frozen=True, slots=True)
-class Method(Generic[ResponseT]):
+class Method[ResponseT: EtcdResponse]:
     path: str
     from_bytes: Callable[[bytes], ResponseT]
 
@@ -197,7 +197,7 @@ def remedy_of(rejection: NoResponse) -> str:
     )
 
 
-class EtcdStream(Generic[ResponseT]):
+class EtcdStream[ResponseT: EtcdResponse]:
     """A stream of requests and responses on a connection. Only one task at a time may use it."""
 
     def __init__(self, connection: Connection, method: Method[ResponseT], call: Any, headers: Headers) -> None:

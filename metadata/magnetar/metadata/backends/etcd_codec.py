@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from os.path import commonprefix
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
@@ -46,10 +46,7 @@ class EtcdResponse(Protocol):
     def header(self) -> pb.ResponseHeader: ...
 
 
-ResponseT = TypeVar("ResponseT", bound=EtcdResponse)
-
-
-def parse(data: bytes, from_bytes: Callable[[bytes], ResponseT]) -> ResponseT:
+def parse[ResponseT: EtcdResponse](data: bytes, from_bytes: Callable[[bytes], ResponseT]) -> ResponseT:
     try:
         return from_bytes(data)
     except DecodeError as error:

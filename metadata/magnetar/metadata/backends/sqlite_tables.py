@@ -287,7 +287,7 @@ class Tables:
     def _is_recent(self, at: int) -> bool:
         return at > 0 and self.revision - at <= RECENT_REVISIONS_MAX
 
-    def revisions(self, first: int) -> Generator[Revision, None, None]:
+    def revisions(self, first: int) -> Generator[Revision]:
         """Yields the revisions starting at `first`, oldest first.
 
         The tables must not be modified until the generator is exhausted or closed.

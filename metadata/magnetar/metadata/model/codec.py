@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, fields
 from enum import Enum
 from itertools import pairwise
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from google.protobuf.message import DecodeError, Message
 
@@ -106,11 +106,7 @@ class DamagedRecord(ValueError):
     """A stored value is not a valid record of its kind."""
 
 
-M = TypeVar("M", bound=Message)
-E = TypeVar("E", bound=Enum)
-
-
-def parse_record(message_class: type[M], data: bytes) -> M:
+def parse_record[M: Message](message_class: type[M], data: bytes) -> M:
     """Parses a stored protobuf message. Raises DamagedRecord."""
     try:
         return message_class.FromString(data)
@@ -118,7 +114,7 @@ def parse_record(message_class: type[M], data: bytes) -> M:
         raise DamagedRecord(f"a stored record cannot be parsed: kind=`{message_class.DESCRIPTOR.name}`") from error
 
 
-def enum_of(enum_class: type[E], value: int) -> E:
+def enum_of[E: Enum](enum_class: type[E], value: int) -> E:
     try:
         return enum_class(value)
     except ValueError:

@@ -14,12 +14,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import TypeVar
 
 from magnetar.metadata.model.controls import NO_CONTROLS, DeliveryControls
 from magnetar.wire.filters import Filter
-
-T = TypeVar("T")
 
 NO_ENTRY = -1
 """The id of the last entry, or of the last confirmed entry (LAC), of a ledger that has no such entry."""
@@ -380,7 +377,7 @@ class Fragment:
     bookies: tuple[str, ...]
 
 
-def write_sets(ensemble: tuple[T, ...], write_quorum: int) -> list[tuple[T, ...]]:
+def write_sets[T](ensemble: tuple[T, ...], write_quorum: int) -> list[tuple[T, ...]]:
     """Returns the parts of an ensemble that store the same entries: each member with those that follow it."""
     if write_quorum >= len(ensemble):
         return [ensemble]

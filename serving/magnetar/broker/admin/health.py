@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import suppress
 from dataclasses import asdict
 from itertools import islice
-from typing import TypeVar
 
 from magnetar.auth.authorizer import AccessView
 from magnetar.auth.group_acl_admin import exposure_notices
@@ -55,8 +54,6 @@ READINGS_MAX = 2
 SUMMARIES_AT_ONCE = 5_000
 RECOVERIES_MAX = 100
 RECOVERY_S = 2.0
-
-T = TypeVar("T")
 
 
 class HealthAdmin:
@@ -284,7 +281,7 @@ class HealthAdmin:
                 findings.refused_messages += [_refused(refused) for refused in report.refused]
 
 
-async def _in_slices(items: Iterable[T], size: int = SUMMARIES_AT_ONCE) -> AsyncIterator[list[T]]:
+async def _in_slices[T](items: Iterable[T], size: int = SUMMARIES_AT_ONCE) -> AsyncIterator[list[T]]:
     """Yields the items in slices, between which the broker serves its clients."""
     remaining = iter(items)
     while part := list(islice(remaining, size)):

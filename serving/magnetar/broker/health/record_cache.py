@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Generic, TypeVar
 
 import structlog
 
@@ -40,12 +39,11 @@ FILL_PAUSE_S = 0.02
 CHECK_S = 5.0
 SESSIONS_MAX = 10_000
 
-T = TypeVar("T")
 
 log = structlog.get_logger("magnetar.broker")
 
 
-class _Table(Generic[T]):
+class _Table[T]:
     """The summaries of the records under a prefix, by the rest of their key. It is empty unless its follower runs."""
 
     def __init__(self, store: MetadataStore, prefix: str, summarize: Callable[[KeyValue], T]) -> None:

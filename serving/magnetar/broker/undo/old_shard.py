@@ -175,7 +175,7 @@ class OldShard:
                 )
         return False
 
-    async def entries(self, part: OffsetRange) -> AsyncGenerator[Found, None]:
+    async def entries(self, part: OffsetRange) -> AsyncGenerator[Found]:
         """Yields entries that cover the range. Where a source fails, the next continues, and placeholders come last."""
         offset = part.first
         time_us = max([self.past.then.created_us, *(source.segment.first_time_us for source in part.sources[:1])])
@@ -208,13 +208,13 @@ class OldShard:
                         if info.end_offset >= part.end:
                             break
 
-    async def _stored(self, source: Source) -> AsyncGenerator[bytes, None]:
+    async def _stored(self, source: Source) -> AsyncGenerator[bytes]:
         async for payload in self._ledgers.payloads(
             await self._ledgers.reader(self.shard_id, source.segment.ledger_id)
         ):
             yield payload
 
-    async def _archived(self, offset: int) -> AsyncGenerator[bytes, None]:
+    async def _archived(self, offset: int) -> AsyncGenerator[bytes]:
         """Yields the archived entries from the object with this offset on, for as long as the objects have no gap."""
         if self.past.last.archive.next == 0:
             return

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby, pairwise, takewhile
 from operator import attrgetter, itemgetter
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from magnetar.broker.tier.restore import restoring_topic
 from magnetar.metadata.model.controls import DeliveryControls
@@ -33,11 +33,9 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.wire.names import SCHEDULE_SUFFIX, is_hidden
 
-RecordT = TypeVar("RecordT")
-
 
 @dataclass(frozen=True, slots=True)
-class Timed(Generic[RecordT]):
+class Timed[RecordT]:
     """One version of a record. `record` is None if the version is a deletion."""
 
     time_us: int
@@ -102,7 +100,7 @@ class ShardPast:
         return max([self.last.start_offset, *(source.segment.end_offset for source in self.closed)])
 
 
-def since(versions: Sequence[Timed[RecordT]], at_us: int) -> Sequence[Timed[RecordT]]:
+def since[RecordT](versions: Sequence[Timed[RecordT]], at_us: int) -> Sequence[Timed[RecordT]]:
     """Returns the version that was current at the time, if there is one, and all later versions."""
     earlier = sum(1 for _ in takewhile(lambda version: version.time_us <= at_us, versions))
     return versions[max(0, earlier - 1) :]

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, Literal, TypeAlias
 
 from magnetar.client import (
     LATEST,
@@ -56,8 +56,6 @@ WINDOW_BYTES_MAX = 16 << 20
 If a window turns out to be larger, a smaller one is read instead.
 """
 
-
-T = TypeVar("T")
 
 Start: TypeAlias = Literal["latest", "earliest"] | datetime | MessageId
 
@@ -248,7 +246,7 @@ async def _matches(filter: Filter, message: Message, budget: _Budget) -> bool:
     return bool(found)
 
 
-async def _all(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def _all[T](work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Runs coroutines concurrently and returns their results in order. The first failure cancels the others."""
     tasks = [asyncio.create_task(one) for one in work]
     try:

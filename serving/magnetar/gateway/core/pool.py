@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Generic, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 from magnetar.client import InvalidArgument, MagnetarError, MessageTooLarge, RetriableError
 from magnetar.gateway.core.errors import Overloaded, Stopping
@@ -22,7 +22,7 @@ def is_fatal(error: MagnetarError) -> bool:
     return not isinstance(error, RetriableError | InvalidArgument | MessageTooLarge)
 
 
-class _Entry(Generic[T]):
+class _Entry[T]:
     def __init__(self) -> None:
         self.opened: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self.users = 0
@@ -31,7 +31,7 @@ class _Entry(Generic[T]):
         self.changed = asyncio.Event()
 
 
-class Pool(Generic[T]):
+class Pool[T]:
     """Shares open objects by key. Each object has a task that opens it, waits until it is unused, and closes it.
 
     An object is closed after it has been unused for `idle_s`, or earlier if the pool is full and another object must be

@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as Protobuf
@@ -19,13 +19,11 @@ from magnetar.gateway.core.properties import combined, separated
 from magnetar.gateway.core.publishing import NewMessages
 from magnetar.gateway.settings import REQUEST_BYTES_MAX
 
-P = TypeVar("P", bound=Protobuf)
-
 GROUP_BYTES_MAX = 16 << 10
 """The memory of the confirmations that may join one waiting confirmation."""
 
 
-def parse(kind: type[P], data: bytes | None, *, may_be_large: bool = False) -> P:
+def parse[P: Protobuf](kind: type[P], data: bytes | None, *, may_be_large: bool = False) -> P:
     if data and len(data) > REQUEST_BYTES_MAX and not may_be_large:
         raise RequestTooLarge(f"a request may have at most {REQUEST_BYTES_MAX} bytes: split it")
     try:

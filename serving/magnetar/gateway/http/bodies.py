@@ -13,7 +13,7 @@ from dataclasses import replace
 from datetime import datetime
 from itertools import repeat
 from operator import itemgetter
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from magnetar.client import InvalidArgument, MessageTooLarge
 from magnetar.client._tooling.values import checked_idempotency_key
@@ -23,8 +23,6 @@ from magnetar.gateway.core.publishing import NewMessages
 from magnetar.gateway.settings import PUBLISHED_MAX
 from magnetar.text.position import parse_time
 from magnetar.wire.idempotency import key_at, with_idempotency_key
-
-T = TypeVar("T")
 
 JSON_LINES = frozenset(
     f"application/{prefix}{name}" for prefix in ("", "x-") for name in ("jsonl", "ndjson", "jsonlines", "json-lines")
@@ -117,7 +115,7 @@ def receipts_in(body: bytes, field: str = "receipts") -> list[str]:
     return receipts
 
 
-def _parsed_lines(body: bytes, convert: Callable[[Any], T] | None) -> tuple[list[bytes], list[T]]:
+def _parsed_lines[T](body: bytes, convert: Callable[[Any], T] | None) -> tuple[list[bytes], list[T]]:
     """Returns the lines that are not blank, and the converted JSON value of each."""
     lines = body.removeprefix(BOM_UTF8).rstrip(b"\n").split(b"\n", PUBLISHED_MAX)
     if b"\r" in body:

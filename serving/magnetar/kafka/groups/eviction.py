@@ -6,12 +6,9 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def crowded_out(size: int, others: Mapping[T, int], capacity: int) -> list[T] | None:
+def crowded_out[T](size: int, others: Mapping[T, int], capacity: int) -> list[T] | None:
     """Returns which of `others` must be evicted so that a new item of this size fits.
 
     Returns None if the new item does not fit and is at least as large as each remaining item. Only items that are

@@ -168,7 +168,7 @@ class MetadataHandler:
 
     # --- topics ---
 
-    async def visible(self, request: KafkaRequest) -> AsyncGenerator[TopicRecord, None]:
+    async def visible(self, request: KafkaRequest) -> AsyncGenerator[TopicRecord]:
         """Yields the topics that the client may see. Close the generator, because it may hold a lock."""
         count = 0
         async with aclosing(self._records()) as records:
@@ -182,7 +182,7 @@ class MetadataHandler:
                     yield record
                     count += 1
 
-    async def _records(self) -> AsyncGenerator[TopicRecord, None]:
+    async def _records(self) -> AsyncGenerator[TopicRecord]:
         """Yields the namespace's topics, or the last listing while the metadata store is unavailable.
 
         The fallback lets consumers that subscribe by pattern keep the topics that they know.

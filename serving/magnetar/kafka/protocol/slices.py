@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
-from typing import TypeVar
 
 SLICE = 20
 """The number of elements that are processed before yielding to the event loop."""
 
-T = TypeVar("T")
 
-
-async def in_slices(elements: Iterable[T], size: int = SLICE) -> AsyncIterator[T]:
+async def in_slices[T](elements: Iterable[T], size: int = SLICE) -> AsyncIterator[T]:
     for number, element in enumerate(elements, start=1):
         yield element
         if number % size == 0:

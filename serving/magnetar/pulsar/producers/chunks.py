@@ -11,7 +11,6 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 from magnetar.pulsar.protocol.errors import Refusal
 from magnetar.pulsar.translation.inward import CHUNKED_BYTES_MAX, Incoming
@@ -21,8 +20,6 @@ HELD_BYTES_MAX = 2 * CHUNKED_BYTES_MAX
 MESSAGE_BYTES = 1 << 10
 """What a held message counts in addition to its payload and its envelope."""
 
-T = TypeVar("T")
-
 
 class HeldBytes:
     """The size of the Sends that all producers hold."""
@@ -30,7 +27,7 @@ class HeldBytes:
     total = 0
 
 
-class HeldSends(Generic[T]):
+class HeldSends[T]:
     """The held Sends of one producer, each with a ticket that the caller provides. It is true if there are any."""
 
     def __init__(self, shared: HeldBytes) -> None:

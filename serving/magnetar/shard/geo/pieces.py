@@ -13,7 +13,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.rpc.message_sizes import LARGEST_BATCH_BYTES
@@ -31,8 +31,6 @@ PIECE_BYTES_MAX = LARGEST_BATCH_BYTES
 
 SlotRange = tuple[int, int]
 """The first slot and the last slot."""
-
-T = TypeVar("T")
 
 
 class CannotSend(Exception):
@@ -194,5 +192,5 @@ class _Divider:
         return replicated.with_source(data, source)
 
 
-def _picked(column: Sequence[T], indices: Sequence[int]) -> list[T]:
+def _picked[T](column: Sequence[T], indices: Sequence[int]) -> list[T]:
     return [column[index] for index in indices]

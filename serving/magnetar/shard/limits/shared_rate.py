@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 from magnetar.metadata.model.controls import DeliveryControls
 from magnetar.shard.limits.rates import ROUNDING_S, Bucket
@@ -26,8 +25,6 @@ SLACK_S = 0.1
 
 SERVED_MAX = 4096
 """The maximum number of shards whose last turn is remembered."""
-
-RequestT = TypeVar("RequestT", bound=Hashable)
 
 
 def portion_of(rate_per_s: float) -> int:
@@ -42,7 +39,7 @@ class _SmallBucket(Bucket):
         return 1.0 + self.rate * SLACK_S
 
 
-class SharedRate(Generic[RequestT]):
+class SharedRate[RequestT: Hashable]:
     """A bucket and the requests that wait for its tokens.
 
     Attributes:

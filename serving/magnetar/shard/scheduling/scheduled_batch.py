@@ -6,7 +6,6 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from pyroaring import BitMap64
 
@@ -26,8 +25,6 @@ DUE_MAX_US = 250_000_000_000_000_000
 """The latest due time, in the year 9892. Later times would not fit into all of the date types that hold due times."""
 
 NO_SLOT = -1
-
-ValueT = TypeVar("ValueT")
 
 
 class ScheduledBatch:
@@ -134,7 +131,7 @@ def _message(
     )
 
 
-def _at(column: list[ValueT | None] | None, at: int) -> ValueT | None:
+def _at[ValueT](column: list[ValueT | None] | None, at: int) -> ValueT | None:
     return None if column is None else column[at]
 
 

@@ -176,7 +176,7 @@ class Rebuild:
             )
         await self._feed(self._staged_rows(topic), lambda rows: queries.load_table(topic, rows))
 
-    async def _staged_rows(self, topic: str) -> AsyncGenerator[Sequence[InputRow], None]:
+    async def _staged_rows(self, topic: str) -> AsyncGenerator[Sequence[InputRow]]:
         rows = (
             InputRow(one.payload, one.key.decode() if isinstance(one.key, bytes) else one.key, topic=topic)
             for _, one in staged_results(self.built, topic)
@@ -273,7 +273,7 @@ class Rebuild:
         return queries
 
     async def _feed(
-        self, groups: AsyncGenerator[Sequence[InputRow], None], use: Callable[[Sequence[InputRow]], None]
+        self, groups: AsyncGenerator[Sequence[InputRow]], use: Callable[[Sequence[InputRow]], None]
     ) -> None:
         async with aclosing(groups):
             async for rows in groups:

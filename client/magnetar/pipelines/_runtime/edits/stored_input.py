@@ -16,7 +16,7 @@ from magnetar.pipelines._runtime.sources import GROUP_ROWS_MAX
 from magnetar.pipelines._state.processed_rows import processed_offsets
 from magnetar.pipelines._state.store import PipelineState
 
-Groups = AsyncGenerator[ReceivedRows, None]
+Groups = AsyncGenerator[ReceivedRows]
 
 
 class StoredInput:

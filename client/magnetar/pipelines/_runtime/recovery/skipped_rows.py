@@ -349,7 +349,7 @@ class SkippedRows:
 
     async def _read(
         self, description: TopicDescription, shard: int, offsets: range
-    ) -> AsyncGenerator[tuple[int, bool], None]:
+    ) -> AsyncGenerator[tuple[int, bool]]:
         """Yields each of these offsets that has a message, and whether that is a republished dead letter."""
         own = next((one for one in description.shards if one.shard == shard), None)
         if own is None or (first := max(offsets.start, own.start_offset)) >= offsets.stop:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
@@ -24,7 +23,6 @@ LONG_CALL_S = 30.0
 SHOWN_MAX = 5
 """The maximum number of topics, subjects or ids that an error message lists."""
 
-ResponseT = TypeVar("ResponseT", bound=Message)
 PeerRequest = (
     pb.ExchangeStateRequest
     | pb.ExchangeMarkerRequest
@@ -46,7 +44,7 @@ class PeerFailed(RpcError):
         super().__init__(reason, f"a call to the peer {peer} failed: {cause.message}")
 
 
-async def call_peer(
+async def call_peer[ResponseT: Message](
     parts: ControlParts,
     peer: GeoPeer,
     request: PeerRequest,
@@ -65,7 +63,7 @@ async def call_peer(
         raise PeerFailed(peer.name, refused) from None
 
 
-async def call_peer_of(
+async def call_peer_of[ResponseT: Message](
     parts: ControlParts, record: GeoNamespace, request: PeerRequest, response: type[ResponseT]
 ) -> ResponseT:
     """Like `call_peer`, for the peer of a replicated namespace and with its term. A restored cluster is refused."""
