@@ -62,7 +62,7 @@ class Port(AsyncExitStack):
 
     async def connect(self):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port.number, ssl=self.context)
-        self.callback(writer.transport.abort)
+        self.callback(lambda: writer.transport.abort())  # A writer without references would close the connection.
         assert await reader.readexactly(1) == b"!"
         return reader
 

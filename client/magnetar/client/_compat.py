@@ -68,7 +68,10 @@ def keep_compatible(module_name: str) -> None:
         if getattr(getattr(value, "__setstate__", None), "__module__", "") == "dataclasses":
             value.__setstate__ = _set_state
         if old is not None:
+            line = vars(value).get("__firstlineno__")
             value.__module__ = f"{_PACKAGE}.{old}"
+            if line is not None:  # Setting the module has removed the line number, which `inspect.getsource` needs.
+                value.__firstlineno__ = line
 
 
 class _OldPaths:
