@@ -129,7 +129,7 @@ def test_the_commands_of_the_page_bill_an_order_and_stop_cleanly(shop, client):
     ending = "touch ordered; until [ -e billed ]; do sleep 0.1; done; for p in $(jobs -p); do kill $p; wait $p; done"
     session = shop.start("bash", "-ec", commands + ending)
     shop.until((shop.folder / "ordered").exists)
-    with closing(sqlite3.connect(shop.folder / "shop.db", WAIT_S)) as database:
+    with closing(sqlite3.connect(shop.folder / "shop.db", timeout=WAIT_S)) as database:
         query = "SELECT reference, cents, is_sent FROM shop_invoice"
         shop.until(lambda: database.execute(query).fetchall() == [("first", 1200, 1)])
     (shop.folder / "billed").touch()
@@ -465,7 +465,7 @@ def test_tasks_on_sqlite_wait_for_each_other_even_if_requests_do_not(shop, clien
     client.admin.subscriptions.create("tasks.default", "tasks", type="queue", start="earliest")
     shop.command("magnetar_worker", "tasks")
     wait_until_empty(client, "tasks.default", "tasks", timeout=WAIT_S)
-    with closing(sqlite3.connect(shop.folder / "shop.db", WAIT_S)) as database:
+    with closing(sqlite3.connect(shop.folder / "shop.db", timeout=WAIT_S)) as database:
         assert database.execute("SELECT count(*) FROM shop_invoice").fetchone() == (16,)
 
 

@@ -1,6 +1,7 @@
 """Loops outlast outages and slow links, and buffers stay small and do not keep jobs from idle workers."""
 
 import asyncio
+import inspect
 import os
 import socket
 import subprocess
@@ -112,7 +113,7 @@ def run_loop(address, kind, loop, seen, is_down, stops):
             stops.append(lambda: own.call_soon_threadsafe(consumer.stop))
             await loop(consumer, work)
 
-    if asyncio.iscoroutinefunction(loop):
+    if inspect.iscoroutinefunction(loop):
         asyncio.run(with_asyncio())
     else:
         with connect(address) as client, opened(client) as consumer:
