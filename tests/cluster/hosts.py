@@ -115,8 +115,8 @@ def _start(unit, *, waits):
             assignments += Path(name.removeprefix("-")).read_text().split()
     environment = {"PATH": SYSTEM_PATH, "NOTIFY_SOCKET": f"@{unit}", **dict(one.split("=", 1) for one in assignments)}
     as_user = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
-    if not all(one.stat().st_mode & 1 for file in (MAGNETAR, sys.executable) for one in Path(file).resolve().parents):
-        as_user += ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]  # To read the checkout.
+    if subprocess.run([*as_user, "test", "-x", MAGNETAR, "-a", "-x", sys.executable]).returncode:
+        as_user += ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]  # To read those files.
     assert service["Type"] == ["notify"]
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, (LOGS / f"{unit}.log").open("ab") as log:
         manager.bind(f"\0{unit}")
