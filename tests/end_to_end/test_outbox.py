@@ -100,7 +100,7 @@ def block_with(text):
 
 
 def opened(url):
-    return sqlite3.connect(url.removeprefix("sqlite:///"), WAIT_S) if "sqlite" in url else psycopg.connect(url)
+    return sqlite3.connect(url.removeprefix("sqlite:///"), timeout=WAIT_S) if "sqlite" in url else psycopg.connect(url)
 
 
 @contextmanager

@@ -128,7 +128,7 @@ class _Sqlite(Database):
             if not (self._path.parent if self._create else self._path).exists():
                 raise DatabaseFailed(f"the SQLite database does not exist: check its path (path=`{self._path}`)")
             self._connection = sqlite3.connect(
-                self._path, SQLITE_LOCK_WAIT_S, isolation_level=None, check_same_thread=False
+                self._path, timeout=SQLITE_LOCK_WAIT_S, isolation_level=None, check_same_thread=False
             )
         return self._connection.cursor()
 
