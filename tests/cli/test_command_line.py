@@ -664,7 +664,7 @@ def test_deleting_a_topic_with_messages_asks_for_its_name_only_on_a_terminal(clu
 def test_help_and_read_work_without_the_modules_of_unix(cluster):
     assert cluster.call("produce", "portable", "-m", "hello").code == 0
     program = """
-import os, select, sys
+import asyncio, os, select, sys  # On Unix, asyncio itself needs sysconf.
 sys.modules.update(fcntl=None, termios=None, resource=None)
 del select.poll, os.O_NONBLOCK, os.sysconf
 from magnetar.cli.verbs import run_command_line
