@@ -86,7 +86,7 @@ CHECKS = (
     alone("bench-check", 1),
     alone("cluster-timed", 8, cluster_tests("not together and not long")),
     alone("cluster-timed-long", 43, cluster_tests("not together and long", SPLITS)),
-    alone("cluster-splits", 19, f"{cluster_tests('not together and long')} ONLY={SPLITS}"),
+    alone("cluster-splits", 60, f"{cluster_tests('not together and long')} ONLY={SPLITS}"),  # An estimate.
     alone("kafka-moves", 6, f"suite-full-size ONLY={KAFKA_MOVES}"),
     alone("celery-memory", 2, "suite-celery ONLY=memory"),
     alone("suite-soak", 66, "suite-soak TOPICS=500"),
