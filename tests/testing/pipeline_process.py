@@ -13,9 +13,9 @@ def announced(sink):
     write = sink.write
 
     def announces(*arguments):
-        print("writes", flush=True)
+        print("writes\\n", end="", flush=True)  # In one piece, because several sinks can print at the same time.
         write(*arguments)
-        print("has written", flush=True)
+        print("has written\\n", end="", flush=True)
 
     sink.write, sink.pause_s = announces, 0.0
     return sink
