@@ -142,12 +142,12 @@ def _dependency(package: str) -> str:
 
 
 @_alone()
-def java_of_pulsar() -> Path:
-    """Installs a Java from conda-forge that can run Pulsar's server, and returns its program."""
-    home = CACHE / JAVA_OF_PULSAR.replace("=", "-")
+def conda_java(package: str) -> Path:
+    """Installs a Java from conda-forge, and returns its program."""
+    home = CACHE / package.replace("=", "-")
     done = home / "done"
     if not done.exists():
-        _run(["micromamba", "create", "--yes", "--prefix", str(home), "--channel", "conda-forge", JAVA_OF_PULSAR])
+        _run(["micromamba", "create", "--yes", "--prefix", str(home), "--channel", "conda-forge", package])
         done.touch()
     return home / "bin/java"
 

@@ -142,7 +142,13 @@ def pulsar(folder: Path, *, fsync: bool, nodes: int = NODES, settings: Mapping[s
 
     It keeps its metadata in RocksDB, which is its default. Its embedded ZooKeeper would listen on every interface.
     """
-    java = [str(fetching.java_of_pulsar()), HEAP, *PULSAR_JVM, "-cp", f"{fetching.jars(*fetching.PULSAR)}/*"]
+    java = [
+        str(fetching.conda_java(fetching.JAVA_OF_PULSAR)),
+        HEAP,
+        *PULSAR_JVM,
+        "-cp",
+        f"{fetching.jars(*fetching.PULSAR)}/*",
+    ]
     broker, web, *bookies = free_ports(2 + nodes)
     settings = {
         **PULSAR_STANDALONE,

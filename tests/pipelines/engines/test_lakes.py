@@ -25,6 +25,8 @@ from testing.tables import use_catalogue
 
 PROGRAMS = Path(__file__).parent / "programs"
 SPARK = "pyspark==4.1.4"
+JAVA_OF_SPARK = "openjdk=21"
+"""Iceberg has no runtime for a newer Spark, and this one does not run on Java 25."""
 SPARK_JARS = (
     "io.delta:delta-spark_4.1_2.13:4.4.1",
     "org.apache.iceberg:iceberg-spark-runtime-4.1_2.13:1.12.0",
@@ -117,7 +119,8 @@ async def by_clickhouse(folder):
 async def by_spark(folder):
     tables = [*(f"delta.`{folder}/{table}`" for table in DELTA), *(f"`default`.lake.{table}" for table in ICEBERG)]
     command = (fetching.python("spark-4.1", (SPARK,)), PROGRAMS / "spark_read.py", fetching.jars(*SPARK_JARS))
-    environment = {"SPARK_LOCAL_IP": "127.0.0.1", "TZ": "Asia/Tokyo"}
+    java_home = fetching.conda_java(JAVA_OF_SPARK).resolve().parents[1]
+    environment = {"SPARK_LOCAL_IP": "127.0.0.1", "TZ": "Asia/Tokyo", "JAVA_HOME": str(java_home)}
     return await run(*command, f"sqlite:{folder}/catalogue.db", *tables, timeout_s=ENGINE_S, **environment)
 
 
