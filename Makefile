@@ -133,12 +133,13 @@ kafka-tables: $(VENV)/.dev ## Generate the tables of Kafka's protocol; needs Mav
 clean: ## Remove virtual environments and caches
 	rm -rf $(VENV) $(PROTO_VENV) $(OTHER_VENV) $(LOWEST_VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
+# Some tests run as another user, who cannot follow a link through a home directory. So this uses Python's real path.
 $(VENV)/bin/python:
 	@$(PYTHON) --version 2>/dev/null | grep -qF 'Python $(PYTHON_VERSION).' \
 		|| { echo "Magnetar's servers need Python $(PYTHON_VERSION): install it, or set PYTHON=/path/to/python$(PYTHON_VERSION)"; exit 1; }
 	@$(PYTHON) -c 'import venv, ensurepip' 2>/dev/null \
 		|| { echo "this Python cannot make virtual environments: install the package python$(PYTHON_VERSION)-venv"; exit 1; }
-	$(PYTHON) -m venv $(VENV)
+	"$$($(PYTHON) -c 'import os, sys; print(os.path.realpath(sys._base_executable))')" -m venv $(VENV)
 
 $(VENV)/.server: pyproject.toml | $(VENV)/bin/python
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[server]'
