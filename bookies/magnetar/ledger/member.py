@@ -49,7 +49,7 @@ TRANSITIONS: dict[MemberState, set[MemberState]] = {
 LIVE, RESENDING, PROBING, LEAVING = (
     MemberState.LIVE, MemberState.RESENDING, MemberState.PROBING, MemberState.LEAVING
 )  # fmt: skip
-"""Aliases for code that runs once per entry. In Python 3.11, looking up an enum member takes five times as long."""
+"""Aliases for code that runs once per entry. Looking up a member of an enum is slower."""
 SENDING = frozenset({LIVE, RESENDING, PROBING})
 """The states in which a member can have adds that await its response."""
 
