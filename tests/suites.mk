@@ -9,6 +9,9 @@ suite-list:
 kafka-clients gateway-clients kubernetes packaging lake-engines full-size fuzz geo-roles: %: suite-%
 mirror-test: suite-mirror
 
+# The Java programs of these suites are short, and would spend much of their CPU time in the optimizing compiler.
+suite-kafka-clients suite-kafka-differential suite-spark-flink suite-lake-engines: export JAVA_TOOL_OPTIONS := -XX:TieredStopAtLevel=1
+
 suite-released: $(VENV)/.dev ## Run the manual's examples and the tests of public interfaces from released commits against this tree; RELEASE=commit, ONLY=test
 	PYTHONPATH=tests $(BIN)/python -m compat.released.run $(addprefix --release=,$(RELEASE)) $(addprefix --only=,$(ONLY))
 

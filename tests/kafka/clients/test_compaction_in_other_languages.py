@@ -67,7 +67,8 @@ async def test_clients_that_do_not_skip_markers_receive_only_published_messages(
     if library == "kafka-go":
         program = [fetching.go_program(PROGRAMS / "segmentio.go", "github.com/segmentio/kafka-go@v0.4.51")]
     else:
-        program = [fetching.python("kafka-python-2", ("kafka-python==2.0.2",)), PROGRAMS / "read_until_end.py"]
+        python = fetching.python("kafka-python-2", ("kafka-python==2.0.2",), old=True)
+        program = [python, PROGRAMS / "read_until_end.py"]
     responses, build = asyncio.Semaphore(0), PartitionRead.build_response
     monkeypatch.setattr(PartitionRead, "build_response", lambda read: responses.release() or build(read))
     async with native.producer(topic) as producer, asyncio.TaskGroup() as tasks:

@@ -20,7 +20,7 @@ PROGRAM = Path(__file__).parent / "programs/flink_copy.py"
 
 
 async def test_copies_each_record_and_goes_on_where_it_committed(bootstrap, topic):
-    python = fetching.python("flink", ("apache-flink==2.2.*",))
+    python = fetching.python("flink", ("apache-flink==2.2.*",), old=True)
     jars = fetching.jars("org.apache.flink:flink-sql-connector-kafka:5.0.0-2.2")
     async with AIOKafkaProducer(bootstrap_servers=bootstrap) as producer:
         for start in range(2):
@@ -62,7 +62,7 @@ async def test_each_row_is_copied_though_flink_and_the_server_are_killed(tmp_pat
         async def copied():
             return [json.loads(row)["number"] for row in await payloads(server, "rows-copy")]
 
-        python = fetching.python("flink", ("apache-flink==2.2.*",))
+        python = fetching.python("flink", ("apache-flink==2.2.*",), old=True)
         jars = fetching.jars("org.apache.flink:flink-sql-connector-kafka:5.0.0-2.2")
         command = (python, PROGRAM, server.bootstrap, "rows", jars, "endless")
         assert set(await copy_through_kills(server, "rows", command, copied)) == set(NUMBERS)

@@ -19,7 +19,7 @@ from magnetar.managed_log.settings import LogSettings
 
 PROGRAMS = Path(__file__).parent / "programs"
 STREAMS = ("org.apache.kafka:kafka-streams:4.4.0", "org.slf4j:slf4j-nop:1.7.36")
-FAUST = ("faust-streaming==0.15.3", "aiokafka==0.12.0")
+FAUST = ("faust-streaming==0.15.6", "aiokafka==0.14.0")
 JOBS = {
     "quix": lambda: [fetching.python("quix", ("quixstreams==3.28.1",)), PROGRAMS / "quix_recovery.py"],
     "faust": lambda: [fetching.python("faust", FAUST), PROGRAMS / "faust_recovery.py"],

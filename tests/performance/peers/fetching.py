@@ -26,6 +26,8 @@ PULSAR_TOOLS_VERSION = "4.0.8"
 """The command-line tools come from a binary distribution, which Maven Central does not have for every version."""
 JAVA_OF_PULSAR = "openjdk=25"
 """Pulsar 5 needs at least Java 21, and Debian 12 has Java 17."""
+OLD_PYTHON = "python=3.11"
+"""PyFlink has no build for the project's Python, and kafka-python 2.0 cannot be imported on Python 3.12 or later."""
 EXCLUSIONS = {PULSAR[0]: "org.apache.distributedlog"}
 """For a package, the group of dependencies that is left out. Only Pulsar's functions use DistributedLog."""
 
@@ -44,12 +46,16 @@ def _alone() -> Iterator[None]:
 
 
 @_alone()
-def python(home: str = "python", packages: tuple[str, ...] = PYTHON_PACKAGES) -> Path:
-    """The interpreter of an environment that has these packages, and their commands beside it."""
-    folder = CACHE / home
+def python(home: str = "python", packages: tuple[str, ...] = PYTHON_PACKAGES, *, old: bool = False) -> Path:
+    """The interpreter of an environment that has these packages, and their commands beside it.
+
+    With `old`, the interpreter is OLD_PYTHON instead of the running one.
+    """
+    base = _conda(OLD_PYTHON) / "bin/python" if old else Path(sys.executable)
+    folder = CACHE / (f"{home}-old-python" if old else home)
     done = folder / ("-".join(packages).replace("==", "_") + ".done")
     if not done.exists():
-        _run([sys.executable, "-m", "venv", str(folder)])
+        _run([str(base), "-m", "venv", str(folder)])
         _run([str(folder / "bin/python"), "-m", "pip", "install", "--quiet", *packages])
         done.touch()
     return folder / "bin/python"
@@ -144,12 +150,17 @@ def _dependency(package: str) -> str:
 @_alone()
 def conda_java(package: str) -> Path:
     """Installs a Java from conda-forge, and returns its program."""
+    return _conda(package) / "bin/java"
+
+
+def _conda(package: str) -> Path:
+    """Installs a package from conda-forge, and returns its folder."""
     home = CACHE / package.replace("=", "-")
     done = home / "done"
     if not done.exists():
         _run(["micromamba", "create", "--yes", "--prefix", str(home), "--channel", "conda-forge", package])
         done.touch()
-    return home / "bin/java"
+    return home
 
 
 @_alone()
