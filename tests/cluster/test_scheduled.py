@@ -40,7 +40,8 @@ MESSAGE_BYTES = 10
 """The manual says so of a broker's memory, and the same of each message that waits
 (`managed_log/cursors/redeliveries.py`)."""
 
-pytestmark = pytest.mark.together
+pytestmark = sized([pytest.mark.together], [])
+"""The full size starts fresh interpreters, because a forked server has other modules in memory than a real one."""
 
 
 @pytest.fixture(scope="module")
