@@ -6,6 +6,7 @@ import asyncio
 import tracemalloc
 from collections.abc import Sequence
 from dataclasses import replace
+from random import Random
 
 import pytest
 
@@ -13,6 +14,7 @@ from magnetar.ledger.writer import CommitOutcome
 from magnetar.ledger.writer_task import LedgerOwnership, WriterTask
 from magnetar.managed_log import recovery
 from magnetar.managed_log.cursors.cursor import PART_BYTES_MAX
+from magnetar.managed_log.cursors.schedule_outbox import LIST_MESSAGES_MAX, OutgoingList
 from magnetar.managed_log.errors import LogDamaged, LogReleased, LogUndecided
 from magnetar.managed_log.settings import LogSettings
 from magnetar.metadata.cluster.shards import ShardChange
@@ -104,6 +106,48 @@ async def test_replaying_many_small_cursor_changes_takes_little_memory_for_each(
         tracemalloc.stop()
     assert successor.log.cursors["s"].floor == changes
     assert peak_bytes < 250 * changes
+
+
+@pytest.mark.slow
+async def test_replaying_megabytes_of_cursor_changes_does_not_hold_them_all(cluster: Cluster) -> None:
+    owner = await cluster.open(settings=LogSettings(cursor_ledger_bytes=64 << 20))
+    await owner.append(*[b"x"] * 20_000)
+    await owner.log.create_cursor("s", 1, QUEUE, 0)
+    offsets = tuple(range(20_000 - LIST_MESSAGES_MAX, 20_000))
+    for number in range(2_000):
+        await owner.log.set_outgoing("s", (), OutgoingList(number, offsets))
+    tracemalloc.start()
+    try:
+        successor = await cluster.take_over(owner)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert successor.log.cursors["s"].outgoing == OutgoingList(1_999, offsets)
+    assert peak_bytes < 3_000_000  # The changes have 6 MB.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12))
+async def test_the_replayed_cursors_do_not_depend_on_the_sizes_of_the_reads(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    rng = Random(seed)
+    monkeypatch.setattr(recovery, "REPLAY_READ_ENTRIES", rng.choice([1, 5, 256]))
+    monkeypatch.setattr(recovery, "REPLAY_READ_ENTRIES_MAX", rng.choice([1, 3, 2_048]))
+    monkeypatch.setattr(recovery, "REPLAY_KEPT_BYTES_MAX", [0, 200, 64 << 20][seed % 3])
+    owner = await cluster.open()
+    producers = [b"%d" % part * PART_BYTES_MAX for part in range(rng.choice([0, 3]))]
+    owner.log.producer_snapshot = lambda: (producers, 7)
+    await owner.append(*[b"x"] * 200)
+    await owner.log.create_cursor("s", 1, QUEUE, 0)
+    acked, snapshots = rng.sample(range(1, 200), 60), rng.sample(range(60), 2)
+    for number, offset in enumerate(acked):
+        await owner.log.ack("s", ranges=[(offset, offset + 1)])
+        if number in snapshots:
+            await owner.log._cursors.store_snapshot()
+    successor = await cluster.take_over(owner)
+    assert list(successor.log.cursors["s"].acked) == sorted(acked)
+    assert successor.producer_chunks == producers
 
 
 async def test_an_idle_shard_is_taken_over_without_creating_a_ledger(cluster: Cluster) -> None:

@@ -54,10 +54,16 @@ from magnetar.metadata.model.restored_ends import unrecorded_skips, with_recover
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.wire.entry import EntryInfo, MalformedEntry, peek_entry
 
-REPLAY_READ_BYTES = 1 << 20
-REPLAY_READ_ENTRIES = 256
+REPLAY_READ_BYTES = 256 << 10
 REPLAY_READ_ENTRIES_MAX = 2_048
-"""The number of entries first read from the end of a cursor ledger. Each further read doubles the number."""
+REPLAY_READ_ENTRIES = 256
+"""The number of entries first read from the end of a cursor ledger. Each further step doubles the number."""
+
+REPLAY_KEPT_BYTES_MAX = 512 << 10
+"""The search for a cursor ledger's last snapshot keeps what it reads up to this size. Larger replays read it again.
+
+Megabytes of changes can follow a snapshot, and a broker takes over many shards at once.
+"""
 
 
 OnLoss = Callable[[LostTail], Awaitable[None]]
@@ -413,38 +419,62 @@ async def _closed_cursor_ledger(shard: OwnedShard) -> LedgerRecord:
 
 
 async def _replay_ledger(shard: OwnedShard, ledger: LedgerRecord, replay: CursorReplay) -> None:
-    """Replays the cursor ledger from its last complete snapshot.
-
-    The snapshot is found by reading backwards, because megabytes of changes may precede it.
-    """
+    """Replays the cursor ledger from its last complete snapshot."""
     reader = shard.client.reader(ledger, lac=None)
-    payloads: list[bytes] = []
-    first, start, step = ledger.last_entry + 1, 0, REPLAY_READ_ENTRIES
-    while first > start:
-        older = await _payloads(reader, max(start, first - step), first - 1)
-        first -= len(older)
-        snapshot = find_snapshot(older)
-        if snapshot is not None:
-            start = max(0, first + snapshot)
-        payloads = older + payloads
-        step *= 2
-    for payload in payloads[start - first :]:
-        replay_entry(payload, replay)
-        await asyncio.sleep(0)  # A replay can take seconds; without yielding, the broker would lose its session.
+    start, kept = await _search_snapshot(reader)
+    if kept is None:
+        await _read_and_replay(reader, start, replay)
+    else:
+        await _replay_payloads(kept, replay)
     if start and not replay.snapshot_id:
         # A part of this snapshot was lost and replaced by an empty entry, so continue with an older snapshot.
         replay.table = CursorTable()
-        for payload in await _payloads(reader, 0, ledger.last_entry):
-            replay_entry(payload, replay)
+        await _read_and_replay(reader, 0, replay)
+
+
+async def _search_snapshot(reader: ReaderTask) -> tuple[int, list[bytes] | None]:
+    """Returns the id of the first entry to replay, and the payloads from there on, or None if they were too large.
+
+    The search reads backwards, because megabytes of changes may precede the snapshot.
+    """
+    kept: list[bytes] = []
+    searched, start, step, read_bytes = reader.last_entry + 1, 0, REPLAY_READ_ENTRIES, 0
+    while searched > start:
+        first = at = max(start, searched - step)
+        while at < searched:
+            payloads = await _payloads(reader, at, searched - 1)
+            if (snapshot := find_snapshot(payloads)) is not None:
+                start = max(0, at + snapshot)
+            read_bytes += sum(map(len, payloads))
+            if read_bytes <= REPLAY_KEPT_BYTES_MAX:
+                kept[at - first : at - first] = payloads
+            else:
+                kept.clear()
+            at += len(payloads)
+        searched, step = first, 2 * step
+    return start, kept[start - searched :] if read_bytes <= REPLAY_KEPT_BYTES_MAX else None
+
+
+async def _read_and_replay(reader: ReaderTask, first: int, replay: CursorReplay) -> None:
+    while first <= reader.last_entry:
+        payloads = await _payloads(reader, first, reader.last_entry)
+        await _replay_payloads(payloads, replay)
+        first += len(payloads)
+
+
+async def _replay_payloads(payloads: list[bytes], replay: CursorReplay) -> None:
+    for payload in payloads:
+        replay_entry(payload, replay)
+        await asyncio.sleep(0)  # A replay can take seconds; without yielding, the broker would lose its session.
 
 
 async def _payloads(reader: ReaderTask, first: int, last: int) -> list[bytes]:
-    """Returns copies of the payloads, because most are tiny, and a view of an entry takes about 400 more bytes."""
-    payloads: list[bytes] = []
-    while (start := first + len(payloads)) <= last:
-        try:
-            entries = await reader.read(start, min(last, start + REPLAY_READ_ENTRIES_MAX - 1), REPLAY_READ_BYTES)
-        except ReadError as error:
-            raise ReadFailed(f"the cursor ledger cannot be read: {error}") from error
-        payloads += [bytes(entry.payload) for entry in entries]
-    return payloads
+    """Returns the payloads of at least the first of these entries.
+
+    They are copies, because most are tiny, and a view of an entry takes about 400 more bytes.
+    """
+    try:
+        entries = await reader.read(first, min(last, first + REPLAY_READ_ENTRIES_MAX - 1), REPLAY_READ_BYTES)
+    except ReadError as error:
+        raise ReadFailed(f"the cursor ledger cannot be read: {error}") from error
+    return [bytes(entry.payload) for entry in entries]
