@@ -16,7 +16,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from release import results
@@ -26,8 +25,6 @@ from release.schedule import Check, plan, to_start
 
 POLL_S = 0.2
 STOP_S = 60.0
-NICE_OF_PRIORITY = -12
-"""It gives a check about 15 times the share of the CPU that another check has."""
 
 
 def git(*arguments: str) -> str:
@@ -52,21 +49,16 @@ def environment_of_checks() -> dict[str, str]:
 
 
 class Running:
-    """A check that runs in its own session."""
+    """A check that runs in its own process group."""
 
     def __init__(self, check: Check, folder: Path) -> None:
         self._log, self._began = folder / f"{check.name}.log", time.monotonic()
         say(f"{check.name} starts, and should take {check.minutes:.0f} min; its log is {self._log}")
-        nice = ["nice", "-n", str(NICE_OF_PRIORITY)] if check.has_priority else []
         with self._log.open("wb") as output:
             self._make = subprocess.Popen(
-                [*nice, "make", *shlex.split(check.make or check.name)], env=environment_of_checks(),
-                stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
+                ["make", *shlex.split(check.make or check.name)], env=environment_of_checks(),
+                stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0,
             )  # fmt: skip
-        if check.has_priority:
-            # Where Linux has this file, it divides the CPU between sessions first, and `nice` counts only within one.
-            with suppress(OSError):
-                Path(f"/proc/{self._make.pid}/autogroup").write_text(str(NICE_OF_PRIORITY))
 
     def result(self) -> Result | None:
         """Returns None until the check has ended."""

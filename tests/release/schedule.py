@@ -3,7 +3,7 @@
 A check starts if all of these hold, and earlier checks in the list are considered first:
 
 1. It is expected to end within the time that is left.
-2. The running checks are in its group. A check that needs an idle machine has a group of its own.
+2. The running checks are in its group. A check that measures time or memory has a group of its own.
 3. It and the running checks together need no more than the machine's cores, on average.
 """
 
@@ -26,7 +26,6 @@ class Check(NamedTuple):
         cores: The CPU time that it needs, divided by its duration.
         make: The target and the variables. By default, the target has the check's name.
         group: Only checks of one group run at the same time.
-        has_priority: Whether it gets the CPU before the checks beside it, which would otherwise delay its servers.
     """
 
     name: str
@@ -34,7 +33,6 @@ class Check(NamedTuple):
     cores: float
     make: str = ""
     group: str = SHARED
-    has_priority: bool = False
 
 
 def to_start(waiting: Sequence[Check], running: Sequence[Check], minutes_left: float = math.inf) -> list[Check]:

@@ -23,8 +23,6 @@ left right:
 \ttouch build/$@; until test -e build/left -a -e build/right; do sleep 0.05; done
 editing:
 \techo >>Makefile
-urgent usual:
-\tsleep 0.5; nice >build/$@; ! test -e /proc/self/autogroup || sed 's/.* //' /proc/self/autogroup >>build/$@
 endless:
 \techo $$$$ >build/pid; exec sleep 100
 """
@@ -100,14 +98,6 @@ def test_a_dry_run_expects_the_measured_time_of_a_check_that_has_passed():
 
 def test_checks_that_need_few_cores_run_at_the_same_time():
     assert states([("left", 1, 0.5), ("right", 1, 0.5)]) == (0, ["passed"] * 2)
-
-
-@pytest.mark.system
-def test_a_check_with_priority_gets_the_cpu_before_the_others():
-    assert states([("urgent", 1, 1.0, "", "shared", True), ("usual", 1, 1.0)]) == (0, ["passed"] * 2)
-    urgent, usual = ([*map(int, Path("build", name).read_text().split())] for name in ("urgent", "usual"))
-    assert urgent
-    assert all(ours < theirs for ours, theirs in zip(urgent, usual, strict=True))
 
 
 def test_nothing_runs_if_the_shared_tools_cannot_be_installed():
