@@ -113,7 +113,7 @@ async def release_free_memory() -> None:
 
 
 def drop_annotations() -> None:
-    """Frees the annotations of all imported functions, which a server no longer reads once it starts.
+    """Frees the annotations of all imported functions, which a server no longer reads once it has its settings.
 
     Python keeps another function and a code object for each annotated function. In a broker, they take about 8 MB.
     """

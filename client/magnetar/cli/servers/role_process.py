@@ -61,6 +61,7 @@ def run_role_process(
     if print_config:
         show_settings(role, loaded.table(), output)
         return
+    process.drop_annotations()  # The role's modules then reuse that memory.
     with needs_server():
         run = start()
 
