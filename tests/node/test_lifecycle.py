@@ -23,18 +23,6 @@ asyncio.run(release_free_memory())
 print(before - psutil.Process().memory_info().rss)
 """
 
-WHEN_A_SERVER_STARTS = """
-import sys
-import magnetar.roles.broker
-from magnetar.node import lifecycle
-
-async def main(stop):
-    print(before - sys.getallocatedblocks())
-
-before = sys.getallocatedblocks()
-lifecycle.run(main)
-"""
-
 
 def noting(stopped: list[str], name: str) -> Callable[[], Awaitable[None]]:
     async def stop() -> None:
@@ -78,9 +66,3 @@ async def test_stopping_ends_in_time_even_if_a_part_ignores_its_cancellation() -
 def test_free_memory_between_blocks_in_use_is_returned_to_the_operating_system() -> None:
     released_bytes = int(subprocess.check_output([sys.executable, "-c", AFTER_A_PEAK]))
     assert released_bytes > 40_000_000
-
-
-@pytest.mark.process
-def test_a_server_frees_the_annotations_of_its_functions() -> None:
-    freed_blocks = int(subprocess.check_output([sys.executable, "-c", WHEN_A_SERVER_STARTS]))
-    assert freed_blocks > 30_000

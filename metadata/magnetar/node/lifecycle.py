@@ -9,7 +9,6 @@ import resource
 import signal
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from types import FunctionType
 from typing import Any
 
 import structlog
@@ -112,20 +111,9 @@ async def release_free_memory() -> None:
         ctypes.CDLL(None).malloc_trim(0)
 
 
-def drop_annotations() -> None:
-    """Frees the annotations of all imported functions, which a server no longer reads once it has its settings.
-
-    Python keeps another function and a code object for each annotated function. In a broker, they take about 8 MB.
-    """
-    for one in gc.get_objects():
-        if type(one) is FunctionType:
-            one.__annotate__ = None
-
-
 def run(main: Callable[[asyncio.Event], Coroutine[Any, Any, None]]) -> None:
     """Runs `main(stop)` on uvloop. SIGINT and SIGTERM set `stop`; a second signal ends the process at once."""
     gc.set_threshold(*GC_THRESHOLDS)
-    drop_annotations()
     gc.freeze()  # Imported objects live until exit, so exclude them from collections.
     _allow_open_files()
     limit_malloc_arenas()

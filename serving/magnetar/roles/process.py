@@ -25,7 +25,6 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.store import MetadataError, MetadataStore, MetadataUnavailable
 from magnetar.node import lifecycle
-from magnetar.node.lifecycle import drop_annotations
 from magnetar.node.logs import configure_server_logging
 from magnetar.node.registration import IdInUse
 from magnetar.node.rpc import ListenError
@@ -44,7 +43,7 @@ from magnetar.node.telemetry import HttpApi, HttpServer
 from magnetar.rpc.address import split_address
 from magnetar.rpc.channel import ChannelTls
 
-__all__ = ["SETTINGS", "Ready", "RoleError", "SettingsError", "drop_annotations", "exposed", "load", "run_role"]
+__all__ = ["SETTINGS", "Ready", "RoleError", "SettingsError", "exposed", "load", "run_role"]
 
 METADATA_WAIT_S_MIN = 1.0
 RESTORED_STOP_S = 2.0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import logging
 import sys
@@ -9,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
+from types import FunctionType
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -61,9 +63,10 @@ def run_role_process(
     if print_config:
         show_settings(role, loaded.table(), output)
         return
-    process.drop_annotations()  # The role's modules then reuse that memory.
+    drop_annotations(role)  # The role's modules then reuse that memory.
     with needs_server():
         run = start()
+    drop_annotations(role)
 
     def on_ready(ready: Ready) -> None:
         with announcing():
@@ -88,6 +91,18 @@ def import_log() -> None:
         importlib.import_module("structlog")
     finally:
         del sys.modules["rich"]
+
+
+def drop_annotations(subcommand: str) -> None:
+    """Frees the annotations of all imported functions, if this process was started to run `subcommand`.
+
+    Python keeps another function and a code object for each annotated function. In a broker, they take about 8 MB, and
+    nothing reads them once the command line is parsed. Another program that runs the subcommand may still need them.
+    """
+    if sys.argv[1:2] == [subcommand]:
+        for one in gc.get_objects():
+            if type(one) is FunctionType:
+                one.__annotate__ = None
 
 
 def log_as_text() -> None:

@@ -19,7 +19,7 @@ from magnetar.cli.servers.gateway import (
     host_name,
     origin,
 )
-from magnetar.cli.servers.role_process import announcing, import_log, needs_server, warn_of_exposure
+from magnetar.cli.servers.role_process import announcing, drop_annotations, import_log, needs_server, warn_of_exposure
 from magnetar.gateway.settings import Addresses, StartError
 from magnetar.roles.child import end_with_parent
 from magnetar.rpc.address import BROKER_PORT, bracketed, split_address
@@ -149,6 +149,7 @@ def standalone(
         import_log()
         from magnetar.roles import standalone as roles
         from magnetar.roles.errors import StandaloneError
+    drop_annotations("standalone")
 
     if gateway is None:
         gateway = output is Output.table or gateway_port is not None
