@@ -35,5 +35,7 @@ async def test_java_logs_in_and_continues_from_an_offset_with_a_leader_epoch(boo
     classes = f"{fetching.jars(f'org.apache.kafka:{package}', 'org.slf4j:slf4j-nop:1.7.36')}/*"
     store = ca.parent / "trusted.jks"
     await run("keytool", "-importcert", "-noprompt", "-file", ca, "-keystore", store, "-storepass", "password")
-    output = await run("java", "-Xmx256m", "-cp", classes, PROGRAM, bootstrap, store, user(token), token)
+    # The SASL of this old client needs a method that Java 24 has disabled.
+    java = fetching.conda_java("openjdk=21") if package == "kafka-clients:2.1.1" else "java"
+    output = await run(java, "-Xmx256m", "-cp", classes, PROGRAM, bootstrap, store, user(token), token)
     assert output.split() == ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"]
