@@ -61,8 +61,8 @@ CHECKS = (
     Check("suite-packaging", 8, 0.6),
     Check("test-lowest", 1, 1.8),
     Check("suite-random-queries", 12, 1.0),
-    Check("suite-kafka-clients", 64, 0.9),
-    Check("suite-released", 73, 0.6),
+    Check("suite-kafka-clients", 64, 0.7),
+    Check("suite-released", 45, 0.7),
     Check("cluster-light", 12, 0.6, cluster_tests("together and not long")),
     Check("suite-pulsar-admin", 2, 0.8),
     Check("results-in-tables", 25, 0.2, f"cluster-test ONLY={RESULTS_IN_TABLES}"),
@@ -90,7 +90,7 @@ CHECKS = (
     alone("kafka-moves", 6, f"suite-full-size ONLY={KAFKA_MOVES}"),
     alone("celery-memory", 2, "suite-celery ONLY=memory"),
     alone("suite-soak", 66, "suite-soak TOPICS=500"),
-    # Both last an hour by the clock, and limit the memory of their own brokers. The second is idle most of that time.
-    Check("hour-of-cuts", 60, 1.6, f"suite-full-size ONLY={HOUR_OF_CUTS}", group="hour"),
-    Check("scheduled-million", 64, 0.4, f"suite-full-size ONLY={SCHEDULED}", group="hour"),
+    # Both last an hour by the clock, and limit the memory of their own brokers. They leave no room for a third.
+    Check("hour-of-cuts", 61, 0.8, f"suite-full-size ONLY={HOUR_OF_CUTS}", group="hour"),
+    Check("scheduled-million", 64, 0.9, f"suite-full-size ONLY={SCHEDULED}", group="hour"),
 )

@@ -33,7 +33,7 @@ def test_every_part_of_the_full_test_and_every_suite_has_a_check():
 
 def test_all_checks_are_expected_to_end_in_about_eight_hours():
     """The goal is six hours. The limit is what the expected minutes add up to, so lower it when they fall."""
-    assert len(plan(CHECKS, INSTALLATION.minutes, 470)) == len(CHECKS)
+    assert len(plan(CHECKS, INSTALLATION.minutes, 460)) == len(CHECKS)
 
 
 def collected(make_arguments):
