@@ -11,7 +11,7 @@ from soak.deployment import TIMEOUT_S
 from soak.native import send, settle
 from soak.trial import TICK_S, Trial
 
-from magnetar.client import EARLIEST, OrderRefused, RestoredTopic, TopicNotFound
+from magnetar.client import EARLIEST, OrderRefused, RestoredTopic, SubscriptionNotFound, TopicNotFound
 
 SUBSCRIPTION = "billing"
 MESSAGES = 20
@@ -58,12 +58,14 @@ async def mistakes(trial: Trial) -> None:
             await consume(topic)
 
             before = await publish(topic)
-            await subscriptions.delete(topic, SUBSCRIPTION)
+            with suppress(SubscriptionNotFound):  # After a fault, the client repeats a deletion that may have happened.
+                await subscriptions.delete(topic, SUBSCRIPTION)
             assert (await restore(topic, before, subscription=SUBSCRIPTION)).in_place
             await consume(topic)
 
             before = await publish(topic)
-            await topics.delete(topic)
+            with suppress(TopicNotFound):
+                await topics.delete(topic)
             restored = await restore(topic, before)
             assert restored.messages == 3 * MESSAGES, restored
             await consume(topic)
