@@ -22,7 +22,7 @@ def main() -> None:
     _ignore_stderr_errors()
     _escape_unencodable_output()
     _keep_libraries_quiet()
-    code = 0
+    code: int | None = None
     if sys.argv[1:] and sys.argv[1] in SERVERS:
         atexit.register(lambda: _skip_finalization(code))  # It runs after the functions that are registered later.
     try:
@@ -35,17 +35,18 @@ def main() -> None:
     sys.exit(code)
 
 
-def _skip_finalization(code: int) -> None:
-    """Ends the process of a failed server at once.
+def _skip_finalization(code: int | None) -> None:
+    """Ends the process of a server at once.
 
-    The failure can leave gRPC's thread running. If that thread woke up while Python is finalized, the process would end
-    with a segmentation fault instead of its exit code.
+    A failure, or a shutdown that reached its time limit, can leave gRPC's threads running. If one of them woke up while
+    Python is finalized, the process would end with a segmentation fault instead of its exit code.
     """
-    if code:
-        for stream in filter(None, (sys.stdout, sys.stderr)):
-            with suppress(OSError, ValueError):
-                stream.flush()
-        os._exit(code)
+    if code is None:
+        return  # An exception has ended the command, and Python chooses the exit code.
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        with suppress(OSError, ValueError):
+            stream.flush()
+    os._exit(code)
 
 
 def _open_closed_descriptors() -> None:

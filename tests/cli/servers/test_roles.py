@@ -467,7 +467,8 @@ def test_the_address_for_http_is_one_that_others_can_use() -> None:
     assert told(listen="0.0.0.0:7650", advertised_address="host7:7650", http_listen="10.0.0.7:7651") == "10.0.0.7:7651"
 
 
-def test_a_failed_server_keeps_its_exit_code_although_a_library_would_crash_during_finalization():
+@pytest.mark.parametrize(("option", "code", "printed"), [("--no-such-option", 2, "no-such"), ("--help", 0, "Usage")])
+def test_a_server_keeps_its_exit_code_although_a_library_would_crash_during_finalization(option, code, printed):
     program = """
 import os
 from magnetar.cli.main import main
@@ -476,7 +477,7 @@ class Crashing:
         abort()
 crashing = Crashing()
 main()"""
-    command = [sys.executable, "-c", program, "broker", "--no-such-option"]
+    command = [sys.executable, "-c", program, "broker", option]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert done.returncode == 2
-    assert "--no-such-option" in done.stderr
+    assert done.returncode == code
+    assert printed in (done.stderr if code else done.stdout)
