@@ -87,6 +87,14 @@ async def test_of_the_cursors_the_next_owner_reads_their_last_snapshot_and_what_
     assert min(ask.first_entry for ask in cluster.reads if ask.ledger_id == cursor_ledger) > 500
 
 
+async def take_over_with_peak_bytes(cluster, owner):
+    tracemalloc.start()
+    try:
+        return await cluster.take_over(owner), tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
 @pytest.mark.slow
 async def test_replaying_many_small_cursor_changes_takes_little_memory_for_each(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
@@ -98,12 +106,7 @@ async def test_replaying_many_small_cursor_changes_takes_little_memory_for_each(
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     for floor in range(1, changes + 1):
         await owner.log.ack("s", floor=floor)
-    tracemalloc.start()
-    try:
-        successor = await cluster.take_over(owner)
-        _, peak_bytes = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
+    successor, peak_bytes = await take_over_with_peak_bytes(cluster, owner)
     assert successor.log.cursors["s"].floor == changes
     assert peak_bytes < 250 * changes
 
@@ -116,12 +119,7 @@ async def test_replaying_megabytes_of_cursor_changes_does_not_hold_them_all(clus
     offsets = tuple(range(20_000 - LIST_MESSAGES_MAX, 20_000))
     for number in range(2_000):
         await owner.log.set_outgoing("s", (), OutgoingList(number, offsets))
-    tracemalloc.start()
-    try:
-        successor = await cluster.take_over(owner)
-        _, peak_bytes = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
+    successor, peak_bytes = await take_over_with_peak_bytes(cluster, owner)
     assert successor.log.cursors["s"].outgoing == OutgoingList(1_999, offsets)
     assert peak_bytes < 3_000_000  # The changes have 6 MB.
 
