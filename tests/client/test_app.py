@@ -127,6 +127,30 @@ with multiprocessing.get_context("fork").Pool(2) as pool:
     assert sorted(stored(server, "pooled")) == [b"%d" % number for number in range(6)]
 
 
+@pytest.mark.parametrize("method", ["forkserver", "spawn"])
+@pytest.mark.parametrize("command", [["backfill.py"], ["-m", "backfill"]], ids=["path", "module"])
+def test_a_pool_flushes_although_its_workers_use_the_client_while_they_import_the_program(
+    server, tmp_path, method, command
+):
+    topic = f"imported-{uuid4().hex}"
+    (tmp_path / "backfill.py").write_text(f"""
+import multiprocessing
+from magnetar.client import Batching
+from magnetar.client.app import shared
+app = shared({server.address!r})
+events = app.producer({topic!r}, batching=Batching(linger=1))
+with app.connection() as client:
+    client.admin.topics.list()
+def publish(number):
+    events.send_nowait(b"%d" % number)
+if __name__ == "__main__":
+    with multiprocessing.get_context({method!r}).Pool(2) as pool:
+        pool.map(publish, range(6))
+""")
+    subprocess.run([sys.executable, *command], cwd=tmp_path, timeout=WAIT_S, check=True)
+    assert sorted(stored(server, topic)) == [b"%d" % number for number in range(6)]
+
+
 def test_a_job_that_crashes_a_waiting_worker_of_a_pool_loses_nothing_of_earlier_jobs(server, monkeypatch):
     monkeypatch.setenv("MAGNETAR_POOL_FLUSH", "wait")
     text = """

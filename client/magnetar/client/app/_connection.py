@@ -59,6 +59,7 @@ class Connection:
         self._calls = 0
         self._holders = 0
         self._is_forking = False
+        self._lacks_exit_hooks = False
         self.is_exiting = False
         """Whether the hook for the end of the process has run, so that nothing will flush further messages."""
 
@@ -81,6 +82,9 @@ class Connection:
                 self.lock.wait()
             if self._open is None:
                 self._open = OpenClient(self._connect().__enter__(), {})
+                self._lacks_exit_hooks = True
+            if self._lacks_exit_hooks:
+                self._lacks_exit_hooks = _is_starting_as_child()
                 _close_at_exit_of_child(self)
                 install_exit_hooks()
             self._calls += 1
@@ -174,6 +178,15 @@ def install_exit_hooks() -> None:
     after_shutdown(_flush_all)
     before_worker_exit(_flush_all)
     hold_results(_has_unconfirmed, _flush_all)
+
+
+def _is_starting_as_child() -> bool:
+    """Returns whether `spawn` or `forkserver` is still importing the program into this process.
+
+    Until that has ended, the process cannot be recognized as a child or as the worker of a pool.
+    """
+    process = sys.modules.get("multiprocessing.process")
+    return process is not None and hasattr(process.current_process(), "_inheriting")
 
 
 def _close_at_exit_of_child(connection: Connection) -> None:
