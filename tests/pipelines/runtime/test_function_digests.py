@@ -52,7 +52,7 @@ def digest(path, text):
     module = sys.modules[path.stem] = type(sys)(path.stem)
     vars(module).update(namespace)
     try:
-        exec(compile(text, str(path), "exec"), vars(module))
+        exec(compile(text, str(path), "exec", dont_inherit=True), vars(module))
         return uses_digest(module.points)
     finally:
         del sys.modules[path.stem]
@@ -97,3 +97,22 @@ def test_the_constants_of_an_installed_program_count_but_not_those_of_its_librar
     assert uses_digest(points) == before
     rates["RATE"] = 3
     assert uses_digest(points) != before
+
+
+@pytest.mark.parametrize("lines_above", [0, 3])
+@pytest.mark.parametrize(
+    ("definition", "of_0_5_0_on_python_3_11"),
+    [
+        ("class T:\n    r: int = 1", "c6644990a30a1922"),
+        ("@dataclasses.dataclass\nclass T:\n    r: int = 1", "e68c17af2179138a"),
+        ("class T(pydantic.BaseModel):\n    r: int = 1", "1ae96b982fbf5bb4"),
+        ("class T(typing.NamedTuple):\n    r: int = 1", "f07bcfb338c9af06 7c205f8a2eb6c198"),
+        ("class T(enum.Enum):\n    r = 1", "9587ab87e2b36c97"),
+    ],
+    ids=["annotated", "dataclass", "pydantic", "named-tuple", "enum"],
+)
+def test_a_class_has_the_same_digest_on_another_line_and_after_an_upgrade(
+    tmp_path, definition, of_0_5_0_on_python_3_11, lines_above
+):
+    text = "import dataclasses, enum, pydantic, typing\n" + "\n" * lines_above + definition + "\ndef f(x): return T.r\n"
+    assert digest(tmp_path / "steps.py", text + "points = f\n") == of_0_5_0_on_python_3_11

@@ -124,7 +124,7 @@ def _parts(value: Any, names: tuple[str, ...], package: str | None) -> Iterator[
         if is_own(vars(value).get("__file__"), package):
             parts = [vars(value)[name] for name in names if name in vars(value)]
     elif isinstance(value, type):
-        members = [one for base in value.__mro__ if _is_own_class(base, package) for one in vars(base).items()]
+        members = [one for base in value.__mro__ if _is_own_class(base, package) for one in _members(base)]
         parts = [one for name, one in members if not name.startswith("_") or isinstance(one, FunctionType)]
     elif isinstance(value, staticmethod | classmethod):
         parts = [value.__func__]
@@ -137,6 +137,19 @@ def _parts(value: Any, names: tuple[str, ...], package: str | None) -> Iterator[
     elif callable(value):  # Decorators such as `functools.cache` keep the function here.
         parts = [inspect.getattr_static(value, "__wrapped__", None)]
     yield from ((part, names) for part in parts)
+
+
+def _members(kind: type) -> Iterator[tuple[str, Any]]:
+    """Yields the attributes of a class without the changes that Python has made to them since version 3.11.
+
+    The records of earlier releases then still match. The function for annotations would also add the class's line
+    number to the digest.
+    """
+    for name, member in vars(kind).items():
+        if name == "_generate_next_value_" and isinstance(member, staticmethod):
+            yield name, member.__func__
+        elif name not in ("__annotate_func__", "__replace__"):
+            yield name, member
 
 
 def _further_parts(value: Any, package: str | None) -> Iterable[Any]:
