@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import os
 import re
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
@@ -760,7 +761,7 @@ def _takes_state(function: Function) -> bool:
     """Returns whether the function takes `state`. Raises InvalidArgument if it cannot be called with a row."""
     if inspect.iscoroutinefunction(function):
         raise InvalidArgument(f"a step must be a plain function, not an `async def`: function=`{function.__name__}`")
-    parameters = inspect.signature(function).parameters.values()
+    parameters = inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.values()
     positional = [one for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
     required = [one for one in positional if one.default is one.empty]
     keywords = [one for one in parameters if one.kind is one.KEYWORD_ONLY and one.default is one.empty]

@@ -15,6 +15,7 @@ RowsRejected, and the sink writer stops the run or turns the result into a dead 
 from __future__ import annotations
 
 import inspect
+from annotationlib import Format
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
@@ -146,14 +147,18 @@ def checked_key(key: str | Sequence[str] | None) -> str | tuple[str, ...] | None
 
 def can_delete(sink: Sink) -> bool:
     """Returns whether a sink has a key and its `write` method takes deletions."""
-    return sink.key is not None and "deleted" in inspect.signature(sink.write).parameters
+    return sink.key is not None and _takes_deletions(sink)
 
 
 def can_take_key(sink: Sink) -> bool:
     """Returns whether a sink has no key, and could delete rows if `set_key` gave it one."""
-    return vars(sink).get("key", "") is None and "deleted" in inspect.signature(sink.write).parameters
+    return vars(sink).get("key", "") is None and _takes_deletions(sink)
 
 
 def set_key(sink: Sink, columns: Sequence[str]) -> None:
     """Gives a sink the key that its query determines."""
     vars(sink)["key"] = checked_key(list(columns))
+
+
+def _takes_deletions(sink: Sink) -> bool:
+    return "deleted" in inspect.signature(sink.write, annotation_format=Format.FORWARDREF).parameters

@@ -152,10 +152,16 @@ def python_function(function: Function, name: str | None, returns: str | None) -
         raise InvalidArgument("function() must decorate a plain function, and a lambda needs name=")
     if name.lower() in function_names():
         raise InvalidArgument(f"DuckDB already has a function with this name: pass another name= (name=`{name}`)")
-    parameters = inspect.signature(function).parameters.values()
+    try:
+        parameters = inspect.signature(function).parameters.values()
+        hints = typing.get_type_hints(function) if inspect.isroutine(function) else {}
+    except NameError as error:
+        raise InvalidArgument(
+            "SQL reads the function's annotations to learn which arguments can be NULL: define their names before the "
+            f"function, and not under `if TYPE_CHECKING` (name=`{name}`, undefined=`{error.name}`)"
+        ) from None
     if not parameters or any(one.kind not in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD) for one in parameters):
         raise InvalidArgument(f"a function in SQL must take a fixed number of arguments, at least one (name=`{name}`)")
-    hints = typing.get_type_hints(function) if inspect.isroutine(function) else {}
     if (type := returns or _sql_type(hints.get("return"))) is None:
         raise InvalidArgument(
             f'SQL needs the type that the function returns: annotate it, as in `-> str`, or pass returns="VARCHAR" '
