@@ -107,8 +107,8 @@ def remedy() -> str:
     if _inherited:
         return (
             "gRPC was in use when this process was forked, and does not work here: close all clients before the fork "
-            "and connect after it, or start the process with multiprocessing's `spawn` or `forkserver` method "
-            f"(pid=`{os.getpid()}`)"
+            "and connect after it, or start the process with multiprocessing's `spawn` or `forkserver` method and "
+            f"open no client while the script is imported (pid=`{os.getpid()}`)"
         )
     return f"connect again in this process (pid=`{os.getpid()}`)"
 
