@@ -66,7 +66,7 @@ class TimeSlice:
     """A period during which the client's event loop runs only one caller.
 
     The period ends when the caller yields to other tasks. It starts when a call has verified that it runs in the right
-    loop. Later calls from the same thread skip that check, which costs a system call in Python 3.11.
+    loop. Later calls from the same thread skip that check.
 
     Attributes:
         loop: The only event loop in which the client can be used. None before the client is entered.

@@ -214,7 +214,7 @@ class ConnectionProtocol(ClientConnection):
                 while (self._responses or self._handled == ApiKey.PRODUCE) and not self._lost:
                     self._capacity.clear()
                     await self._capacity.wait()
-                if not self._transport.is_closing():  # With TLS, Python 3.11 cannot abort after a second close.
+                if not self._transport.is_closing():  # With TLS, asyncio cannot abort after a second close.
                     self._transport.close()
                 await self._closed.wait()
         self._transport.abort()

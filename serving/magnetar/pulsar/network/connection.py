@@ -243,7 +243,7 @@ class Connection(ClientConnection):
         self.is_closed, self._frames = True, FrameReader(0)
         self._timer.cancel()
         self._timer = self._loop.call_later(STOP_S, self._transport.abort)
-        if not self._transport.is_closing():  # With TLS, Python 3.11 cannot abort after a second close.
+        if not self._transport.is_closing():  # With TLS, asyncio cannot abort after a second close.
             self._transport.close()
 
     # --- reading ---
