@@ -164,7 +164,10 @@ async def switched(trial: Trial) -> None:
                 await send(account, producer, 20)
             await caught_up(primary, SWITCHED)
             try:
-                await primary.admin.geo.switch(SWITCHED, "west" if is_east else "east")
+                change = await primary.admin.geo.switch(SWITCHED, "west" if is_east else "east")
+                if any("has not confirmed that it is the primary" in warning for warning in change.warnings):
+                    trial.say(f"the switch has warned: {change.warnings}")
+                    await caught_up(primary, SWITCHED)
                 primary = standby
             except OrderRefused as refusal:
                 trial.say(f"the switch was refused: {refusal}")

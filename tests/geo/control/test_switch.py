@@ -188,6 +188,21 @@ async def test_the_notice_of_a_completed_switch_is_repeated_until_the_peer_has_i
 
 
 @pytest.mark.slow
+async def test_a_switch_warns_that_the_new_primary_refuses_clients_until_it_has_the_notice(regions: Regions) -> None:
+    east, west = regions.east, regions.west
+    await replicate(regions)
+    east.broker.topics.geo.on_namespace.append(lambda _: east.record().is_primary or regions.cut())
+    geo, client = (await east.client()).admin.geo, await west.client()
+    assert "west has not confirmed that it is the primary" in (await geo.switch(NAMESPACE, "west")).warnings[-1]
+    with pytest.raises(NotPrimary):
+        await client.stream_consumer(TOPIC, subscription="billing").__aenter__()
+    east.link.is_cut = west.link.is_cut = False
+    await geo.wait(NAMESPACE)
+    async with client.stream_consumer(TOPIC, subscription="billing") as consumer:
+        assert await consumer.receive_batch()
+
+
+@pytest.mark.slow
 async def test_another_broker_completes_the_switch_of_a_killed_broker(tmp_path: Path) -> None:
     async with two_regions(tmp_path, brokers=2) as regions:
         east, west = regions.east, regions.west
