@@ -11,6 +11,7 @@ import json
 import os
 import random
 import time
+from collections import Counter
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
@@ -151,9 +152,12 @@ def rewriting(cluster, client, topic):
 
 
 def copying(cluster, client, topic):
-    client.admin.bookies.undrain("bookie0")
+    """Drains a bookie that has the new messages. The broker writes to only three of the four."""
+    for bookie in cluster.bookies:
+        client.admin.bookies.undrain(bookie)
     publishing(cluster, client, topic)
-    client.admin.bookies.drain("bookie0")
+    held = Counter(bookie for ledger in client.admin.ledgers.list(topic) for bookie in ledger.fragments[0].bookies)
+    client.admin.bookies.drain(max(held, key=held.get))
     catch("a copied table", lambda: any(cluster.folder.glob("bookie?/data/store/incoming-table")))
 
 
