@@ -105,11 +105,13 @@ def test_the_constants_of_an_installed_program_count_but_not_those_of_its_librar
     [
         ("class T:\n    r: int = 1", "c6644990a30a1922"),
         ("@dataclasses.dataclass\nclass T:\n    r: int = 1", "e68c17af2179138a"),
+        ("@dataclasses.dataclass(frozen=True)\nclass T:\n    r: int = 1", "5a68be3eb4f08e0f"),
+        ("@dataclasses.dataclass(frozen=True, slots=True, order=True)\nclass T:\n    r: int = 1", "ccf26201379804da"),
         ("class T(pydantic.BaseModel):\n    r: int = 1", "1ae96b982fbf5bb4"),
         ("class T(typing.NamedTuple):\n    r: int = 1", "f07bcfb338c9af06 7c205f8a2eb6c198"),
         ("class T(enum.Enum):\n    r = 1", "9587ab87e2b36c97"),
     ],
-    ids=["annotated", "dataclass", "pydantic", "named-tuple", "enum"],
+    ids=["annotated", "dataclass", "frozen", "slots", "pydantic", "named-tuple", "enum"],
 )
 def test_a_class_has_the_same_digest_on_another_line_and_after_an_upgrade(
     tmp_path, definition, of_0_5_0_on_python_3_11, lines_above

@@ -140,16 +140,26 @@ def _parts(value: Any, names: tuple[str, ...], package: str | None) -> Iterator[
 
 
 def _members(kind: type) -> Iterator[tuple[str, Any]]:
-    """Yields the attributes of a class without the changes that Python has made to them since version 3.11.
+    """Returns the attributes of a class without the changes that Python has made to them since version 3.11.
 
     The records of earlier releases then still match. The function for annotations would also add the class's line
     number to the digest.
     """
-    for name, member in vars(kind).items():
-        if name == "_generate_next_value_" and isinstance(member, staticmethod):
-            yield name, member.__func__
-        elif name not in ("__annotate_func__", "__replace__"):
-            yield name, member
+    members = dict(vars(kind))
+    members.pop("__annotate_func__", None)
+    members.pop("__replace__", None)
+    if isinstance(next_value := members.get("_generate_next_value_"), staticmethod):
+        members["_generate_next_value_"] = next_value.__func__
+    names = list(members)
+    if _is_generated(members.get("__hash__")):  # It was the last method that a dataclass got, and is now the first.
+        last = max(index for index, name in enumerate(names) if _is_generated(members[name]))
+        names.insert(last, names.pop(names.index("__hash__")))
+    return ((name, members[name]) for name in names)
+
+
+def _is_generated(member: Any) -> bool:
+    code = getattr(inspect.unwrap(member), "__code__", None) if isinstance(member, FunctionType) else None
+    return code is not None and code.co_filename == "<string>"
 
 
 def _further_parts(value: Any, package: str | None) -> Iterable[Any]:
