@@ -51,7 +51,9 @@ INSTALLATION = alone("shared-tools", 4)
 
 CHECKS = (
     Check("test-all", 32, 2.0, f"test-all {select('not full_size', *IN_OTHER_CHECKS)}"),
-    Check("sim", 11, 2.0, "sim SEEDS=500"),  # It starts at a random seed, which its log names.
+    Check("sim", 17, 2.0, "sim SEEDS=500"),  # It starts at a random seed, which its log names.
+    Check("suite-kafka-clients", 64, 0.7),
+    Check("suite-migrations", 57, 0.9),
     Check("suite-disks", 32, 0.2),
     Check("suite-planted", 4, 1.5),
     Check("test-other-python", 2, 1.5),
@@ -60,13 +62,12 @@ CHECKS = (
     Check("demo", 1, 1.2),
     Check("suite-packaging", 8, 0.6),
     Check("test-lowest", 1, 1.8),
-    Check("suite-random-queries", 12, 1.0),
-    Check("suite-kafka-clients", 64, 0.7),
+    Check("suite-random-queries", 9, 1.0),
     Check("suite-released", 45, 0.7),
+    Check("cluster-light-long", 38, 0.7, cluster_tests("together and long", RESULTS_IN_TABLES)),
     Check("cluster-light", 12, 0.6, cluster_tests("together and not long")),
     Check("suite-pulsar-admin", 2, 0.8),
-    Check("results-in-tables", 25, 0.2, f"cluster-test ONLY={RESULTS_IN_TABLES}"),
-    Check("cluster-light-long", 38, 0.7, cluster_tests("together and long", RESULTS_IN_TABLES)),
+    Check("results-in-tables", 19, 0.2, f"cluster-test ONLY={RESULTS_IN_TABLES}"),
     Check("suite-lake-engines", 2, 1.3),
     Check("suite-fuzz", 21, 1.0),
     Check("suite-full-size", 38, 1.0, f"suite-full-size {select('full_size', HOUR_OF_CUTS, SCHEDULED, KAFKA_MOVES)}"),
@@ -74,7 +75,6 @@ CHECKS = (
     Check("suite-gateway-clients", 9, 0.8),
     Check("suite-kubernetes", 24, 0.5),
     Check("dist", 1, 0.6),
-    Check("suite-migrations", 57, 0.5),
     Check("suite-seaweedfs", 1, 0.5),
     Check("suite-celery", 6, 0.8, "suite-celery ONLY='not memory'"),
     Check("suite-pulsar-clients", 6, 1.0),
@@ -85,11 +85,11 @@ CHECKS = (
     Check("docs", 1, 1.0),
     alone("bench-check", 1),
     alone("cluster-timed", 8, cluster_tests("not together and not long")),
-    alone("cluster-timed-long", 43, cluster_tests("not together and long", SPLITS)),
-    alone("cluster-splits", 60, f"{cluster_tests('not together and long')} ONLY={SPLITS}"),  # An estimate.
+    alone("cluster-timed-long", 49, cluster_tests("not together and long", SPLITS)),
+    alone("cluster-splits", 43, f"{cluster_tests('not together and long')} ONLY={SPLITS}"),
     alone("kafka-moves", 6, f"suite-full-size ONLY={KAFKA_MOVES}"),
-    alone("celery-memory", 2, "suite-celery ONLY=memory"),
-    alone("suite-soak", 66, "suite-soak TOPICS=500"),
+    alone("celery-memory", 1, "suite-celery ONLY=memory"),
+    alone("suite-soak", 68, "suite-soak TOPICS=500"),
     # Both last an hour by the clock, and limit the memory of their own brokers. They leave no room for a third.
     Check("hour-of-cuts", 61, 0.8, f"suite-full-size ONLY={HOUR_OF_CUTS}", group="hour"),
     Check("scheduled-million", 64, 0.9, f"suite-full-size ONLY={SCHEDULED}", group="hour"),
