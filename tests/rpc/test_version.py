@@ -20,8 +20,8 @@ from magnetar.rpc.version import VERSION, too_old
 from magnetar.wire import batch, entry, envelope
 
 ROOT = Path(__file__).resolve().parents[2]
-LATEST_RELEASE = "0.5.0"
-ITS_MESSAGES = "e345c3ecafc60e54"
+LATEST_RELEASE = "0.6.0"
+ITS_MESSAGES = "38d2363c6a45e809"
 ITS_FORMATS = (1, 1, 1, 1, 2, 2, 2)
 """What `messages` and `formats` returned in the latest release. These three change with each release."""
 

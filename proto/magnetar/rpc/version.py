@@ -8,7 +8,7 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-VERSION = "0.6.0.dev0"
+VERSION = "0.6.0"
 
 
 def too_old(caller: str, theirs: tuple[int, int], server: str, ours: tuple[int, int]) -> str:
