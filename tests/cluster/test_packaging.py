@@ -221,6 +221,7 @@ def test_the_image_is_built_and_pushed_and_serves_without_root(docker: Host, che
     docker.run("docker exec it magnetar produce orders --message hello\ndocker stop it")
     assert docker.run("docker wait it") == "0\n"
     docker.run("docker start it")
+    until("the container is healthy again", lambda: health() == "healthy", 60)
     assert docker.run("docker exec it magnetar read orders") == "hello\n"
     _, *check = json.loads(docker.run(f"docker inspect --format '{{{{json .Config.Healthcheck.Test}}}}' {image}"))
     assert "Connection refused" in docker.attempt(f"docker run --rm --entrypoint '' {image} {shlex.join(check)}").stderr
