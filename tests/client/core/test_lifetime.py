@@ -578,6 +578,38 @@ async def test_a_child_keeps_the_applications_connections_but_not_the_clients(br
     assert await process.wait() == 0
 
 
+RESPONSE_DURING_A_FORK = """
+import os, sys, time
+
+def during_the_fork():
+    producer.send_nowait(b"y")
+    time.sleep(0.5)
+    print("unconfirmed" if producer.pending_bytes else "confirmed", flush=True)
+
+os.register_at_fork(before=during_the_fork)  # It runs after the hooks that are registered later.
+from magnetar.client.sync import connect
+
+with connect(sys.argv[1], timeout=8) as client, client.producer("clicks") as producer:
+    producer.send(b"x")
+    time.sleep(1)  # gRPC exchanges pings after the first messages.
+    if os.fork() == 0:
+        os._exit(0)
+    assert os.wait()[1] == 0
+    producer.flush()
+"""
+
+
+@pytest.mark.process
+async def test_a_response_that_arrives_during_a_fork_is_read_after_it(
+    cluster: ScriptedCluster, broker: ScriptedBroker
+) -> None:
+    """Reading takes the lock of gRPC's timers. If the fork copies the lock while it is held, the child hangs."""
+    program = sys.executable, "-c", RESPONSE_DURING_A_FORK, broker.address
+    process = await asyncio.create_subprocess_exec(*program, env=without_grpc_settings(), stdout=subprocess.PIPE)
+    assert ((await process.communicate())[0], process.returncode) == (b"unconfirmed\n", 0)
+    assert cluster.opens == 1
+
+
 FORKS_BESIDE_A_CLIENT = """
 import subprocess, sys
 from magnetar.client.sync import connect

@@ -137,9 +137,13 @@ def _native_threads() -> list[str]:
     return [name for name in names if name in NATIVE_THREADS]
 
 
+def _has_handlers() -> bool:
+    return os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "1").lower() in ("1", "t", "true", "y", "yes")
+
+
 def _before_fork() -> None:
     global _has_connected
-    has_handlers = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "1").lower() in ("1", "t", "true", "y", "yes")
+    has_handlers = _has_handlers()
     if not _connected:
         if (_has_connected or not has_handlers) and not _grpc_ends():
             # All clients are closed, but reference cycles may still keep their gRPC objects alive.
@@ -149,13 +153,35 @@ def _before_fork() -> None:
             _at_fork.append(POLLER)
         else:
             _has_connected = False
+    elif has_handlers:
+        _pause_poller()
     _at_fork.extend(_connected)
 
 
-def _busy_threads() -> int:
-    """Returns how many threads of this process are not sleeping, including this one. Works only on Linux."""
+def _pause_poller() -> None:
+    """Keeps gRPC's asyncio thread from reading during a fork, and waits briefly until it sleeps.
+
+    gRPC's fork handlers stop only its native threads. With the older I/O engine, the asyncio thread reads from the
+    connections and sets their timers. If it holds the lock of the timers, the child's handler waits forever.
+    """
+    inherited_sockets.pause()
+    threads = [str(thread.native_id) for thread in threading.enumerate() if POLLER in thread.name]
+    now = monotonic_clock()
+    deadline = now() + ENDS_S
+    while any(map(_busy_threads, threads)) and now() < deadline:
+        time.sleep(CHECK_S)
+
+
+def _after_fork_in_parent() -> None:
+    _at_fork.clear()
+    if _connected and _has_handlers():
+        inherited_sockets.resume()
+
+
+def _busy_threads(ids: str = "*") -> int:
+    """Returns how many threads whose id matches the pattern are not sleeping. Works only on Linux."""
     count = 0
-    for file in Path("/proc/self/task").glob("*/stat"):
+    for file in Path("/proc/self/task").glob(f"{ids}/stat"):
         with suppress(OSError):  # The thread has exited.
             count += not file.read_bytes().rpartition(b") ")[2].startswith(b"S")
     return count
@@ -182,4 +208,4 @@ def _after_fork_in_child() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child, after_in_parent=_at_fork.clear)
+    os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child, after_in_parent=_after_fork_in_parent)

@@ -1,7 +1,6 @@
-"""Disconnects a forked child from the connections of its parent's clients. Works only on Linux.
+"""Keeps the connections of a parent's clients from disturbing a fork, and the child from using them.
 
-gRPC restarts its timers in a child, where they would write pings into the parent's connections and later shut them
-down. gRPC does not reveal its sockets, so they are recognized by an option that it sets on them.
+gRPC does not reveal its sockets, so they are recognized by an option that it sets on them. Works only on Linux.
 """
 
 from __future__ import annotations
@@ -11,16 +10,34 @@ import os
 import socket
 import stat
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 KEEPALIVE_TIMEOUT_MS = 5_003
 """gRPC copies this to TCP_USER_TIMEOUT. The unusual value tells a client's sockets from those of other libraries."""
 
+PAUSED_BYTES = 1 << 30
+"""A paused socket is readable once it has this much data. Linux lowers the value to half of its largest buffer."""
+
+
+def pause() -> None:
+    """Keeps incoming data from waking the thread that reads it. The data waits in the socket."""
+    _set_low_watermark(PAUSED_BYTES)
+
+
+def resume() -> None:
+    """Undoes `pause`. Linux wakes the reader if data has arrived meanwhile."""
+    _set_low_watermark(1)
+
 
 def disconnect() -> None:
-    """Replaces each socket of a client with one that nobody reads. gRPC still owns the descriptor, so it stays open."""
+    """Replaces each socket of a client with one that nobody reads. gRPC still owns the descriptor, so it stays open.
+
+    gRPC restarts its timers in a child, where they would write pings into the parent's connections and later shut them
+    down.
+    """
     with suppress(OSError):
-        if descriptors := list(filter(_belongs_to_a_client, map(int, os.listdir("/proc/self/fd")))):
+        if descriptors := list(_of_clients()):
             replacement, peer = socket.socketpair()
             peer.detach()
             with replacement:
@@ -29,13 +46,30 @@ def disconnect() -> None:
                     os.dup2(replacement.fileno(), descriptor, inheritable=False)
 
 
+def _set_low_watermark(size: int) -> None:
+    with suppress(OSError):
+        for descriptor in _of_clients():
+            with suppress(OSError), _borrowed(descriptor) as view:  # gRPC may have closed the socket.
+                view.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+
+
+def _of_clients() -> Iterator[int]:
+    return filter(_belongs_to_a_client, map(int, os.listdir("/proc/self/fd")))
+
+
 def _belongs_to_a_client(descriptor: int) -> bool:
     with suppress(OSError):
         if sys.platform == "linux" and stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-            # With SOCK_NONBLOCK, Python leaves the mode of the socket alone, even after `setdefaulttimeout`.
-            view = _socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
-            try:
+            with _borrowed(descriptor) as view:
                 return view.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == KEEPALIVE_TIMEOUT_MS
-            finally:
-                view.detach()
     return False
+
+
+@contextmanager
+def _borrowed(descriptor: int) -> Iterator[_socket.socket]:
+    # With SOCK_NONBLOCK, Python leaves the mode of the socket alone, even after `setdefaulttimeout`.
+    view = _socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+    try:
+        yield view
+    finally:
+        view.detach()
