@@ -579,14 +579,19 @@ async def test_a_child_keeps_the_applications_connections_but_not_the_clients(br
 
 
 RESPONSE_DURING_A_FORK = """
-import os, sys, time
+import os, resource, sys, time
 
 def during_the_fork():
     producer.send_nowait(b"y")
     time.sleep(0.5)
     print("unconfirmed" if producer.pending_bytes else "confirmed", flush=True)
 
-os.register_at_fork(before=during_the_fork)  # It runs after the hooks that are registered later.
+def after_the_fork():
+    if "no descriptors" in sys.argv:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+
+limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+os.register_at_fork(before=during_the_fork, after_in_parent=after_the_fork)  # Both run between the client's hooks.
 from magnetar.client.sync import connect
 
 with connect(sys.argv[1], timeout=8) as client, client.producer("clicks") as producer:
@@ -594,17 +599,19 @@ with connect(sys.argv[1], timeout=8) as client, client.producer("clicks") as pro
     time.sleep(1)  # gRPC exchanges pings after the first messages.
     if os.fork() == 0:
         os._exit(0)
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert os.wait()[1] == 0
     producer.flush()
 """
 
 
 @pytest.mark.process
+@pytest.mark.parametrize("case", ["usual", "no descriptors"])
 async def test_a_response_that_arrives_during_a_fork_is_read_after_it(
-    cluster: ScriptedCluster, broker: ScriptedBroker
+    cluster: ScriptedCluster, broker: ScriptedBroker, case: str
 ) -> None:
     """Reading takes the lock of gRPC's timers. If the fork copies the lock while it is held, the child hangs."""
-    program = sys.executable, "-c", RESPONSE_DURING_A_FORK, broker.address
+    program = sys.executable, "-c", RESPONSE_DURING_A_FORK, broker.address, case
     process = await asyncio.create_subprocess_exec(*program, env=without_grpc_settings(), stdout=subprocess.PIPE)
     assert ((await process.communicate())[0], process.returncode) == (b"unconfirmed\n", 0)
     assert cluster.opens == 1

@@ -137,13 +137,9 @@ def _native_threads() -> list[str]:
     return [name for name in names if name in NATIVE_THREADS]
 
 
-def _has_handlers() -> bool:
-    return os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "1").lower() in ("1", "t", "true", "y", "yes")
-
-
 def _before_fork() -> None:
     global _has_connected
-    has_handlers = _has_handlers()
+    has_handlers = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "1").lower() in ("1", "t", "true", "y", "yes")
     if not _connected:
         if (_has_connected or not has_handlers) and not _grpc_ends():
             # All clients are closed, but reference cycles may still keep their gRPC objects alive.
@@ -174,12 +170,11 @@ def _pause_poller() -> None:
 
 def _after_fork_in_parent() -> None:
     _at_fork.clear()
-    if _connected and _has_handlers():
-        inherited_sockets.resume()
+    inherited_sockets.resume()
 
 
 def _busy_threads(ids: str = "*") -> int:
-    """Returns how many threads whose id matches the pattern are not sleeping. Works only on Linux."""
+    """Returns how many threads with a matching id are not sleeping, including this one. Works only on Linux."""
     count = 0
     for file in Path("/proc/self/task").glob(f"{ids}/stat"):
         with suppress(OSError):  # The thread has exited.

@@ -1,4 +1,4 @@
-"""Keeps the connections of a parent's clients from disturbing a fork, and the child from using them.
+"""Pauses the sockets of a process's clients during a fork, and disconnects the child from them.
 
 gRPC does not reveal its sockets, so they are recognized by an option that it sets on them. Works only on Linux.
 """
@@ -10,6 +10,7 @@ import os
 import socket
 import stat
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
@@ -19,15 +20,20 @@ KEEPALIVE_TIMEOUT_MS = 5_003
 PAUSED_BYTES = 1 << 30
 """A paused socket is readable once it has this much data. Linux lowers the value to half of its largest buffer."""
 
+_paused: dict[int, list[int]] = {}
+"""The descriptors that each forking thread has paused. Searching for them again would need a free descriptor."""
+
 
 def pause() -> None:
     """Keeps incoming data from waking the thread that reads it. The data waits in the socket."""
-    _set_low_watermark(PAUSED_BYTES)
+    with suppress(OSError):
+        descriptors = _paused[threading.get_ident()] = _of_clients()
+        _set_low_watermark(descriptors, PAUSED_BYTES)
 
 
 def resume() -> None:
-    """Undoes `pause`. Linux wakes the reader if data has arrived meanwhile."""
-    _set_low_watermark(1)
+    """Undoes this thread's `pause`, if there was one. Linux wakes the reader if data has arrived meanwhile."""
+    _set_low_watermark(_paused.pop(threading.get_ident(), []), 1)
 
 
 def disconnect() -> None:
@@ -36,8 +42,9 @@ def disconnect() -> None:
     gRPC restarts its timers in a child, where they would write pings into the parent's connections and later shut them
     down.
     """
+    _paused.clear()  # The parent resumes its own sockets.
     with suppress(OSError):
-        if descriptors := list(_of_clients()):
+        if descriptors := _of_clients():
             replacement, peer = socket.socketpair()
             peer.detach()
             with replacement:
@@ -46,15 +53,14 @@ def disconnect() -> None:
                     os.dup2(replacement.fileno(), descriptor, inheritable=False)
 
 
-def _set_low_watermark(size: int) -> None:
-    with suppress(OSError):
-        for descriptor in _of_clients():
-            with suppress(OSError), _borrowed(descriptor) as view:  # gRPC may have closed the socket.
-                view.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+def _set_low_watermark(descriptors: list[int], size: int) -> None:
+    for descriptor in descriptors:
+        with suppress(OSError), _borrowed(descriptor) as view:  # gRPC may have closed the socket.
+            view.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
 
 
-def _of_clients() -> Iterator[int]:
-    return filter(_belongs_to_a_client, map(int, os.listdir("/proc/self/fd")))
+def _of_clients() -> list[int]:
+    return list(filter(_belongs_to_a_client, map(int, os.listdir("/proc/self/fd"))))
 
 
 def _belongs_to_a_client(descriptor: int) -> bool:
